@@ -10,6 +10,7 @@ mod certificates;
 mod child;
 mod clients;
 mod disk;
+mod entropy;
 mod host;
 mod input;
 mod invariants;
@@ -49,8 +50,8 @@ pub struct FaultsArgs {
     #[arg(long, value_name = "S", conflicts_with_all = ["replay", "input"])]
     seconds: Option<u64>,
     /// Runs the history of this seed twice, and compares the traces byte for byte; with `--iterations` also those of
-    /// the next seeds. Not possible for histories with an authority: their keys differ each time.
-    #[arg(long, value_name = "SEED", conflicts_with_all = ["input", "planted", "with_authority"])]
+    /// the next seeds.
+    #[arg(long, value_name = "SEED", conflicts_with_all = ["input", "planted"])]
     replay: Option<u64>,
     /// Runs a history that was written to a file, as a failure's is.
     #[arg(long, value_name = "FILE")]
@@ -147,12 +148,8 @@ fn kept(failure: Option<Failure>) -> anyhow::Result<()> {
 /// Succeeds if a planted defect made a history fail.
 fn found(defect: Defect, failed: Option<(Input, Failure)>, options: Options<'_>) -> anyhow::Result<()> {
     let (input, failure) = failed.with_context(|| format!("{} was not found", defect.name()))?;
-    // A failure that also happens without the defect, such as a simulator that cannot start, does not count. With an
-    // authority, histories differ a little from run to run.
-    let times = if input.config.edges > 0 { 4 } else { 1 };
-    let again = std::iter::repeat_n(input.clone(), times);
-    let (_, without) = run_all(again, Options { planted: None, ..options }, |_| true, false)?;
-    kept(without.map(|(_, failure)| failure))
+    // A failure that also happens without the defect, such as a simulator that cannot start, does not count.
+    kept(run_one(&input, Options { planted: None, ..options }, None)?.failure)
         .with_context(|| format!("seed {} fails without {}, too", input.seed, defect.name()))?;
     println!("{} is found by seed {}: {}: {}", defect.name(), input.seed, failure.invariant, failure.problem);
     Ok(())
@@ -199,8 +196,5 @@ fn report(input: Input, failure: Failure, options: Options<'_>) -> anyhow::Resul
     let with_authority = if shortest.config.edges > 0 { " --with-authority" } else { "" };
     println!("repeat all of it:    cinnabar-sim faults --seed {seed}{with_authority}");
     println!("repeat these steps:  cinnabar-sim faults --input {}", file.display());
-    if shortest.config.edges > 0 {
-        println!("with an authority, a history differs a little each time: repeat it several times");
-    }
     bail!("a promise was broken")
 }

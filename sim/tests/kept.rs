@@ -24,4 +24,5 @@ fn what_once_failed_is_mended() {
 #[test]
 fn a_seed_repeats_byte_for_byte() {
     simulate(&["--replay", "2", "--iterations", "2"]);
+    simulate(&["--replay", "2", "--iterations", "2", "--with-authority"]);
 }

@@ -76,8 +76,14 @@ fn files_and_functions_stay_readable() {
 
 #[test]
 fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason() {
-    // The third file is not part of any program: it communicates with valgrind.
-    let homes = ["abe/src/curve/ffi.rs", "kv/daemon/src/allocator.rs", "abe/examples/constant_time.rs"].map(Path::new);
+    // The last two are in no production program: one communicates with valgrind, the other seeds aws-lc.
+    let homes = [
+        "abe/src/curve/ffi.rs",
+        "kv/daemon/src/allocator.rs",
+        "abe/examples/constant_time.rs",
+        "sim/src/faults/entropy.rs",
+    ]
+    .map(Path::new);
     let own = Path::new("tests/tidy/main.rs");
     for (path, text) in sources().into_iter().filter(|(path, _)| path != own) {
         let lines: Vec<&str> = text.lines().collect();

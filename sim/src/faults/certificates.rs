@@ -1,7 +1,6 @@
 //! Certificates of a simulated cluster: the same bytes for the same names.
 //!
-//! All other code signs with ECDSA, whose signatures differ each time, also in length. The same code accepts Ed25519,
-//! whose signatures are deterministic (RFC 8032), so every message has the same length in every run.
+//! The keys are Ed25519 keys that are derived from the names, so they do not depend on the order of other events.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

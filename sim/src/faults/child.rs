@@ -72,6 +72,7 @@ pub fn main(trace_file: Option<&Path>, planted: Option<Defect>, log: Option<&str
     std::io::stdin().read_to_string(&mut text)?;
     let input: Input = serde_json::from_str(&text).context("the input")?;
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(input.seed));
+    super::entropy::seed_aws_lc();
     if let Some(filter) = log {
         super::log::show(filter)?;
     }

@@ -81,8 +81,6 @@ struct State {
     next_segment: u64,
     unsent: Vec<Unsent>,
     traffic: Traffic,
-    /// Bytes from and to this host and those after it are not counted in `traffic`.
-    uncounted: HostId,
     /// Woken after the lock is released: dropping a waker may drop a connection.
     wakers: Vec<Waker>,
 }
@@ -153,8 +151,7 @@ impl State {
     }
 
     fn arrive(&mut self, from: HostId, to: HostId, segment: Segment) {
-        let is_counted = from.max(to) < self.uncounted;
-        let length = if is_counted { segment.body.length() } else { 0 };
+        let length = segment.body.length();
         self.traffic.segments += 1;
         self.traffic.bytes += length;
         for part in [self.now_us, from as u64, to as u64, length] {
@@ -196,7 +193,6 @@ impl Network {
             next_segment: 0,
             unsent: Vec::new(),
             traffic: Traffic::default(),
-            uncounted: HostId::MAX,
             wakers: Vec::new(),
         })))
     }
@@ -254,12 +250,6 @@ impl Network {
                 state.resend();
             }
         });
-    }
-
-    /// Counts only segments, no bytes, from and to this host and those after it: for hosts whose keys or signatures
-    /// differ in length when a run is repeated.
-    pub fn count_no_bytes_from(&self, host: HostId) {
-        self.lock().uncounted = host;
     }
 
     /// Totals of the data delivered so far.

@@ -72,8 +72,6 @@ pub fn prepare(system: &System, config: &Config) -> anyhow::Result<Option<Prepar
     if config.edges == 0 {
         return Ok(None);
     }
-    // Its signatures differ in length from run to run.
-    system.network.count_no_bytes_from(config.authority());
     let folder = tempfile::tempdir()?;
     let places = Arc::new(Places::new(config.edges, &CLUSTER.parse()?)?);
     let authority = Authority::new(system, config, folder.path(), &places.inventory)?;
