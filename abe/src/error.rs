@@ -3,7 +3,9 @@
 //! Invariant: from the first pairing of a decryption on there is one error, [`Error::Rejected`], whatever failed; what
 //! comes before it ([`Error::Malformed`], [`Error::NotSatisfied`]) depends only on public bytes.
 
-use crate::policy::PolicyError;
+mod syntax;
+
+pub use syntax::{PolicyError, PolicyErrorKind, Span, caret};
 
 /// Error of an operation of this crate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

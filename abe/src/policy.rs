@@ -8,7 +8,6 @@
 //!
 //! Grammar and layout: `docs/policy.md`, `docs/formats.md#policy`.
 
-mod error;
 pub(crate) mod formula;
 mod id;
 mod lexer;
@@ -19,7 +18,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::str::FromStr;
 
-pub use error::{PolicyError, PolicyErrorKind, Span, caret};
 pub use id::PolicyId;
 pub use lexer::is_word;
 
@@ -27,7 +25,7 @@ use crate::attributes::{Attributes, BONEH_KATZ_LABEL, Value, printable};
 use crate::ciphertext::Ciphertext;
 use crate::codec::{Reader, Writer};
 use crate::curve::Scalar;
-use crate::error::Error;
+use crate::error::{Error, PolicyError, Span};
 use crate::hash::{hash_value, hash_values};
 use crate::limits::{FORMAT_WIRES_MAX, Limits};
 use formula::{Formula, GateClass};
@@ -86,23 +84,23 @@ impl RepetitionIndexes {
 
 /// Positions of a policy's parts in its text.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Places {
+pub struct Spans {
     /// Each condition, in the policy's order.
-    pub conditions: Vec<ConditionPlace>,
+    pub conditions: Vec<ConditionSpans>,
     /// The word of each operator, inner ones before those around them; one fewer than conditions.
     pub operators: Vec<Span>,
 }
 
 /// Position of a condition in the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConditionPlace {
+pub struct ConditionSpans {
     /// Its label.
     pub label: Span,
     /// Its value.
     pub value: Span,
 }
 
-/// A part of a policy: a condition, or an operator with all that it joins. Numbered as in [`Places`].
+/// A part of a policy: a condition, or an operator with all that it joins. Numbered as in [`Spans`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// A condition.
@@ -160,7 +158,7 @@ impl Policy {
     ///
     /// # Errors
     /// A [`PolicyError`] with the place and the fix; it covers the size of an empty ciphertext too
-    /// ([`PolicyErrorKind::TooLarge`]), so that a policy that parses can be encrypted under.
+    /// ([`crate::PolicyErrorKind::TooLarge`]), so that a policy that parses can be encrypted under.
     pub fn parse(text: &str) -> Result<Self, PolicyError> {
         Self::parse_with(text, &Limits::default())
     }
@@ -180,15 +178,15 @@ impl Policy {
     /// the policy that comes out.
     ///
     /// # Errors
-    /// As [`Policy::parse_with`], [`PolicyErrorKind::TooLarge`] excepted.
-    pub fn parse_with_places(text: &str, limits: &Limits) -> Result<(Self, Places), PolicyError> {
+    /// As [`Policy::parse_with`], [`crate::PolicyErrorKind::TooLarge`] excepted.
+    pub fn parse_with_spans(text: &str, limits: &Limits) -> Result<(Self, Spans), PolicyError> {
         parser::parse(text, limits)
     }
 
     /// Refuses a policy under which an empty ciphertext would pass `limits`. `text` is what the error shows.
     ///
     /// # Errors
-    /// [`PolicyErrorKind::TooLarge`].
+    /// [`crate::PolicyErrorKind::TooLarge`].
     pub fn check_size(&self, limits: &Limits, text: &str) -> Result<(), PolicyError> {
         size::check(self, 0, limits, text)
     }
@@ -216,7 +214,7 @@ impl Policy {
     }
 
     /// The parts of the policy that these attributes satisfy: the answer of every condition and of every
-    /// operator, numbered as in [`Places`]. The last operator, or the only condition, is the whole policy.
+    /// operator, numbered as in [`Spans`]. The last operator, or the only condition, is the whole policy.
     pub fn truth(&self, attributes: &Attributes) -> Truth {
         let mut parts = vec![false; self.formula.output() + 1];
         for (wire, part) in self.wires.iter().zip(&mut parts) {
@@ -232,13 +230,13 @@ impl Policy {
         Truth { conditions: parts, operators, whole }
     }
 
-    /// Is a condition, numbered as in [`Places`], under an odd number of `not`s? False for a condition that does not
+    /// Is a condition, numbered as in [`Spans`], under an odd number of `not`s? False for a condition that does not
     /// exist.
     pub fn is_negated(&self, condition: usize) -> bool {
         self.wires.get(condition).is_some_and(|wire| !wire.positive)
     }
 
-    /// The two sides of an operator, numbered as in [`Places`], and whether both are needed (an operator under an odd
+    /// The two sides of an operator, numbered as in [`Spans`], and whether both are needed (an operator under an odd
     /// number of `not`s counts as what it becomes: `not (a or b)` needs both).
     pub fn sides(&self, operator: usize) -> Option<(bool, [Part; 2])> {
         let gate = self.formula.gates().get(operator)?;

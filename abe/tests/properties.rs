@@ -384,11 +384,11 @@ fn changed_ciphertexts_open_alike_under_both_kinds_of_checks() {
 #[test]
 fn every_condition_and_operator_of_a_text_is_found_and_answered() {
     let text = "region: EU and not (country: FR or tier: low)";
-    let (policy, places) = Policy::parse_with_places(text, &Limits::default()).unwrap();
+    let (policy, spans) = Policy::parse_with_spans(text, &Limits::default()).unwrap();
     let shown = |span: Span| &text[span.start..span.end];
-    let conditions: Vec<_> = places.conditions.iter().map(|place| (shown(place.label), shown(place.value))).collect();
+    let conditions: Vec<_> = spans.conditions.iter().map(|place| (shown(place.label), shown(place.value))).collect();
     assert_eq!(conditions, [("region", "EU"), ("country", "FR"), ("tier", "low")]);
-    assert_eq!(places.operators.iter().map(|span| shown(*span)).collect::<Vec<_>>(), ["or", "and"]);
+    assert_eq!(spans.operators.iter().map(|span| shown(*span)).collect::<Vec<_>>(), ["or", "and"]);
     // `not (a or b)` needs both of `not a` and `not b`.
     assert_eq!(policy.sides(0), Some((true, [Part::Condition(1), Part::Condition(2)])));
     assert_eq!(policy.sides(1), Some((true, [Part::Condition(0), Part::Operator(0)])));

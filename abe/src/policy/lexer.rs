@@ -3,7 +3,7 @@
 //! Bytes: `(` `)` `:` are tokens; space, tab, carriage return and line feed separate; runs of `[A-Za-z0-9_]` are words,
 //! of which exactly `and`, `or` and `not` are keywords; everything else is refused. Source: `docs/policy.md`.
 
-use super::error::{PolicyError, PolicyErrorKind, Span};
+use crate::error::{PolicyError, PolicyErrorKind, Span};
 
 /// Kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

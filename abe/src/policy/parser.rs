@@ -13,11 +13,11 @@
 //! expression and drops the rest, which turns a typo into wider access.) No recursion: the depth is a limit, never the
 //! stack's.
 
-use super::error::{PolicyError, PolicyErrorKind as Kind, Span};
 use super::formula::{Formula, Gate, GateClass};
 use super::lexer::{Token, TokenKind, tokens};
-use super::{ConditionPlace, Places};
+use super::{ConditionSpans, Spans};
 use super::{Policy, Wire};
+use crate::error::{PolicyError, PolicyErrorKind as Kind, Span};
 use crate::hash::hash_value;
 use crate::limits::{FORMAT_WIRES_MAX, Limits};
 
@@ -49,11 +49,11 @@ struct Parser<'a> {
     operands: Vec<Operand>,
     wires: Vec<Wire>,
     gates: Vec<(GateClass, Operand, Operand)>,
-    places: Places,
+    spans: Spans,
 }
 
 /// Parses a whole text under `limits`. The size of the ciphertext is for the caller to check.
-pub fn parse(text: &str, limits: &Limits) -> Result<(Policy, Places), PolicyError> {
+pub fn parse(text: &str, limits: &Limits) -> Result<(Policy, Spans), PolicyError> {
     if text.len() > limits.policy_text_bytes {
         let start = text.floor_char_boundary(limits.policy_text_bytes);
         let hint = format!("{} bytes, the most is {}", text.len(), limits.policy_text_bytes);
@@ -70,7 +70,7 @@ pub fn parse(text: &str, limits: &Limits) -> Result<(Policy, Places), PolicyErro
         operands: Vec::new(),
         wires: Vec::new(),
         gates: Vec::new(),
-        places: Places::default(),
+        spans: Spans::default(),
     };
     if parser.tokens.len() == 1 {
         return Err(parser.error(Kind::Empty, Span { start: 0, end: 0 }));
@@ -176,7 +176,7 @@ impl Parser<'_> {
             positive: self.nots.is_multiple_of(2),
         };
         self.wires.push(wire);
-        self.places.conditions.push(ConditionPlace { label: label.span, value: value.span });
+        self.spans.conditions.push(ConditionSpans { label: label.span, value: value.span });
         self.operands.push(Operand::Input(number));
         self.close_nots();
         Ok(())
@@ -244,7 +244,7 @@ impl Parser<'_> {
             let class = if self.nots.is_multiple_of(2) { class } else { flipped };
             let number = u16::try_from(self.gates.len()).expect("there are fewer gates than wires");
             self.gates.push((class, left, right));
-            self.places.operators.push(span);
+            self.spans.operators.push(span);
             self.operands.push(Operand::Gate(number));
         }
     }
@@ -275,7 +275,7 @@ impl Parser<'_> {
         }
     }
 
-    fn finish(self) -> (Policy, Places) {
+    fn finish(self) -> (Policy, Spans) {
         let inputs = u16::try_from(self.wires.len()).expect("the format's bound on wires is below 2^16");
         let wire = |operand| match operand {
             Operand::Input(number) => number,
@@ -291,7 +291,7 @@ impl Parser<'_> {
             })
             .collect();
         let formula = Formula::new(gates).expect("a parsed expression is a tree");
-        (Policy::from_parts(self.wires, formula), self.places)
+        (Policy::from_parts(self.wires, formula), self.spans)
     }
 }
 

@@ -3,9 +3,9 @@
 //! Wires cost the same whatever they say, but two habits cost extra: every *repeat* of a label needs four more points
 //! of G2, and every *negation* three more of G1. Source: `docs/formats.md#sizes`.
 
-use super::error::{PolicyError, PolicyErrorKind, Span};
 use super::formula::GATE_BYTES;
 use super::{Policy, Wire};
+use crate::error::{PolicyError, PolicyErrorKind, Span};
 use crate::hash::{HASH_BYTES, SEED_BYTES};
 use crate::limits::Limits;
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use cinnabar_abe::limits::{CIPHERTEXT_BYTES_MAX, Limits};
-use cinnabar_abe::{Attributes, Part, Places, Policy, PolicyError, PolicyId, Span, caret};
+use cinnabar_abe::{Attributes, Part, Policy, PolicyError, PolicyId, Span, Spans, caret};
 use cinnabar_daemon::id::ClusterId;
 
 use crate::limits::RESTRICTION_BYTES_MAX;
@@ -64,7 +64,7 @@ pub struct Compiled {
     pub text: String,
     /// The same for all texts that differ in order, parentheses, double negation or repetition only.
     pub canonical: String,
-    places: Places,
+    spans: Spans,
     labels: Vec<String>,
 }
 
@@ -87,11 +87,11 @@ pub fn compile(text: &str, cluster: &ClusterId, words: &Vocabulary<'_>) -> Resul
     // A restriction of the operators must fit on top.
     let ciphertext_bytes = CIPHERTEXT_BYTES_MAX - RESTRICTION_BYTES_MAX;
     let limits = Limits { ciphertext_bytes, ..Limits::default() };
-    let (source, places) = Policy::parse_with_places(text, &limits).map_err(|error| problem(&error))?;
+    let (source, spans) = Policy::parse_with_spans(text, &limits).map_err(|error| problem(&error))?;
     let mut labels = Vec::with_capacity(source.conditions());
     let mut shown = Vec::with_capacity(source.conditions());
     let policy = source.try_map_conditions(|n, label, value| {
-        let place = places.conditions[n];
+        let place = spans.conditions[n];
         let known = words.look_up(label, value).map_err(|fault| {
             let span = if fault.at_label { place.label } else { place.value };
             let Fault { code, message, hint, .. } = fault;
@@ -104,17 +104,17 @@ pub fn compile(text: &str, cluster: &ClusterId, words: &Vocabulary<'_>) -> Resul
     let policy = policy.map_err(|Refused(problem)| problem)?;
     policy.check_size(&limits, text).map_err(|error| problem(&error))?;
     let canonical = canonical(&policy, &shown);
-    Ok(Compiled { policy, text: text.to_owned(), canonical, places, labels })
+    Ok(Compiled { policy, text: text.to_owned(), canonical, spans, labels })
 }
 
 /// The policy that every machine of the cluster satisfies.
 fn everywhere(cluster: &ClusterId) -> Compiled {
     let policy = Policy::parse(&format!("{CLUSTER}: {}", cluster_word(cluster))).expect("a word under a word");
     let place = Span { start: 0, end: 0 };
-    let places =
-        Places { conditions: vec![cinnabar_abe::ConditionPlace { label: place, value: place }], operators: Vec::new() };
+    let spans =
+        Spans { conditions: vec![cinnabar_abe::ConditionSpans { label: place, value: place }], operators: Vec::new() };
     let labels = vec![CLUSTER.to_owned()];
-    Compiled { policy, text: String::new(), canonical: EVERYWHERE.to_owned(), places, labels }
+    Compiled { policy, text: String::new(), canonical: EVERYWHERE.to_owned(), spans, labels }
 }
 
 /// Lets a problem pass through [`Policy::try_map_conditions`].
@@ -329,13 +329,13 @@ impl Compiled {
 
     /// The innermost operator whose sides are each met somewhere but nowhere together, else a condition met nowhere.
     fn fault(&self, met: impl Fn(Part) -> bool) -> (Span, String) {
-        for (n, span) in self.places.operators.iter().enumerate() {
+        for (n, span) in self.spans.operators.iter().enumerate() {
             let Some((true, sides)) = self.policy.sides(n) else { continue };
             if sides.into_iter().all(&met) && !met(Part::Operator(n)) {
                 return (*span, self.both_hint(n));
             }
         }
-        for (n, place) in self.places.conditions.iter().enumerate() {
+        for (n, place) in self.spans.conditions.iter().enumerate() {
             if !met(Part::Condition(n)) {
                 let hint = "no data centre that is up meets this".to_owned();
                 return (Span { start: place.label.start, end: place.value.end }, hint);
@@ -346,10 +346,10 @@ impl Compiled {
 
     fn both_hint(&self, operator: usize) -> String {
         let place = |n: usize| self.labels.get(n).is_some_and(|label| label == "country" || label == REGION);
-        let places = self.conditions_under(operator).into_iter().filter(|n| place(*n) && !self.policy.is_negated(*n));
+        let spans = self.conditions_under(operator).into_iter().filter(|n| place(*n) && !self.policy.is_negated(*n));
         let written_and =
-            self.places.operators.get(operator).is_some_and(|span| &self.text[span.start..span.end] == "and");
-        match (places.count() > 1, written_and) {
+            self.spans.operators.get(operator).is_some_and(|span| &self.text[span.start..span.end] == "and");
+        match (spans.count() > 1, written_and) {
             (true, true) => "a data centre cannot be in two countries: did you mean `or`?".to_owned(),
             (_, true) => "no data centre meets both sides: did you mean `or`?".to_owned(),
             _ => "no data centre meets both sides".to_owned(),
