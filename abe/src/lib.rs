@@ -1,4 +1,6 @@
 //! Attribute-based encryption for Cinnabar.
+//!
+#![doc = include_str!("../README.md")]
 #![deny(unsafe_code)]
 #![deny(missing_docs)]
 
