@@ -33,6 +33,10 @@ STORM_ARGS = --nocapture --test-threads 1
 # Always the whole workspace, as in `make test`: with fewer packages cargo picks other features and builds all again.
 CLUSTER = $(CARGO) test --workspace --locked --test cluster --
 
+# At a terminal, cargo shows a progress bar.
+BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
+    --package cinnabar-kit --bin cinnabar --bin cinnabar-authority --bin cinnabar-demo
+
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN the simulator that is there already.
 HISTORIES ?= 500
 SECONDS ?=
@@ -51,15 +55,15 @@ demo demo-abe: SETUP_ARGS := --build
 test: SETUP_ARGS := --quick
 
 demo: $(if $(BIN),,setup) ## the main job, live, on loopback; CHECK=1 ends it again and fails if anything was not as it should be; BIN=FILE with this binary
-	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority --package cinnabar-kit)
-	@$(or $(BIN),target/release/cinnabar) demo up $(if $(CHECK),--check)
+	@$(if $(BIN),,$(BUILD_DEMO))
+	@$(or $(BIN),target/demo/cinnabar) demo up $(if $(CHECK),--check)
 
 demo-down: ## end the demonstration, by the process ids that it wrote down; BIN=FILE as for demo
-	@$(or $(BIN),target/release/cinnabar) demo down
+	@$(or $(BIN),target/demo/cinnabar) demo down
 
 demo-abe: setup ## only the encryption: a policy, a machine that may open and one that may not
-	@$(CARGO) build --release --quiet --locked
-	@scripts/demo target/release/cinnabar
+	@$(BUILD_DEMO)
+	@scripts/demo target/demo/cinnabar
 
 test: setup ## all tests
 	$(CARGO) test --workspace --locked
