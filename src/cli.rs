@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_options_of_a_command_are_in_each_others_way() {
+    fn no_two_options_of_a_command_conflict() {
         Cli::command().debug_assert();
     }
 }

@@ -42,7 +42,7 @@ impl<'a> Reader<'a> {
 
     /// The next `n` bytes.
     pub fn take(&mut self, n: usize) -> Result<&'a [u8], Error> {
-        let (head, tail) = self.bytes.split_at_checked(n).ok_or_else(|| self.malformed("the bytes end too early"))?;
+        let (head, tail) = self.bytes.split_at_checked(n).ok_or_else(|| self.malformed("unexpected end of input"))?;
         self.bytes = tail;
         self.at += n;
         Ok(head)
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
     pub fn matrix(mut self, rows: u16, columns: u16, entry_bytes: usize) -> Result<Self, Error> {
         let start = self.clone();
         if (self.u16()?, self.u16()?) != (rows, columns) {
-            return Err(start.malformed("the matrix has other dimensions than the format says"));
+            return Err(start.malformed("the matrix has the wrong dimensions"));
         }
         let entries = self.field(usize::from(rows) * usize::from(columns) * entry_bytes, self.what)?;
         self.finish()?;
@@ -169,13 +169,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_names_the_place_in_the_outermost_object() {
+    fn an_error_names_the_offset_in_the_outermost_object() {
         let mut outer = Reader::new(&[1, 0, 9, 2, 0, 7], "outer");
         let mut first = outer.field16("first").unwrap();
         assert_eq!(first.u8().unwrap(), 9);
         first.finish().unwrap();
         let error = outer.field16("second").err().unwrap();
-        assert_eq!(error, Error::Malformed { what: "outer", at: 5, problem: "the bytes end too early" });
+        assert_eq!(error, Error::Malformed { what: "outer", at: 5, problem: "unexpected end of input" });
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub enum Error {
         problem: &'static str,
     },
     /// A value is longer than the format or this crate's bound carries.
-    #[error("{what} is {actual} bytes long, the most is {max}")]
+    #[error("{what} is {actual} bytes long, the maximum is {max}")]
     TooLong {
         /// Name of the value.
         what: &'static str,
@@ -48,7 +48,7 @@ pub enum Error {
         max: usize,
     },
     /// A value is shorter than is safe.
-    #[error("{what} is {actual} bytes long, the least is {min}")]
+    #[error("{what} is {actual} bytes long, the minimum is {min}")]
     TooShort {
         /// Name of the value.
         what: &'static str,
@@ -66,7 +66,7 @@ pub enum Error {
         problem: &'static str,
     },
     /// Not enough memory for the passphrase's parameters. The passphrase was not tried.
-    #[error("no {kib} KiB of memory for the passphrase")]
+    #[error("cannot allocate {kib} KiB for the passphrase")]
     NoMemory {
         /// Required memory in KiB.
         kib: u32,

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_values_hash_as_one_after_the_other() {
+    fn batched_hashing_equals_hashing_one_by_one() {
         // Enough of them that some are refused at their first draw.
         let values: Vec<String> =
             (0..200).map(|i| format!("value{i}")).chain([String::new(), "x".repeat(300)]).collect();

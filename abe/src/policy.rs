@@ -414,7 +414,7 @@ fn word(mut reader: Reader<'_>) -> Result<String, Error> {
     let at = reader.clone();
     let bytes = reader.rest();
     if bytes == BONEH_KATZ_LABEL {
-        return Err(at.malformed("the transform's reserved label stands in a policy"));
+        return Err(at.malformed("the transform's reserved label appears in a policy"));
     }
     if !is_word(bytes) {
         return Err(at.malformed("not a word of the policy language"));

@@ -194,7 +194,7 @@ impl SealedFile {
         let mut reader = Reader::new(bytes, "sealed file");
         let at = reader.clone();
         if reader.array()? != MAGIC {
-            return Err(at.malformed("it does not begin as a sealed file"));
+            return Err(at.malformed("not a sealed file"));
         }
         let at = reader.clone();
         if reader.u8()? != FORMAT {
@@ -218,7 +218,7 @@ impl SealedFile {
         let at = field.clone();
         let sealed = bounded(field.rest(), "sealed secret", SEALED_SECRET_BYTES_MAX + TAG_BYTES)?;
         if sealed.len() < TAG_BYTES {
-            return Err(at.malformed("the bytes end too early"));
+            return Err(at.malformed("unexpected end of input"));
         }
         reader.finish()?;
         Ok(Self { purpose, cluster, stanzas, nonce, header, sealed })
@@ -504,10 +504,10 @@ impl Stanza {
             OPERATOR_KIND => {
                 let at = reader.clone();
                 let key = OperatorPublicKey::from_bytes(*reader.array()?)
-                    .map_err(|_| at.malformed("an operator's key that nobody can hold"))?;
+                    .map_err(|_| at.malformed("invalid operator key"))?;
                 Self::Operator { key, encapsulated: *reader.array()?, file_key: *reader.array()? }
             }
-            _ => return Err(at.malformed("a kind of recipient that does not exist")),
+            _ => return Err(at.malformed("unknown recipient type")),
         };
         reader.finish()?;
         Ok(stanza)
@@ -544,7 +544,7 @@ fn check_recipients(recipients: &[RecipientInfo]) -> Result<(), &'static str> {
         match recipient {
             RecipientInfo::Passphrase(cost) => work = work.saturating_add(cost.work()),
             RecipientInfo::Operator(_) if recipients[..n].contains(recipient) => {
-                return Err("one key stands there twice");
+                return Err("duplicate key");
             }
             RecipientInfo::Operator(_) => {}
         }

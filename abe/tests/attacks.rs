@@ -2,7 +2,7 @@
 //! algebra. The access check is never the boundary, so none of these may open anything.
 //!
 //! `make test-planted` builds this file with a defect planted and succeeds only if the tests it names here turn red:
-//! `and_share` -> `the_boneh_katz_wire_alone_opens_nothing`, `and_shares_are_never_the_parent_or_zero`,
+//! `and_share` -> `the_boneh_katz_wire_is_not_enough_to_decrypt`, `and_shares_are_never_the_parent_or_zero`,
 //! `only_exactly_satisfying_wire_sets_open`, `random_policies_never_open_for_keys_that_do_not_satisfy`;
 //! `id_check` -> `a_respelled_id_is_refused`.
 
@@ -62,7 +62,7 @@ const POLICIES: [&str; 8] = [
 ];
 
 #[test]
-fn the_boneh_katz_wire_alone_opens_nothing() {
+fn the_boneh_katz_wire_is_not_enough_to_decrypt() {
     let mut authority = Authority::new("bk wire");
     let keys = [
         authority.key(&[]),
@@ -228,7 +228,7 @@ fn random_policies_never_open_for_keys_that_do_not_satisfy() {
 // === Collusion ===
 
 #[test]
-fn keys_put_together_open_nothing_that_none_opens() {
+fn colluding_keys_open_nothing_that_no_single_key_opens() {
     let mut authority = Authority::new("collusion");
     for colluders in 2..=5 {
         let labels = &["a", "b", "c", "d", "e"][..colluders];
@@ -418,7 +418,7 @@ fn the_shipped_api_issues_no_wildcard_and_takes_no_reserved_label() {
 // === Audit ===
 
 #[test]
-fn the_audit_tells_defective_from_sound() {
+fn the_audit_distinguishes_defective_from_sound_ciphertexts() {
     let file: serde_json::Value =
         serde_json::from_slice(&std::fs::read(format!("{}/testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap())
             .unwrap();

@@ -112,7 +112,7 @@ fn any_attributes_work_below_the_shipped_api() {
 // === Plaintexts and framings ===
 
 #[test]
-fn plaintexts_of_every_length_come_back() {
+fn plaintexts_of_every_length_round_trip() {
     let (public, secret) = authority();
     let key = secret.keygen(&mut Shake::new("key"), &attributes(&[("a", "1")])).unwrap();
     let policy = Policy::parse("a: 1").unwrap();
@@ -224,7 +224,7 @@ fn wire_numbers_beyond_the_policy_are_an_error() {
 }
 
 #[test]
-fn keys_and_secrets_are_equal_by_what_they_hold() {
+fn keys_and_secrets_are_equal_by_content() {
     let (public, secret) = authority();
     let key = |seed: &str| secret.keygen(&mut Shake::new(seed), &attributes(&[("a", "1")])).unwrap();
     assert!(key("one") == key("one") && key("one") != key("two"));

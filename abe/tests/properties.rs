@@ -152,7 +152,7 @@ fn wide() -> Limits {
 
 proptest! {
     #[test]
-    fn what_is_printed_parses_to_the_same_policy(tree in tree()) {
+    fn a_printed_policy_parses_to_the_same_policy(tree in tree()) {
         let policy = Policy::parse_with(&tree.text(), &wide()).unwrap();
         prop_assert_eq!(&Policy::parse_with(&policy.to_string(), &wide()).unwrap(), &policy);
     }
@@ -251,7 +251,7 @@ fn a_policy_that_makes_too_large_a_ciphertext_is_refused_before_any_work() {
     let repeated = chain(" or ", 60, |i| format!("country: c{i}"));
     let error = Policy::parse(&repeated).unwrap_err();
     assert_eq!(error.kind().code(), "too-large");
-    assert!(error.hint().contains("label `country` stands in 60 conditions"), "{error}");
+    assert!(error.hint().contains("label `country` appears in 60 conditions"), "{error}");
     let negated = chain(" and ", 100, |i| format!("not l{i}: v"));
     let error = Policy::parse(&negated).unwrap_err();
     assert!(error.hint().contains("100 negated conditions cost 29200 bytes"), "{error}");
@@ -278,7 +278,7 @@ fn too_many_attributes_are_an_error_not_a_shorter_list() {
 // === Errors with a caret ===
 
 #[test]
-fn policy_errors_show_the_place_and_the_fix() {
+fn policy_errors_show_the_position_and_the_fix() {
     for (text, expected) in [
         (
             "(region: EU) (not country: FR)",

@@ -119,7 +119,7 @@ fn any_recipient_opens_the_whole_and_nobody_else() {
 }
 
 #[test]
-fn a_file_opens_only_as_what_it_was_sealed_as() {
+fn a_file_opens_only_for_the_purpose_it_was_sealed_for() {
     let rng = &mut Shake::new("purpose");
     let [key] = operators(rng);
     let bytes = sealed_to(rng, std::slice::from_ref(&key));
@@ -218,7 +218,7 @@ fn no_file_asks_for_less_or_more_work_than_the_bounds_allow() {
 }
 
 #[test]
-fn what_is_not_worth_sealing_with_is_refused_before_any_work() {
+fn invalid_arguments_are_refused_before_any_work() {
     let rng = &mut Shake::new("refused");
     let [key] = operators(rng);
     let operator = Recipient::Operator(key.public_key());
@@ -250,7 +250,7 @@ fn what_is_not_worth_sealing_with_is_refused_before_any_work() {
 }
 
 #[test]
-fn a_full_file_stays_within_its_bound_and_an_empty_secret_is_one() {
+fn a_full_file_stays_within_its_bound_and_an_empty_secret_is_valid() {
     let rng = &mut Shake::new("full");
     let keys: [OperatorSecretKey; SEALED_RECIPIENTS_MAX] = operators(rng);
     let recipients = keys.each_ref().map(|key| Recipient::Operator(key.public_key()));
@@ -303,7 +303,7 @@ fn an_operators_key_has_one_spelling() {
 }
 
 #[test]
-fn keys_with_which_nothing_is_secret_are_refused() {
+fn weak_operator_keys_are_refused() {
     let mut order_eight = [0; 32];
     order_eight.copy_from_slice(&common::hex("e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800"));
     for bytes in [[0; 32], order_eight, [0xff; 32]] {
@@ -336,7 +336,7 @@ fn nearly() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn no_bytes_stop_the_reader(bytes in prop_oneof![nearly(), prop::collection::vec(any::<u8>(), 0..300)]) {
+    fn no_input_panics_the_reader(bytes in prop_oneof![nearly(), prop::collection::vec(any::<u8>(), 0..300)]) {
         if let Ok(file) = SealedFile::from_bytes(&bytes) {
             prop_assert!((1..=SEALED_RECIPIENTS_MAX).contains(&file.recipients().len()));
             let key = OperatorSecretKey::from_bytes(&[5; 32]);

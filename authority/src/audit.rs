@@ -106,7 +106,7 @@ pub enum AuditError {
         actual: String,
     },
     /// The file does not contain the line that was kept elsewhere: its end was cut off, or it was rewritten.
-    #[error("audit log {}: it does not hold line {}", path.display(), anchor.seq)]
+    #[error("audit log {}: it does not contain line {}", path.display(), anchor.seq)]
     Anchor {
         /// The file.
         path: PathBuf,
@@ -152,7 +152,7 @@ impl Entry<'_> {
         let refuse = |what, problem| Err(AuditError::Entry { what, problem });
         for (what, word) in [("actor", self.actor), ("act", self.act)] {
             if word.is_empty() || word.len() > WORD_BYTES_MAX {
-                return refuse(what, "not of 1 to 255 bytes");
+                return refuse(what, "not 1 to 255 bytes long");
             }
         }
         if self.subject.len() > SUBJECT_BYTES_MAX {
@@ -163,7 +163,7 @@ impl Entry<'_> {
         }
         let twice = |(n, detail): (usize, &(&str, &str))| self.details[..n].iter().any(|other| other.0 == detail.0);
         if self.details.iter().enumerate().any(twice) {
-            return refuse("details", "one name stands there twice");
+            return refuse("details", "duplicate name");
         }
         if self.details.iter().map(|(_, text)| text.len()).sum::<usize>() > DETAILS_BYTES_MAX {
             return refuse("details", "longer than 128 KiB");
@@ -311,16 +311,16 @@ impl Line {
         // Writing the line again must give the same bytes: a line has only one spelling.
         match read.seal() {
             Ok((bytes, head)) if bytes.strip_suffix(b"\n") == Some(line) => Ok((read, head)),
-            _ => Err("its hash is another: it was changed"),
+            _ => Err("hash mismatch: it was changed"),
         }
     }
 
     fn follows(&self, previous: &AuditHead) -> Result<(), &'static str> {
         if previous.seq.checked_add(1) != Some(self.seq) {
-            return Err("its number is not the next");
+            return Err("its number is out of sequence");
         }
         if self.previous != to_hex(&previous.hash) {
-            return Err("it follows another line");
+            return Err("it does not follow the previous line");
         }
         Ok(())
     }

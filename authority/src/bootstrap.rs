@@ -104,7 +104,7 @@ fn refuse_if_there(out: &Path) -> Result<(), ProcessError> {
     match out.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(format!("{}: {error}", out.display()))),
-        Ok(_) => Err(failed(format!("{}: there is something already; name a new folder", out.display()))),
+        Ok(_) => Err(failed(format!("{}: already exists; name a new folder", out.display()))),
     }
 }
 
@@ -220,27 +220,28 @@ impl<'a> System<'a> {
 fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     let whole = std::path::absolute(out).unwrap_or_else(|_| out.to_owned());
     let first = &plan.operators()[0];
-    let mut text = format!("These steps remain, from the new folder on:\n     cd {}\n", whole.display());
+    let mut text = format!("Next steps, in the new folder:\n     cd {}\n", whole.display());
     text += "1. Install the hosts. `cinnabar` and `cinnabar-authority` must be in /usr/bin there.\n";
     for host in plan.hosts() {
         let (name, address) = (host.name(), host.address());
         text += &format!("     scp -r {name} root@{address}: && ssh -t root@{address} sh {name}/install\n");
     }
     let voters: Vec<String> = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter)).collect();
-    text +=
-        &format!("2. Make the cluster, as operator {first}.\n     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n");
+    text += &format!(
+        "2. Create the cluster, as operator {first}.\n     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n"
+    );
     text += &format!("     cinnabar cluster init {}\n     cinnabar status\n", voters.join(" "));
     let host = plan.authority_host();
     let keys = plan.path(host, Folder::State).join("authority");
     let machine = plan.inventory().machine.first().map_or("MACHINE".to_owned(), |machine| machine.id.to_string());
-    text += &format!("3. Let each machine in; here {machine}, at the address of this name.\n");
+    text += &format!("3. Enrol each machine; for example {machine}, if that is also its hostname.\n");
     text +=
         &format!("     ssh -t root@{} cinnabar-authority unseal --dir {} --for 1h\n", host.address(), keys.display());
     text += &format!("     cinnabar machine token {machine} > {machine}.token\n");
     text += &format!("     scp -r {MACHINES} {machine}.token root@{machine}:\n");
     text += &format!("     ssh root@{machine} sh {MACHINES}/install {machine}.token\n");
     text += &format!(
-        "Give each operator the own folder of `{OPERATORS}`, then remove what is here: private keys are in it.\n"
+        "Give each operator their folder from `{OPERATORS}`, then delete this copy: it contains private keys.\n"
     );
     if has_own_ca {
         let url = plan.url();

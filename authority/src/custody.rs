@@ -62,7 +62,7 @@ const _: () = assert!(UNSEAL_USUAL.as_secs() <= UNSEAL_MAX.as_secs());
 #[non_exhaustive]
 pub enum CustodyError {
     /// A file or folder already exists where the folder should be made. Nothing was changed.
-    #[error("{}: there is something already", path.display())]
+    #[error("{}: already exists", path.display())]
     AlreadyThere {
         /// The folder or file.
         path: PathBuf,
@@ -471,7 +471,7 @@ impl Custody {
         rng: &dyn Rng,
     ) -> Result<(Generation, PublicKey), CustodyError> {
         if records.is_some_and(|records| records.verifying_key() != self.record_verifying_key()) {
-            return Err(self.folder.damaged(Secret::Records, "public.json names another key"));
+            return Err(self.folder.damaged(Secret::Records, "public.json names a different key"));
         }
         let known = self.open_key(last)?;
         // Anybody can seal a file to an operator's key. The recipients of this file are trusted only if it contains the
@@ -542,7 +542,7 @@ impl Custody {
         let ciphertext = probe.encrypt(&public, random, &policy, cluster, version)?;
         match key.secret.open_policy_key(&ciphertext, cluster, &policy.id(cluster), version) {
             Ok(opened) if opened == probe => Ok(()),
-            _ => Err(self.folder.damaged(Secret::System(key.generation), "it is not the secret of its public key")),
+            _ => Err(self.folder.damaged(Secret::System(key.generation), "it does not match its public key")),
         }
     }
 

@@ -232,7 +232,7 @@ impl Machines {
     /// # Errors
     /// `unauthenticated`, `forbidden`, `certificate-request`, `machine-unknown`, `machine-revoked`, `unavailable`.
     pub async fn enrol(&self, token: &str, request: &[u8]) -> Result<(MachineId, Certificate), Problem> {
-        let refused = |_| Problem::new(Code::Unauthenticated, "This is no token.").at("/token");
+        let refused = |_| Problem::new(Code::Unauthenticated, "This is not a token.").at("/token");
         let presented = Presented::parse(token.trim()).map_err(refused)?;
         let inventory = self.parts.inventory.load_full();
         let now_ms = self.now_ms();
@@ -278,7 +278,7 @@ impl Machines {
         };
         check(&self.directory())?;
         if sha256(&read_request(request)?.public_key_der()) != caller.key_sha256 {
-            let detail = "It is for another key than the machine's certificate.";
+            let detail = "It is for a different key than the machine's certificate.";
             let problem = Problem::new(Code::RequestUnusable, detail).at("/certificate_request");
             return Err(problem.hint("A machine gets a new key by enrolling again."));
         }
@@ -311,7 +311,7 @@ impl Machines {
         if i64::try_from(self.now_ms() / 1000).is_ok_and(|now_s| now_s <= caller.not_after_s) {
             return Ok(());
         }
-        let detail = format!("The certificate of machine {} has ended.", caller.id);
+        let detail = format!("The certificate of machine {} has expired.", caller.id);
         Err(Problem::new(Code::Unauthenticated, detail).hint("Enrol it again."))
     }
 
@@ -336,7 +336,7 @@ impl Machines {
         // A machine that gives up while it waits has caused no work yet. A machine whose turn it is gets all its keys
         // at once.
         let turn = self.issuing.acquire().await;
-        let _turn = turn.map_err(|error| internal("no turn for a machine's keys", &error))?;
+        let _turn = turn.map_err(|error| internal("cannot queue a request for keys", &error))?;
         let inventory = self.parts.inventory.load_full();
         self.parts.issuer.refresh().await;
         let (open, newest) = self.open_generations();
@@ -361,7 +361,7 @@ impl Machines {
         let written = self.parts.publisher.transact(|directory| {
             let again = decide(directory)?;
             if again.keys != issue.keys {
-                return Err(Problem::new(Code::Conflict, "What the machine may hold changed meanwhile; ask again."));
+                return Err(Problem::new(Code::Conflict, "The machine's permitted keys changed concurrently; retry."));
             }
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Enrolled(machine.clone()));
@@ -629,7 +629,7 @@ fn check_newcomer(
 ) -> Result<(), Problem> {
     let refused = |why: String| {
         let problem = Problem::new(Code::Forbidden, why);
-        Err(problem.hint("An operator makes its token: `cinnabar machine token`."))
+        Err(problem.hint("An operator creates its token: `cinnabar machine token`."))
     };
     if !own.contains(data_center) {
         return refused(format!("The certificate does not name the data centre of machine {machine}."));
@@ -647,7 +647,7 @@ fn plan_revocation(world: World<'_>, selection: &Selection) -> Result<Revocation
     let (already, machines): (BTreeSet<_>, BTreeSet<_>) =
         meant.into_iter().partition(|id| world.directory.revoked().contains_key(id));
     if machines.len() > REVOKED_AT_ONCE_MAX {
-        let detail = format!("{} machines are meant, one change revokes {REVOKED_AT_ONCE_MAX}.", machines.len());
+        let detail = format!("{} machines match; one change revokes at most {REVOKED_AT_ONCE_MAX}.", machines.len());
         return Err(
             Problem::new(Code::TooMany, detail).hint("Revoke them in parts, such as `country: RU and dc: led`.")
         );

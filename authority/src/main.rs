@@ -595,7 +595,7 @@ fn issuer(args: &ProcessArgs) -> Result<Value, ProcessError> {
 /// Splits the folder, unless an authority is running in it.
 fn split(dir: &Path) -> Result<Value, ProcessError> {
     if ask_process(dir, &Request::Status).is_ok() {
-        return Err(failed(format!("an authority runs over {}: stop it first", dir.display())));
+        return Err(failed(format!("an authority is running in {}: stop it first", dir.display())));
     }
     folders::split(dir).map_err(failed)?;
     let shown = |folder: PathBuf| folder.display().to_string();

@@ -145,34 +145,31 @@ pub fn describe() {
     describe_gauge!(GENERATION, "The active generation");
     describe_gauge!(TO_WRAP, "Customers' keys that are to be wrapped again");
     describe_gauge!(ROTATING, "1 while a rotation is under way, paused or not");
-    describe_gauge!(ROTATION_LEFT, "What is left of the rotation");
+    describe_gauge!(ROTATION_LEFT, "Work remaining in the rotation");
     describe_gauge!(ROTATION_WAITS, "Machines and other things that the rotation waits for");
     describe_counter!(POLICY_KEYS_OPENED, "Private halves of policy keys that were opened with a system secret key");
     rotation(None, None);
-    describe_gauge!(CA_CHANGING, "1 while the cluster's CA is replaced");
+    describe_gauge!(CA_CHANGING, "1 while the cluster's CA is being replaced");
     describe_gauge!(CA_WAITS, "Processes and other things that a change of the cluster's CA waits for");
     ca_change(None);
     policy_keys_opened().increment(0);
     describe_gauge!(HEAD_AGE, metrics::Unit::Seconds, "Age of the newest signed head");
     describe_gauge!(HEAD_INDEX, "Log index of the newest signed head");
-    describe_gauge!(LAPSED, "Reviews of the inventory whose day has passed");
+    describe_gauge!(LAPSED, "Overdue reviews of the inventory");
     describe_gauge!(WITHOUT_HOLDERS, "Policies in use that no live machine satisfies");
     describe_gauge!(FEW_HOLDERS, "Policies in use that fewer data centres hold than a zone's minimum");
-    describe_gauge!(EXPIRING, "Customers' certificates near their end, with a name that no later one serves");
-    describe_gauge!(EXPIRED, "Customers' certificates past their end, with a name that no later one serves");
+    describe_gauge!(EXPIRING, "Customers' certificates that expire soon, with a name that no later one serves");
+    describe_gauge!(EXPIRED, "Customers' certificates that have expired, with a name that no later one serves");
     describe_gauge!(LOST_HOLDERS, "Policies in use that lost holders since they were accepted, counted for each zone");
-    describe_gauge!(SILENT, "Machines that take work and have not reported for a minute");
-    describe_gauge!(CHANGED, "Machines whose keys carry something else than the inventory says");
+    describe_gauge!(SILENT, "Machines in service that have not reported for a minute");
+    describe_gauge!(CHANGED, "Machines whose key attributes differ from the inventory");
     describe_counter!(WEBHOOK, "Attempts to send a message to the webhook");
     webhook(true).increment(0);
     webhook(false).increment(0);
     describe_gauge!(FORMAT, "Format in which records are written");
     describe_gauge!(FORMAT_BEHIND, "Machines that do not read the newest format that this build knows");
     describe_counter!(REJECTED, "Records of the store that the verifier refused");
-    describe_counter!(
-        HEALED,
-        "Records that somebody deleted from the store or replaced there, and what became of them"
-    );
+    describe_counter!(HEALED, "Records deleted from the store or replaced there, by outcome");
     healed(true).increment(0);
     healed(false).increment(0);
     describe_counter!(MACHINE_CALLS, "Machines' calls by call and result");

@@ -59,27 +59,27 @@ codes! {
     MalformedJson "malformed-json" 400 "The body is not one JSON object",
     UnknownField "unknown-field" 400 "The body has a field that this call does not know",
     MissingField "missing-field" 400 "A field is missing",
-    InvalidField "invalid-field" 400 "A field or parameter has a value it cannot have",
+    InvalidField "invalid-field" 400 "A field or parameter has an invalid value",
     ExclusiveFields "exclusive-fields" 400 "Fields that exclude each other were sent together",
     RequestTooLarge "request-too-large" 413 "The request or a field of it is too large",
     RequestTimeout "request-timeout" 408 "The body did not arrive in time",
     UnsupportedMediaType "unsupported-media-type" 415 "The body is not marked as JSON",
     Unauthenticated "unauthenticated" 401 "The request carries no valid credentials",
     Forbidden "forbidden" 403 "The credentials do not allow this",
-    NotFound "not-found" 404 "There is no such thing, or it is not yours",
-    MethodNotAllowed "method-not-allowed" 405 "This address does not take this method",
-    Conflict "conflict" 409 "Somebody else changed this meanwhile",
+    NotFound "not-found" 404 "Not found, or not yours",
+    MethodNotAllowed "method-not-allowed" 405 "This path does not allow this method",
+    Conflict "conflict" 409 "Conflict with a concurrent change",
     RateLimited "rate-limited" 429 "Too many requests",
-    Quota "quota" 403 "The zone holds as much as it may",
+    Quota "quota" 403 "The zone has reached a limit",
     // The certificate.
     CertificateMalformed "certificate-malformed" 422 "The certificate cannot be read",
     CertificateExpired "certificate-expired" 422 "A certificate of the chain has expired",
     CertificateNotYetValid "certificate-not-yet-valid" 422 "A certificate of the chain is not valid yet",
-    CertificateIsCa "certificate-is-ca" 422 "The first certificate is an authority's",
+    CertificateIsCa "certificate-is-ca" 422 "The first certificate is a CA certificate",
     CertificatePurpose "certificate-purpose" 422 "The certificate is not for a TLS server",
     CertificateStored "certificate-stored" 409 "This certificate is stored already",
     ChainTooLong "chain-too-long" 422 "The chain is too long",
-    ChainOrder "chain-order" 422 "The certificates of the chain do not follow each other",
+    ChainOrder "chain-order" 422 "The certificates of the chain are out of order",
     ChainSignature "chain-signature" 422 "A certificate is not signed by the next one",
     UnsupportedSignature "unsupported-signature" 422 "A certificate is signed in a way that clients refuse",
     NoHostnames "no-hostnames" 422 "The certificate names no hostname",
@@ -91,7 +91,7 @@ codes! {
     KeyEncrypted "key-encrypted" 422 "The private key is encrypted",
     KeyMismatch "key-mismatch" 422 "The private key does not belong to the certificate",
     KeyTooSmall "key-too-small" 422 "The key is too small",
-    UnsupportedKey "unsupported-key" 422 "Keys of this kind are not taken",
+    UnsupportedKey "unsupported-key" 422 "Keys of this kind are not supported",
     KeyRequired "key-required" 422 "This change needs the private key again",
     // Policies.
     PolicySyntax "policy-syntax" 422 "The policy cannot be read",
@@ -104,13 +104,13 @@ codes! {
     // Zones.
     ZoneOverlap "zone-overlap" 409 "The domain overlaps with another zone's",
     DomainMalformed "domain-malformed" 422 "A zone cannot own this domain",
-    ZoneInUse "zone-in-use" 409 "Keys of the zone stand in the way",
+    ZoneInUse "zone-in-use" 409 "Keys of the zone prevent this change",
     // Machines.
     RequestUnusable "certificate-request" 422 "The certificate signing request cannot be used",
     MachineUnknown "machine-unknown" 404 "The inventory has no such machine, or it is not enrolled",
     MachineRevoked "machine-revoked" 403 "The machine was revoked",
-    RotationNeeded "rotation-needed" 409 "The machine's keys say something else, which only a rotation changes",
-    TooMany "too-many" 422 "One change cannot do this to so many",
+    RotationNeeded "rotation-needed" 409 "The machine's keys have other attributes, which only a rotation changes",
+    TooMany "too-many" 422 "Too many items for one change",
     LastHolders "last-holders" 409 "A key would be held by no data centre",
     Sealed "sealed" 503 "The system secret keys are sealed",
     // Rotations.
@@ -275,7 +275,7 @@ pub fn pointer(field: &str) -> String {
 /// Logs an internal error, and returns its problem.
 pub fn internal(what: &'static str, error: &dyn std::fmt::Display) -> Problem {
     tracing::error!(%error, "{what}");
-    Problem::new(Code::Internal, "The authority failed; its log says more under the request's id.")
+    Problem::new(Code::Internal, "The authority failed; its log has details under the request's id.")
 }
 
 /// `not-found`: the same answer for an object that does not exist and for one of another customer.
@@ -295,7 +295,7 @@ mod tests {
     const PAGE: &str = include_str!("../../docs/errors.md");
 
     #[test]
-    fn a_problem_says_what_where_and_what_to_do() {
+    fn a_problem_has_a_cause_a_location_and_a_hint() {
         let problem = Problem::new(Code::KeyMismatch, "It is another one's.")
             .at("/private_key")
             .hint("Send the key that the request for the certificate was made with.")
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_error_keeps_its_own_code_and_place() {
+    fn a_policy_error_keeps_its_own_code_and_position() {
         let text = "(region: EU) (not country: FR)";
         let schema = cinnabar_authority_api::Schema::default();
         let words = Vocabulary { schema: &schema, data_centers: &Default::default(), held: &|_| true };

@@ -126,7 +126,7 @@ pub async fn serve_seen(
     let prometheus = telemetry::install_metrics(&shutdown).map_err(failed)?;
     let tls = Tls::load_checked(&conf.tls, &conf.cluster, env.clock.clone(), None).map_err(config)?;
     if tls.identity().role != Role::Authority {
-        return Err(config(format!("tls.cert is of {}; role authority is needed", tls.identity())));
+        return Err(config(format!("tls.cert belongs to {}; role authority is needed", tls.identity())));
     }
     let Files { schema, inventory, .. } = Files::at_start(&conf)?;
     let customers =
@@ -172,7 +172,7 @@ pub async fn serve_seen(
     }
     serve_callers(&app, (ca, renewals), ports, progress, &shutdown)?;
     let _ = serving.send_replace(Ok(String::new()));
-    tracing::info!(version = build.version, cluster = %app.conf.cluster, "the authority serves");
+    tracing::info!(version = build.version, cluster = %app.conf.cluster, "the authority is serving");
     until_asked(&app, &asked, &mut hangup, https).await;
     finish(shutdown).await
 }
@@ -196,7 +196,11 @@ async fn bootstrap(
 /// The issuer's process, if the configuration names one. Then its keys must not be in this process's folder.
 fn issuer_of(conf: &AuthorityConfig, custody: &Custody) -> Result<Option<Arc<Remote>>, ProcessError> {
     if *custody.cluster() != conf.cluster {
-        return Err(config(format!("cluster: is {}, the keys in data_dir are of {}", conf.cluster, custody.cluster())));
+        return Err(config(format!(
+            "cluster: is {}, the keys in data_dir belong to {}",
+            conf.cluster,
+            custody.cluster()
+        )));
     }
     let has_its_keys = custody.has(Secret::Ca) || !custody.generations().map_err(config)?.is_empty();
     match &conf.issuer {
@@ -222,7 +226,7 @@ fn open_issuer(
         return Ok((Keys::Elsewhere(remote), Arc::new(certifier)));
     }
     tracing::warn!(
-        "this process has the system secret keys and customers' keys: `cinnabar-authority split` parts them"
+        "this process has the system secret keys and customers' keys: `cinnabar-authority split` separates them"
     );
     let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
@@ -541,10 +545,10 @@ fn check_health(app: &Arc<App>, health: &Health, progress: watch::Receiver<Optio
     health.check_ready("store", move || {
         guard.check().map_err(|replaced| replaced.to_string())?;
         let progress = progress.borrow();
-        let found = progress.as_ref().ok_or("no voter was heard yet")?;
+        let found = progress.as_ref().ok_or("no contact with a voter yet")?;
         let silent_ms = clock.unix_ms().saturating_sub(found.checkpoint.unix_ms);
         if u128::from(silent_ms) > STORE_SILENT_MAX.as_millis() {
-            return Err(format!("the last word of a voter is {} s old", silent_ms / 1_000));
+            return Err(format!("last contact with a voter was {} s ago", silent_ms / 1_000));
         }
         Ok(format!("at entry {}", found.checkpoint.index))
     });

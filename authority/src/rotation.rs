@@ -99,7 +99,7 @@ impl Rotations {
             let fault = done.as_ref().err().cloned();
             let before = std::mem::replace(&mut *self.fault.lock(), fault.clone());
             if let Some(problem) = fault.filter(|problem| before.as_ref() != Some(problem)) {
-                tracing::warn!(problem = problem.detail(), "the rotation does not go on; it is tried again");
+                tracing::warn!(problem = problem.detail(), "the rotation cannot continue; retrying");
             }
             if !matches!(done, Ok(true)) {
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -137,7 +137,7 @@ impl Rotations {
         if progress.next == Next::Finish
             && let Err(error) = self.others.end(self.publisher.client()).await
         {
-            tracing::debug!(%error, "what processes heard of the rotation stays in the store");
+            tracing::debug!(%error, "cannot delete the rotation's shared reports from the store");
         }
         Ok(true)
     }
@@ -235,7 +235,7 @@ impl Rotations {
                 number = number.next().ok_or_else(no_number)?;
             }
             if number != generation {
-                return Err(Problem::new(Code::Conflict, "Another process has made this generation meanwhile."));
+                return Err(Problem::new(Code::Conflict, "Another process created this generation first."));
             }
             plan.put(System { generation, public_key: public_key.clone(), state: State::Prepared, mode });
             plan.put(rotation(generation, replaces));
@@ -246,7 +246,7 @@ impl Rotations {
             if !matches!(problem.code(), Code::Unavailable | Code::Internal) {
                 // A key that stays opens nothing: no record has its public key.
                 if let Err(left) = self.issuer.destroy_generation(generation).await {
-                    tracing::warn!(%generation, problem = left.detail(), "a secret key that is not needed stays");
+                    tracing::warn!(%generation, problem = left.detail(), "cannot delete an unused secret key");
                 }
             }
             return Err(problem);
@@ -258,7 +258,7 @@ impl Rotations {
     /// The active generation, if it may be replaced now.
     fn may_start<'a>(&self, directory: &'a Directory, because: &Because) -> Result<&'a System, Problem> {
         let under_way = |what: String| {
-            let hint = "`cinnabar rotate status` says what it waits for.";
+            let hint = "`cinnabar rotate status` shows what it waits for.";
             Problem::new(Code::RotationUnderWay, what).hint(hint)
         };
         if let Some(current) = directory.rotations().current() {
@@ -363,7 +363,7 @@ fn consequence(rotation: &RotationView) -> Option<String> {
              other machines sign for it. Those without a key of it are waited for in any case."
         ),
         _ => format!(
-            "Force gives no machine its new key. `cinnabar rotate exclude {first}` goes on without one: other machines \
+            "Force gives no machine its new key. `cinnabar rotate exclude {first}` continues without one: other machines \
              sign for it until it has fetched its key."
         ),
     })
@@ -391,7 +391,7 @@ fn sorted(because: Because) -> Result<Because, Problem> {
     match machines.len() {
         0 => Err(Problem::new(Code::InvalidField, "No machine is named.").at("/machines")),
         len if len > ROTATION_MACHINES_MAX => {
-            let detail = format!("{len} machines are named, one rotation takes {ROTATION_MACHINES_MAX}.");
+            let detail = format!("{len} machines are named, one rotation allows {ROTATION_MACHINES_MAX}.");
             Err(Problem::new(Code::TooMany, detail).at("/machines").hint("Replace the system keys as compromised."))
         }
         _ => Ok(Because::Machines(machines)),
@@ -460,7 +460,7 @@ fn apply(rotation: &mut Rotation, change: &Change, directory: &Directory) -> Res
             }
             if rotation.excluded.len() > ROTATION_MACHINES_MAX {
                 let detail = format!("A rotation excludes {ROTATION_MACHINES_MAX} machines at most.");
-                return Err(Problem::new(Code::TooMany, detail).hint("Revoke machines that are gone for good."));
+                return Err(Problem::new(Code::TooMany, detail).hint("Revoke permanently lost machines."));
             }
         }
     }

@@ -180,7 +180,7 @@ async fn answer(api: Arc<Api>, request: Request) -> Response {
     let work = tokio::spawn(serve(api, parts, body, found, client).instrument(span.clone()));
     let outcome = match work.await {
         Ok(outcome) => outcome,
-        Err(error) => Err(Refusal::from(span.in_scope(|| internal("a handler ended early", &error)))),
+        Err(error) => Err(Refusal::from(span.in_scope(|| internal("a handler was aborted", &error)))),
     };
     let response = answers::response(outcome, style, &id, head);
     let status = response.status().as_u16();
@@ -202,10 +202,10 @@ async fn serve(
     let (route, named) = match found {
         Found::Route(route, named) => (route, named),
         Found::WrongMethod(allow) => {
-            let detail = format!("This address takes {allow}.");
+            let detail = format!("This path allows {allow}.");
             return Err(Refusal::from(Problem::new(Code::MethodNotAllowed, detail)).allow(allow));
         }
-        Found::Nothing => return Err(Problem::new(Code::NotFound, "There is no such address.").into()),
+        Found::Nothing => return Err(Problem::new(Code::NotFound, "There is no such path.").into()),
     };
     if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > TARGET_BYTES_MAX) {
         let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
@@ -276,7 +276,7 @@ fn admit(
         }
     };
     match &caller {
-        Caller::Anonymous => Err(Problem::new(Code::Unauthenticated, "This address is not for everybody.").into()),
+        Caller::Anonymous => Err(Problem::new(Code::Unauthenticated, "This path needs credentials.").into()),
         _ if !route.allows(caller.kind()) => {
             let refused = Problem::new(Code::Forbidden, "Callers of this kind may not do this.");
             let is_for_operators = route.allows(Kind::Operator);

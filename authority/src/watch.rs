@@ -201,7 +201,7 @@ impl Alarms {
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.policies.iter().map(WeakPolicy::line).collect();
         if self.weak > self.policies.len() {
-            lines.push(format!("{} policies more lost holders.", self.weak - self.policies.len()));
+            lines.push(format!("{} more policies lost holders.", self.weak - self.policies.len()));
         }
         lines.extend(self.about_machines());
         lines.extend(self.ending.line());
@@ -219,8 +219,8 @@ impl Alarms {
         }
         let command = self.lost.rotation();
         if self.changed > 0 {
-            let machines = count(self.changed, "machine has keys that say", "machines have keys that say");
-            lines.push(format!("{machines} something else than the inventory. Run `{command}`."));
+            let machines = count(self.changed, "machine has keys that differ", "machines have keys that differ");
+            lines.push(format!("{machines} from the inventory. Run `{command}`."));
         } else if self.lost.policies > 0 {
             let policies = count(self.lost.policies, "policy", "policies");
             lines
@@ -285,7 +285,7 @@ impl Watch {
                 let (this, begun) = (self.clone(), self.clock.now());
                 // Runs outside the asynchronous threads. An evaluation that panics is repeated later.
                 if let Err(error) = blocking(move || this.look()).await {
-                    tracing::error!(%error, "the policies in use were not looked at");
+                    tracing::error!(%error, "cannot check the policies in use");
                 }
                 last = self.clock.now();
                 (seen, pause) = (Some(changes), last.duration_since(begun) * SHARE);

@@ -22,7 +22,7 @@ fn told(output: &Output) -> String {
 }
 
 #[test]
-fn a_system_is_made_once_and_issues_certificates_to_who_has_the_passphrase() {
+fn a_system_is_made_once_and_issues_certificates_only_with_the_passphrase() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     for (name, text) in [("passphrase", "a long passphrase\n"), ("other", "another passphrase\n")] {
@@ -32,7 +32,7 @@ fn a_system_is_made_once_and_issues_certificates_to_who_has_the_passphrase() {
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase"];
     assert_eq!(run(at, &init).status.code(), Some(0));
     let again = run(at, &init);
-    assert!(again.status.code() == Some(1) && told(&again).contains("something already"), "{}", told(&again));
+    assert!(again.status.code() == Some(1) && told(&again).contains("already exists"), "{}", told(&again));
 
     let issue = |passphrase, role| {
         let args = ["issue", "--dir", "keys", "--role", role, "--name", "v1", "--out", "certs/v1", "--passphrase-file"];
@@ -78,7 +78,7 @@ fn one_plan_becomes_a_folder_for_each_host_and_the_cas_key_is_in_none() {
     assert!(made.status.success(), "{}", told(&made));
     assert!(steps.contains("cinnabar cluster init core-1.example.com:7410 core-2.example.com:7410"), "{steps}");
     let again = run(at, &[&bootstrap[..], &["passphrase"]].concat());
-    assert!(again.status.code() == Some(1) && told(&again).contains("something already"), "{}", told(&again));
+    assert!(again.status.code() == Some(1) && told(&again).contains("already exists"), "{}", told(&again));
     assert_eq!(fs::read_dir(at).unwrap().count(), 3, "plan, passphrase and the new folder");
 
     let ca = fs::read_to_string(at.join("hosts/operators/alice/ca.pem")).unwrap();

@@ -165,7 +165,7 @@ fn start_signing(
     let local = bind_local(&conf.local.socket)?;
     replica.shutdown().spawn(async move {
         if let Err(error) = here.start(peers, local).await {
-            tracing::error!(error = %error.message, "this process ends");
+            tracing::error!(error = %error.message, "exiting");
             threads::exit(i32::from(error.code));
         }
     });
@@ -224,7 +224,7 @@ async fn open_directory(
 /// Refuses settings that are allowed in demonstrations only.
 fn refuse_demo_only(conf: &EdgeConfig) -> Result<(), ProcessError> {
     let refused = |field: &str| {
-        let problem = "is for demonstrations; this system's signed record says that it is none";
+        let problem = "is for demonstrations; the signed system record is not in mode demo";
         Err(config(format!("{field}: {problem}")))
     };
     if conf.machine.insecure_machine_key {
@@ -251,7 +251,7 @@ fn check_health(health: &Health, begun: &Begun, limits: Staleness) {
     health.check_ready("policies", move || {
         let keyring = &known.get().ok_or(READING)?.1;
         let open = keyring.open_policies();
-        if keyring.has_looked() { Ok(format!("{open} open")) } else { Err(format!("{open} open, others to come")) }
+        if keyring.has_looked() { Ok(format!("{open} open")) } else { Err(format!("{open} open, more pending")) }
     });
 }
 

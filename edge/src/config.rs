@@ -142,7 +142,7 @@ impl EdgeConfig {
                 );
             }
             (Some(_), true) => {
-                return invalid("machine.insecure_machine_key", "excludes machine.sealing_key: take one of them out");
+                return invalid("machine.insecure_machine_key", "conflicts with machine.sealing_key: remove one");
             }
             _ => {}
         }
@@ -233,7 +233,7 @@ address = "authority:7100"
     }
 
     #[test]
-    fn the_least_is_enough_and_the_defaults_are_the_tables() {
+    fn a_minimal_config_loads_with_the_documented_defaults() {
         let conf: EdgeConfig = toml::from_str(LEAST).unwrap();
         conf.check().unwrap();
         assert_eq!((conf.staleness().head_max_ms, conf.staleness().remote_stale_max_ms), (259_200_000, 43_200_000));
@@ -244,7 +244,7 @@ address = "authority:7100"
     }
 
     #[test]
-    fn what_cannot_work_is_refused_and_the_field_named() {
+    fn an_invalid_config_is_refused_and_the_field_named() {
         assert_eq!(problem(|conf| conf.machine.sealing_key = None), "machine.sealing_key");
         let inside = |conf: &mut EdgeConfig| conf.machine.sealing_key = Some("/var/lib/cinnabar/key".into());
         assert_eq!(problem(inside), "machine.sealing_key");

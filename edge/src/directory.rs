@@ -128,7 +128,7 @@ pub enum Unusable {
     #[error("the authority signed another history than this machine's copy of the store has")]
     Forked,
     /// More records were refused than this machine can store.
-    #[error("more records were refused than this machine can remember: somebody writes the store anew")]
+    #[error("too many refused records to track: somebody is rewriting the store")]
     Overrun,
     /// This machine is revoked and may use no record.
     #[error("this machine is revoked")]

@@ -42,7 +42,7 @@ pub enum DistanceError {
     #[error("cannot read the distances: {0}")]
     Read(#[from] io::Error),
     /// The file has invalid content.
-    #[error("the distances are not as they should be: {0}")]
+    #[error("invalid distances: {0}")]
     Malformed(String),
     /// A round trip above the maximum.
     #[error("round trip to {data_center}: {micros} us, at most {}", DISTANCE_MAX.as_micros())]

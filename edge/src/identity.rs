@@ -131,7 +131,7 @@ impl Pins {
         let decoded = hex::decode_to_slice(&self.record_key, &mut bytes);
         // Only lower-case digits are accepted, so that each key has one spelling.
         if decoded.is_err() || hex::encode(bytes) != self.record_key {
-            return Err("record_key: not 64 hexadecimal digits in small letters".to_owned());
+            return Err("record_key: not 64 lower-case hexadecimal digits".to_owned());
         }
         RecordVerifyingKey::from_bytes(&bytes).map_err(|error| format!("record_key: {error}"))
     }
@@ -188,7 +188,7 @@ pub async fn follow_enrolment(key: Arc<TlsKey>, tls: Arc<Tls>, shutdown: Shutdow
         });
         let problem = looked.await.unwrap_or_else(|error| Err(error.to_string())).err().unwrap_or_default();
         if !problem.is_empty() && problem != told {
-            tracing::warn!(%problem, "this machine's key is not read again");
+            tracing::warn!(%problem, "cannot reload this machine's key");
         }
         told = problem;
     }
@@ -239,7 +239,7 @@ impl Identity {
                     Duration::from_millis(IDENTITY_LOOK_MS)
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "this machine's certificate is not renewed; it is tried again");
+                    tracing::warn!(%error, "cannot renew this machine's certificate; retrying");
                     backoff.next_delay()
                 }
             };

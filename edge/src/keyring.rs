@@ -52,7 +52,7 @@ pub enum NotHere {
     NoKey,
     /// The policy's key is not encrypted for any generation of which this machine has a key. Other machines may have
     /// one.
-    #[error("the policy's key is encrypted for no generation that this machine has a key of")]
+    #[error("this machine has no key of any generation that the policy's key is encrypted for")]
     NoCiphertext,
     /// The key cannot be decrypted, or does not match the certificate.
     #[error("the key is refused: {0}")]
@@ -360,7 +360,7 @@ impl Keyring {
                     // The ciphertext may still arrive.
                     Ok(_) | Err(NotHere::NoCiphertext) => {}
                     Err(error) => {
-                        tracing::warn!(%error, policy = %policy.record.id.0, "a policy's key is not opened");
+                        tracing::warn!(%error, policy = %policy.record.id.0, "cannot open a policy's key");
                     }
                 }
             });
@@ -427,7 +427,7 @@ fn unwrap(
     let key = SigningKey::from_pkcs8(pkcs8.expose(), record.key_type).map_err(rejected)?;
     let spki = key.public_key_der().map_err(rejected)?;
     if digest(&SHA256, &spki).as_ref() != record.spki_sha256 {
-        return Err(NotHere::Rejected("it is another key than the certificate's".to_owned()));
+        return Err(NotHere::Rejected("it does not match the certificate".to_owned()));
     }
     Ok(Arc::new(key))
 }

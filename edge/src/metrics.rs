@@ -63,7 +63,7 @@ pub fn describe() {
     describe_gauge!(TRUSTED, "1 while a signed head covers the copy of the store and none contradicts it");
     describe_gauge!(REFUSED, "Keys whose records are refused now");
     describe_gauge!(POLICIES_OPEN, "Policies whose keys are open");
-    describe_gauge!(INSECURE, "1 while the attribute keys lie in a plain file");
+    describe_gauge!(INSECURE, "1 while the attribute keys are in a plain file");
     describe_counter!(REPORTS, "Reports to the authority");
     for result in ["sent", "failed"] {
         counter!(REPORTS, "result" => result).increment(0);

@@ -74,7 +74,7 @@ impl Reports {
             };
             metrics::reported(sent.is_ok());
             if let Some(error) = news(&mut told, sent) {
-                tracing::warn!(%error, "the authority did not take a report, or not all of it");
+                tracing::warn!(%error, "the authority did not accept all of a report");
             }
             tokio::select! {
                 () = shutdown.wait() => return,
@@ -114,7 +114,7 @@ mod tests {
     use crate::keyring::MachineKeys;
 
     #[test]
-    fn a_failure_is_told_once_and_another_one_too() {
+    fn each_distinct_failure_is_reported_once() {
         let mut told = None;
         let away = || Err(ClientError::Unreachable("no answer in time".to_owned()));
         let refused = || Err(ClientError::Refused { code: "forbidden".to_owned(), message: "another host".to_owned() });
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_keeps_the_contract_whatever_the_router_says() {
+    async fn a_report_stays_within_its_bounds_for_any_router_state() {
         let mut world = World::new(Mode::Production);
         world.store.cover();
         let directory = world.store.directory(None);

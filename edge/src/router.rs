@@ -245,11 +245,11 @@ impl Router {
             self.latency.requested(&target.data_center, attempted.took, self.env.clock.now());
         }
         if code == Some(RefusalCode::NotPermitted) {
-            tracing::warn!(peer = %target.machine, "a machine that should hold a key says that it may not sign");
+            tracing::warn!(peer = %target.machine, "a machine that should hold a key refused to sign");
         }
         if attempted.ejected {
             self.metrics.ejections.increment(1);
-            tracing::warn!(peer = %target.machine, data_center = %target.data_center, result, "a peer is left alone");
+            tracing::warn!(peer = %target.machine, data_center = %target.data_center, result, "ejected a failing peer");
         }
         (attempted.answer, attempted.took)
     }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_every_change_once_or_is_told_that_they_are_gone() {
+    fn a_reader_gets_every_change_once_or_learns_that_it_missed_some() {
         let ring = ChangeRing::new(10);
         assert_eq!(ring.after(9, 8), After::Gone { oldest: 10 });
         ring.push(vec![entry(11, 1), entry(13, 1)], 14);

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn large_writes_between_two_looks_leave_the_reserve() {
+    fn large_writes_between_two_checks_leave_the_reserve() {
         let room = 100 * MIB;
         let (disk, free) = disk(DISK_RESERVE_BYTES + room);
         assert!(!disk.look().unwrap());

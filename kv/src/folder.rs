@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_one_nodes_for_good() {
+    fn a_folder_belongs_to_one_node_permanently() {
         let owners = ["voter/a", "replica/a", "edge/a"];
         for owner in owners {
             let folder = tempfile::tempdir().unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_an_earlier_version_is_known_by_what_is_in_it() {
+    fn a_folder_of_an_earlier_version_is_recognised_by_its_contents() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         fs::write(dir.join(ASSIGNMENT_FILE), "its id").unwrap();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_a_voter_without_an_id_is_still_anybodys() {
+    fn the_folder_of_a_voter_without_an_id_is_still_unclaimed() {
         let folder = tempfile::tempdir().unwrap();
         claimed(folder.path(), "voter/a").unwrap();
         // The state after an interrupted assignment.

@@ -40,7 +40,7 @@ pub enum ReadError {
     #[error("this node has no verified state yet: it is waiting for its first snapshot or log")]
     NoState,
     /// The node's state had a wrong hash; the node is fetching another one.
-    #[error("this node's state does not agree with the signed state hash; it is fetching another")]
+    #[error("this node's state does not match the signed state hash; it is fetching another")]
     Wrong,
     /// The key is empty or too long.
     #[error("a key has 1 to {KEY_BYTES_MAX} bytes, this one {0}")]
@@ -136,7 +136,7 @@ fn unnamed(dir: &Path) -> io::Result<StoreError> {
         let text = text.trim();
         !text.is_empty() && !text.starts_with(STATE_PREFIX) && text.bytes().all(|byte| byte.is_ascii_graphic())
     });
-    let problem = format!("{CURRENT_FILE} names no state that is there");
+    let problem = format!("{CURRENT_FILE} points to a missing state");
     Ok(match text {
         Some(_) => StoreError::Newer { what: dir.display().to_string(), problem },
         None => damaged(problem),
@@ -409,7 +409,7 @@ impl Local {
             None => Ok(()),
         });
         if let Err(error) = named {
-            tracing::error!(%error, "a restart of this node would serve a state that was found wrong");
+            tracing::error!(%error, "a restart of this node would serve a state that failed verification");
         }
     }
 
@@ -504,7 +504,7 @@ impl CheckpointFile {
         let read = read();
         if let Err(problem) = &read {
             let path = path.display();
-            tracing::error!(%problem, %path, "the newest checkpoint is damaged: the state on this disk takes its place");
+            tracing::error!(%problem, %path, "the newest checkpoint is damaged: using the state on this disk instead");
         }
         Ok(read.ok())
     }

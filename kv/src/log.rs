@@ -250,7 +250,7 @@ fn open_segments(dir: &Path, purged: LogPoint, durable: u64) -> Result<(VecDeque
             return Err(LogError::Damaged { index: *first, segment: path, offset: 0 });
         }
         if opened.torn_bytes > 0 {
-            tracing::warn!(bytes = opened.torn_bytes, after = opened.last.index, "cut a torn tail from the log");
+            tracing::warn!(bytes = opened.torn_bytes, after = opened.last.index, "truncated a torn log tail");
             let cut = opened.segment.file.set_len(opened.segment.bytes).and_then(|()| opened.segment.file.sync_all());
             cut.map_err(|error| LogError::io("cut", &path, error))?;
         }
@@ -322,7 +322,7 @@ impl Log {
     fn send(&self, job: Job) {
         if let Err(SendError(job)) = self.shared.jobs.send(job) {
             // The thread panicked: otherwise it outlives every sender.
-            (job.into_done())(Err(io::Error::other("the log's thread is gone")));
+            (job.into_done())(Err(io::Error::other("the log thread has exited")));
         }
     }
 

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_thinned_and_survive_a_restart() {
+    fn milestones_are_thinned_and_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let milestones = Milestones::open(Some(dir.path()), 0).unwrap();
         for index in 1..=2000 {

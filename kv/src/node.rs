@@ -201,7 +201,7 @@ pub fn log_options(metrics: &Metrics, sync_appends: bool) -> LogOptions {
         // The state may be ahead of the log (`Node::open_log`), so its index does not show what the log has synced.
         durable: 0,
         on_fatal: Box::new(|error| {
-            tracing::error!(%error, "the log's disk failed: this process ends");
+            tracing::error!(%error, "the log's disk failed: exiting");
             exit(EXIT_DISK);
         }),
         on_sync: Box::new(move |sync| {
@@ -387,11 +387,11 @@ impl Node {
         if log.last().index >= applied.index {
             return Ok(log);
         }
-        tracing::warn!(log = log.last().index, state = applied.index, "the log ends before the state: it begins anew");
+        tracing::warn!(log = log.last().index, state = applied.index, "the log ends before the state: resetting it");
         let (done, purged) = tokio::sync::oneshot::channel();
         log.purge(applied, Box::new(move |result| drop(done.send(result))));
         let folder = |error| NodeError::Folder { path: dir.to_owned(), error };
-        purged.await.map_err(|_| folder(io::Error::other("the log's thread has ended")))?.map_err(folder)?;
+        purged.await.map_err(|_| folder(io::Error::other("the log thread has exited")))?.map_err(folder)?;
         Ok(log)
     }
 
@@ -402,7 +402,7 @@ impl Node {
             if full {
                 tracing::error!("the disk is nearly full: writes are refused until there is room");
             } else {
-                tracing::info!("there is room on the disk again");
+                tracing::info!("disk space is available again");
             }
         }
     }
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_ends_before_its_state_begins_anew_after_it() {
+    async fn a_log_that_ends_before_its_state_is_reset_to_follow_it() {
         let dir = tempfile::tempdir().unwrap();
         let (local, last) = state(dir.path());
         let log_dir = dir.path().join("log");

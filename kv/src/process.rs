@@ -153,7 +153,7 @@ fn check_health(node: &Arc<Node>, health: &Health) {
     let leader = node.clone();
     health.check_ready("leader", move || match leader.core().and_then(|core| core.voter.as_ref()) {
         Some(voter) if voter.leader().is_none() => Err("no leader is known".to_owned()),
-        Some(voter) if !voter.is_in_touch() => Err("no word from the leader, or from a quorum".to_owned()),
+        Some(voter) if !voter.is_in_touch() => Err("no contact with the leader or a quorum".to_owned()),
         Some(voter) => Ok(voter.leader().map_or(String::new(), |(_, node)| node.name)),
         None => Ok("not a voter".to_owned()),
     });
@@ -186,7 +186,7 @@ fn serve(started: Started) -> (Arc<Node>, Shutdown) {
             hangup.recv().await;
             let tls = tls.clone();
             match blocking(move || tls.reload()).await {
-                Ok(Ok(outcome)) => tracing::info!(?outcome, "certificates looked at again"),
+                Ok(Ok(outcome)) => tracing::info!(?outcome, "certificate files checked"),
                 Ok(Err(error)) => tracing::error!(%error, "new certificates refused, the old ones stay in use"),
                 Err(_) => {}
             }
@@ -213,7 +213,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
         match blocking(move || local.state().sync()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "the state's disk failed: this process ends");
+                tracing::error!(%error, "the state's disk failed: exiting");
                 exit(EXIT_DISK);
             }
             Err(_) => continue,
@@ -221,7 +221,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
         if let Some(reason) = core.voter.as_ref().and_then(|voter| voter.ended())
             && !node.shutdown.is_triggered()
         {
-            tracing::error!(%reason, "the Raft core ended: this process ends");
+            tracing::error!(%reason, "the Raft core ended: exiting");
             exit(EXIT_DISK);
         }
         turn += 1;
@@ -231,7 +231,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
             if let Some(voter) = &core.voter
                 && let Err(error) = voter.purge(log_keep_bytes).await
             {
-                tracing::error!(%error, "the Raft core failed: this process ends");
+                tracing::error!(%error, "the Raft core failed: exiting");
                 exit(EXIT_DISK);
             }
             if let Some(replica) = &core.replica {
@@ -246,7 +246,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
 fn watch_disk(node: &Node, core: &Core) {
     match node.disk.look() {
         Ok(full) => node.set_disk_full(full),
-        Err(error) => tracing::warn!(%error, "cannot measure the disk"),
+        Err(error) => tracing::warn!(%error, "cannot read free disk space"),
     }
     if node.disk.is_scarce() {
         core.log.release_holds();
@@ -284,7 +284,7 @@ fn gauges(node: &Arc<Node>, core: &Arc<Core>, leader_seen: &mut String, turn: u6
 
 async fn finish(node: Arc<Node>, shutdown: Shutdown) -> Result<(), ProcessError> {
     if let Drained::TimedOut { left } = shutdown.drain().await {
-        tracing::warn!(left, "tasks were cut at shutdown");
+        tracing::warn!(left, "tasks aborted at shutdown");
     }
     if let Some(core) = node.core().cloned() {
         if let Some(voter) = &core.voter {
@@ -361,7 +361,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
     let local = match open() {
         Err(error) if error.is_damage() => {
             let path = state_dir.display();
-            tracing::error!(%error, %path, "the state on this disk is damaged: it is removed, another is fetched");
+            tracing::error!(%error, %path, "the state on this disk is damaged: removing it and fetching a snapshot");
             remove_folder(&state_dir)?;
             open().map_err(failed)?
         }
@@ -371,7 +371,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
     let log = match open_log() {
         Err(error @ (LogError::Damaged { .. } | LogError::Gap { .. })) => {
             let path = log_dir.display();
-            tracing::error!(%error, %path, "the log on this disk is damaged: it is removed and begins after the state");
+            tracing::error!(%error, %path, "the log on this disk is damaged: resetting it to start after the state");
             remove_folder(log_dir)?;
             open_log().map_err(failed)?
         }
@@ -384,7 +384,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
     tracing::warn!(
         state = local.applied_index(),
         log = log.purged().index,
-        "the log begins after the state: it is removed"
+        "the log begins after the state: removing it"
     );
     drop(log);
     remove_folder(log_dir)?;
@@ -513,7 +513,7 @@ impl EmbeddedReplica {
         tokio::select! {
             end = following => {
                 if let Err(TailEnd::Own(problem)) = end {
-                    tracing::error!(%problem, "this node's disk failed: this process ends");
+                    tracing::error!(%problem, "this node's disk failed: exiting");
                     exit(EXIT_DISK);
                 }
             }

@@ -81,13 +81,13 @@ impl Default for Timing {
 #[non_exhaustive]
 pub enum RaftProblem {
     /// Another voter leads, or none does.
-    #[error("this voter does not lead; the leader is {}", .0.as_ref().map_or("not known", |(_, node)| &node.name))]
+    #[error("this voter is not the leader; the leader is {}", .0.as_ref().map_or("not known", |(_, node)| &node.name))]
     NotLeader(Option<(NodeId, Node)>),
     /// No answer from a quorum in time: the write may still be applied.
     #[error("no quorum within {0} ms; the write may still be applied, ask again with the same sequence")]
     NoQuorum(u64),
     /// A voter that is no longer a member, or never was one, forwarded a request.
-    #[error("voter {0} is not a member of the cluster: the leader takes nothing from it")]
+    #[error("voter {0} is not a member of the cluster: the leader refuses its requests")]
     NotMember(NodeName),
     /// A change of membership that cannot be done.
     #[error("{0}")]
@@ -348,11 +348,11 @@ impl Voter {
         }
         for id in gone.into_iter().filter(|_| retain) {
             if let Err(problem) = self.await_entry(id, changed.log_id, u64::MAX, Some(FAREWELL_WAIT)).await {
-                tracing::info!(%problem, id, "a removed voter has not heard of its removal");
+                tracing::info!(%problem, id, "cannot notify a voter of its removal");
             }
             self.remove_learner(id).await.map_err(|problem| {
                 RaftProblem::Membership(format!(
-                    "node {id} votes no more and is still a member: remove it again: {problem}"
+                    "node {id} no longer votes but is still a member: remove it again: {problem}"
                 ))
             })?;
         }
@@ -448,7 +448,7 @@ impl Voter {
         // A core that panicked reports nothing, but its end of the channel is closed.
         while let Some(changed) = metrics.changed().now_or_never() {
             if changed.is_err() {
-                return Some("its task is gone".to_owned());
+                return Some("its task exited".to_owned());
             }
         }
         metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string)

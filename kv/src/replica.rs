@@ -75,13 +75,13 @@ pub enum TailEnd {
     #[error("cut off from the cluster: no newer checkpoint for {0} ms")]
     CutOff(u64),
     /// The upstream sent data that failed verification.
-    #[error("not believed: {0}")]
+    #[error("rejected: {0}")]
     Disbelieved(#[from] Disbelief),
     /// This node's state hash does not match the signed one.
-    #[error("the state at entry {0} does not come out as signed")]
+    #[error("state hash mismatch at entry {0}")]
     WrongState(u64),
     /// A better upstream answers again.
-    #[error("going back to an upstream that comes first")]
+    #[error("returning to a preferred upstream")]
     Better,
     /// A snapshot was unusable.
     #[error(transparent)]
@@ -457,7 +457,7 @@ impl Replica {
                 TailEnd::Upstream(status) if !fetched && matches!(status.code(), Code::OutOfRange | Code::DataLoss) => {
                     if status.code() == Code::DataLoss {
                         self.metrics.alarm.set(1.0);
-                        tracing::error!(upstream = %address, %status, "an upstream has another log");
+                        tracing::error!(upstream = %address, %status, "an upstream's log has diverged");
                     }
                     fetched = true;
                     if let Err(end) = self.fetch(client).await {
@@ -544,15 +544,15 @@ impl Replica {
                 self.metrics.frame(why.reason());
                 if why.is_alarm() {
                     self.metrics.alarm.set(1.0);
-                    tracing::error!(%why, "a frame is not believed");
+                    tracing::error!(%why, "rejected a frame");
                 } else {
-                    tracing::warn!(%why, "a frame is not believed");
+                    tracing::warn!(%why, "rejected a frame");
                 }
             }
             Err(TailEnd::WrongState(index)) => {
                 self.metrics.frame("state");
                 self.metrics.alarm.set(1.0);
-                tracing::error!(index, "the state does not come out as signed: it is no longer served");
+                tracing::error!(index, "state hash mismatch: the state is no longer served");
             }
             Err(_) => {}
         }

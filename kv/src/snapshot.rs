@@ -341,7 +341,7 @@ impl Source {
             let expected = *self.hasher.finalize().as_bytes();
             let mut found = Vec::new();
             self.inner.by_ref().take(33).read_to_end(&mut found)?;
-            return if found == expected { Ok(None) } else { Err(self.damaged("its hash does not hold")) };
+            return if found == expected { Ok(None) } else { Err(self.damaged("hash mismatch")) };
         }
         let mut head = [0; 14];
         self.take(&mut head)?;

@@ -121,8 +121,8 @@ const OVERWRITE_MEMORY_BYTES_MAX: u64 = 160 * MIB;
 const OVERWRITE_DISK_BYTES_MAX: u64 = 140 * MIB;
 
 #[test]
-fn what_is_written_again_and_again_neither_stays_in_memory_nor_on_disk() {
-    let test = "what_is_written_again_and_again_neither_stays_in_memory_nor_on_disk";
+fn overwritten_values_stay_neither_in_memory_nor_on_disk() {
+    let test = "overwritten_values_stay_neither_in_memory_nor_on_disk";
     let Some(_) = child(test, PathBuf::new) else { return };
     let dir = tempfile::tempdir().unwrap();
     let engine: Arc<dyn Engine> = Arc::new(SledEngine::open(&dir.path().join("engine"), 16 * MIB).unwrap());

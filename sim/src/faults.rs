@@ -130,8 +130,8 @@ fn search(args: &FaultsArgs, planted: Option<Defect>) -> anyhow::Result<()> {
         (failed, Some(defect)) => found(defect, failed, options),
         (Some((input, failure)), None) => report(input, failure, options),
         (None, None) => {
-            ensure!(2 * sum.say_little < sum.histories, "hardly anybody was answered, so hardly anything was seen");
-            println!("every promise was kept");
+            ensure!(2 * sum.say_little < sum.histories, "too few requests were answered for a meaningful run");
+            println!("all invariants held");
             Ok(())
         }
     }
@@ -202,5 +202,5 @@ fn report(input: Input, failure: Failure, options: Options<'_>) -> anyhow::Resul
     if shortest.config.edges > 0 {
         println!("with an authority, a history differs a little each time: repeat it several times");
     }
-    bail!("a promise was broken")
+    bail!("invariant violated")
 }

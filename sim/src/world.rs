@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_that_all_runs_can_be_typed() {
+    fn every_command_that_all_runs_parses() {
         for words in ALL {
             Typed::try_parse_from(words).unwrap();
         }

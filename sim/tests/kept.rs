@@ -11,7 +11,7 @@ fn simulate(args: &[&str]) {
 }
 
 #[test]
-fn what_once_failed_is_mended() {
+fn inputs_that_once_failed_now_pass() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept");
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_leaves_out_what_no_row_has() {
+    fn a_table_omits_empty_columns() {
         let rows = [
             serde_json::json!({ "id": "a", "report": { "at_ms": 90 }, "issued": [], "address": "" }),
             serde_json::json!({ "id": "bcd", "report": null, "issued": [], "address": "" }),

@@ -61,7 +61,7 @@ pub async fn run(command: Command, connect: &Connect, format: Format) -> Result<
             let key = Key::new(name.into_bytes()).map_err(|error| error.to_string())?;
             match connection.write(Vec::new(), vec![Op::Put { key, value }]).await {
                 Ok(WriteOutcome::Written { .. }) => Ok(()),
-                Ok(WriteOutcome::Unmet { .. }) => Err("a put without conditions was not done".to_owned()),
+                Ok(WriteOutcome::Unmet { .. }) => Err("an unconditional put was not applied".to_owned()),
                 Err(error) => Err(error.to_string()),
             }
         }

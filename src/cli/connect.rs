@@ -108,7 +108,7 @@ impl Connect {
     fn client_over_tls(&self, roles: &'static [Role]) -> Result<Client, CliError> {
         if self.server.is_empty() {
             return Err(CliError::Usage(
-                "say which node to ask: --context with an operator's context (`cinnabar context list`), --server HOST:PORT \
+                "specify a node: --context with an operator's context (`cinnabar context list`), --server HOST:PORT \
                  with --ca, --cert and --key, or --socket PATH"
                     .to_owned(),
             ));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_is_made_of_flags_alone_and_whole() {
+    fn a_context_is_built_only_from_a_complete_set_of_flags() {
         let command = At::augment_args(Command::new("add"));
         assert!(command.get_arguments().all(|argument| argument.get_env().is_none()));
         let file = tempfile::NamedTempFile::new().unwrap();

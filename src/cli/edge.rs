@@ -100,7 +100,7 @@ impl Local {
     pub async fn answer<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, CliError> {
         let silent = |_| {
             CliError::Unreachable(format!(
-                "the edge node at {} does not answer: it is not ready; `curl http://ADMIN/readyz?verbose` says why \
+                "the edge node at {} does not answer: it is not ready; `curl http://ADMIN/readyz?verbose` shows why \
                  (ADMIN: replica.admin_listen in its configuration)",
                 self.socket.display()
             ))
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_no_edge_node_learns_where_it_was_looked_for() {
+    fn the_error_for_a_missing_edge_node_names_the_socket() {
         let local = Local { socket: "/nowhere/edge.sock".into() };
         let error = explain(&Explain { hostname: "a.example".to_owned(), local }, Format::Text).unwrap_err();
         assert!(matches!(error, CliError::Unreachable(_)), "{error}");

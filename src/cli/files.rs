@@ -97,7 +97,7 @@ impl Source {
         };
         let bytes = bytes.map_err(|error| fail(error.to_string()))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(fail(format!("longer than {FILE_BYTES_MAX} bytes, the most that is read")));
+            return Err(fail(format!("longer than the limit of {FILE_BYTES_MAX} bytes")));
         }
         Ok(bytes)
     }
@@ -153,14 +153,12 @@ impl Destination {
             return refuse("not the name of a file");
         }
         match path.symlink_metadata() {
-            Ok(metadata) if !metadata.is_file() => {
-                refuse("not a regular file, which is all that is written to; use `-` for standard output")
-            }
+            Ok(metadata) if !metadata.is_file() => refuse("not a regular file; use `-` for standard output"),
             Ok(_) if !force => Err(self.taken()),
             Ok(_) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => match folder_of(path).metadata() {
                 Ok(folder) if folder.is_dir() => Ok(()),
-                _ => refuse("its folder is not there: make it first"),
+                _ => refuse("its folder does not exist: create it first"),
             },
             Err(error) => Err(self.fail(&error)),
         }
@@ -198,7 +196,7 @@ impl Destination {
     }
 
     fn taken(&self) -> CliError {
-        let problem = "the file is there already; choose another name, or --force to overwrite it".to_owned();
+        let problem = "the file already exists; choose another name, or --force to overwrite it".to_owned();
         CliError::File { path: self.to_string(), problem }
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_date_has_its_distance_in_the_largest_unit_that_says_something() {
+    fn a_relative_date_uses_the_largest_useful_unit() {
         let now = 1_800_000_000;
         for (at, text) in [
             (now + 12 * 86_400 + 5, "2027-01-27 08:00 UTC, in 12 days"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_means_what_its_name_says() {
+    fn a_number_is_formatted_by_its_field_name() {
         for (name, number, text) in [
             ("behind_ms", json!(108), "108 ms"),
             ("head_age_ms", json!(12_300), "12.3 s"),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn nouns_follow_their_number() {
+    fn nouns_are_pluralised_by_count() {
         let texts = [(1, "machine"), (2, "policy"), (0, "key"), (3, "country")].map(|(n, noun)| count(n, noun));
         assert_eq!(texts, ["1 machine", "2 policies", "0 keys", "3 countries"]);
     }

@@ -162,7 +162,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
         }
     };
     if paths.is_empty() && issuer.is_some() {
-        return Err(CliError::Usage("say which certificates: --issuer has none of its own".to_owned()));
+        return Err(CliError::Usage("specify the certificates: --issuer has no default".to_owned()));
     }
     let named = |path: &PathBuf| {
         let cert = if path.is_file() { path.clone() } else { with_ending(path, ".pem") };
@@ -188,7 +188,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
     if issuer.is_none() {
         // While the cluster's CA is replaced, an operator trusts the new one from here on.
         if let (Err(error), Format::Text) = (ca::follow(&at.asker()?.0, &own).await, format) {
-            print_error(&format!("{} stays as it is: {error}\n", own.ca.display()));
+            print_error(&format!("{} is unchanged: {error}\n", own.ca.display()));
         }
     }
     let columns: &[&str] = &["identity", "certificate", "not_after"];

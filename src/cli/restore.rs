@@ -47,7 +47,7 @@ pub fn run(
         return print(format, &report, None);
     };
     let mut taken = take_restored_store(&authority, &store_id).inspect_err(|_| {
-        print_error("The voters have the new store, the authority has not taken it yet: repeat this command.\n");
+        print_error("The voters have the new store, the authority has not accepted it yet: repeat this command.\n");
     })?;
     let lost = taken["lost"].take();
     for field in ["number", "written_back", "lost_count"] {

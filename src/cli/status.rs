@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_has_its_name_and_says_why() {
+    fn a_silent_node_is_shown_with_name_and_reason() {
         let silent = |name: &str| json!({ "node": name, "role": "-", "health": "silent", "address": "h:1", "problem": "refused" });
         let text = text(&[silent("ams-1"), silent("")]);
         let expected = "NODE   ROLE  HEALTH  APPLIED  BEHIND  FED BY  ADDRESS  VERSION\n\

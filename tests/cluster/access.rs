@@ -39,7 +39,7 @@ fn every_call_has_a_row_and_every_row_a_call() {
 }
 
 #[test]
-fn every_call_by_every_credential_comes_out_as_the_tables_say() {
+fn every_call_by_every_credential_matches_the_tables() {
     let (system, page) = (System::start(), Page::read());
     let (ports, callers) = (system.ports(), system.callers());
     let (mut tried, mut wrong) = (0, Vec::new());

@@ -98,7 +98,7 @@ const DAYS: [Day; 8] = [
 const DAY: &str = "DAY";
 
 #[test]
-fn the_commands_of_the_page_end_its_bad_days() {
+fn the_documented_recovery_commands_work() {
     let mut desk = Desk::new();
     let id = desk.rig.upload("replaced", &[REPLACED], false, POLICY);
     desk.rig.upload("kept", &[HOST], false, POLICY);

@@ -56,7 +56,7 @@ fn await_health(cluster: &Cluster, name: &str, health: &str, bound: Duration) {
 }
 
 #[test]
-fn full_disks_refuse_writes_in_words_and_lose_none() {
+fn full_disks_refuse_writes_with_a_clear_error_and_lose_none() {
     let seed = seed(51);
     let Some((cluster, disks)) = on_small_disks(seed) else { return };
     cluster.operate("voter1", ["kv", "put", "operator/key", "kept"]).unwrap();

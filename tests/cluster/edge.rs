@@ -36,7 +36,7 @@ fn every_data_centre_serves_and_only_the_right_ones_hold_the_key() {
 }
 
 #[test]
-fn what_the_authority_did_not_say_is_not_used() {
+fn records_that_the_authority_did_not_sign_are_not_used() {
     let mut rig = EdgeRig::running(92, &["fra", "ams", "cdg"]);
     attacks::on_records(&mut rig);
     attacks::by_another_user(&rig);

@@ -72,7 +72,7 @@ fn damage(path: &Path) {
 }
 
 #[test]
-fn a_damaged_replica_mends_itself_and_keeps_what_is_not_its_copy() {
+fn a_damaged_replica_repairs_itself_and_keeps_other_files() {
     let mut cluster = voter_and_replica(82);
     let data = cluster.node("relay").data.clone();
     // A file from enrolment in an edge node's folder, which is also a replica's folder.
@@ -99,7 +99,7 @@ fn a_damaged_replica_mends_itself_and_keeps_what_is_not_its_copy() {
 }
 
 #[test]
-fn a_damaged_voter_says_which_file_and_what_to_do() {
+fn a_damaged_voter_names_the_file_and_the_remedy() {
     let mut cluster = voter_and_replica(83);
     let data = cluster.node("voter1").data.clone();
     assert_eq!(cluster.stop("voter1"), Some(0));

@@ -95,7 +95,7 @@ fn a_voter_joins_soon_after_a_replica_took_its_copy() {
 }
 
 #[test]
-fn a_voter_without_room_for_a_snapshot_says_so_and_goes_on() {
+fn a_voter_without_room_for_a_snapshot_reports_it_and_continues() {
     let mut cluster = Cluster::new(1, seed(62));
     let Some(disk) = small_disk(&cluster, "voter1") else { return };
     cluster.set_env("voter1", "CINNABAR_LOG_KEEP_BYTES", "1MiB");

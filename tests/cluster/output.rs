@@ -210,7 +210,7 @@ const CASES: &[Case] = &[
     ("dc list", &[]),
     ("dc drain ams --force --dry-run", &[("index", ""), ("policy", "")]),
     ("dc undrain ams", &[("index", "")]),
-    ("inventory reload", &[("taken", "read again")]),
+    ("inventory reload", &[("taken", "reloaded")]),
     ("schema show", &[("kind", "")]),
     ("schema check schema.toml", &[("kind", ""), ("changes", "changes")]),
     (
@@ -386,7 +386,7 @@ fn commands(user: &User<'_>, path: &str, found: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn people_are_told_what_programs_are() {
+fn text_output_has_the_same_facts_as_json() {
     let mut rig = EdgeRig::running(93, &["fra", "ams", "cdg"]);
     let mut words = BTreeMap::new();
     let policy = "region: EU and (not country: FR)";

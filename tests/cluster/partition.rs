@@ -125,7 +125,7 @@ fn round(run: &mut Run, random: &mut Random, how: Break) {
 }
 
 #[test]
-fn whatever_is_cut_answers_agree_and_all_come_together_after() {
+fn answers_stay_consistent_under_partitions_and_nodes_converge_afterwards() {
     let (rounds, seed) = (scale("ROUNDS", 1), seed(21));
     let cluster = tree(wired(seed));
     let mut run = Run::begin(cluster, Mix::SMALL, &["voter2", "relay", "leaf"], seed);

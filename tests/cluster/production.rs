@@ -119,7 +119,7 @@ fn machine(folder: &Folder, operator: &Operator, url: &str) -> (Vec<Child>, Sock
     }
     run(&mut enrol, COMMAND_MAX).unwrap();
     let again = run(&mut enrol, COMMAND_MAX).unwrap_err();
-    assert!(again.told.contains("it is there: leave out --init"), "{again}");
+    assert!(again.told.contains("already exists: leave out --init"), "{again}");
     let children = [("edge", "etc/edge.toml"), ("terminate", "etc/terminate.toml")];
     let children = children.map(|(role, file)| {
         Program::cinnabar(&format!("fra-1-{role}"), [role, "--config", &at(file)], folder.path()).start()

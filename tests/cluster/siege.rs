@@ -189,7 +189,7 @@ const COLUMNS: [(&str, &str); 10] = [
 ];
 
 #[test]
-fn no_attacker_stops_the_honest() {
+fn no_attacker_stops_honest_clients() {
     let mut siege = Siege::begin();
     let wanted = env::var("ATTACK").unwrap_or_default();
     let (mut rows, mut wrong) = (Vec::new(), Vec::new());

@@ -305,7 +305,7 @@ fn every_key_has_its_row_and_every_row_its_key() {
 }
 
 #[test]
-fn the_samples_hold_together() {
+fn the_samples_are_consistent() {
     let page = page("configuration.md");
     let [voter, replica, terminator] = samples(&page);
     load::<TerminatorConfig>(&terminator, &[], &[]).check().unwrap();
@@ -318,7 +318,7 @@ fn the_samples_hold_together() {
 }
 
 #[test]
-fn environment_and_flags_work_as_the_page_says() {
+fn environment_and_flags_work_as_documented() {
     let page = page("configuration.md");
     let [voter, _, _] = samples(&page);
     for words in ["`CINNABAR_CACHE_BYTES=1GiB`", "`CINNABAR_TLS__CERT=node.pem`"] {

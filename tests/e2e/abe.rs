@@ -94,7 +94,7 @@ fn the_readme_walk_works() {
 }
 
 #[test]
-fn a_policy_that_goes_on_is_refused_with_a_caret() {
+fn a_policy_with_trailing_text_is_refused_with_a_caret() {
     let place = Place::with_keys();
     let stderr = place.fails(&["encrypt", "--policy", "(region: EU) (not country: FR)", "--out", "ct"], 6);
     let lines: Vec<&str> = stderr.lines().collect();
@@ -229,7 +229,7 @@ fn wrong_usage_exits_with_two() {
 }
 
 #[test]
-fn damaged_files_exit_with_one_and_name_the_place() {
+fn damaged_files_exit_with_one_and_name_the_offset() {
     let place = Place::with_keys();
     fs::write(place.path("bad"), b"v1.3.8\x20\x00").unwrap();
     let stderr = place.fails(&["decrypt", "--in", "bad"], 1);
@@ -263,7 +263,7 @@ fn every_command_reports_in_json() {
 }
 
 #[test]
-fn inspect_tells_what_a_file_holds() {
+fn inspect_describes_a_file() {
     let place = Place::with_keys();
     let inspect = |name: &str| json(&place.ok(&["inspect", "-o", "json", name], b""));
     assert_eq!(inspect("system.pub")["kind"], "public key");

@@ -109,7 +109,7 @@ fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, 
 }
 
 #[test]
-fn files_use_each_other_in_one_direction() {
+fn files_have_no_circular_dependencies() {
     for folder in FOLDERS {
         let files = read(folder);
         assert!(files.len() > 10, "{folder}: only {} files", files.len());

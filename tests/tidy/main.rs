@@ -44,7 +44,7 @@ fn table(path: &str) -> Table {
 }
 
 #[test]
-fn every_file_says_what_it_holds() {
+fn every_file_has_module_docs() {
     for (path, text) in sources() {
         assert!(text.starts_with("//!"), "{}: no module doc on top", path.display());
     }
@@ -200,7 +200,7 @@ const ARROWS: [(&str, &str, &[&str]); 12] = [
 ];
 
 #[test]
-fn arrows_between_crates_point_down() {
+fn crates_depend_only_on_lower_layers() {
     let members = table("Cargo.toml")["workspace"]["members"].as_array().unwrap().len();
     assert_eq!(members + 1, ARROWS.len(), "a crate without a row in ARROWS");
     for (name, manifest, allowed) in ARROWS {
@@ -222,7 +222,7 @@ fn arrows_between_crates_point_down() {
 
 /// The fuzzers are outside the workspace, so no other command updates their lock files.
 #[test]
-fn the_fuzzers_lock_files_know_what_our_crates_depend_on() {
+fn the_fuzzers_lock_files_list_the_dependencies_of_our_crates() {
     for path in ["abe/fuzz/Cargo.lock", "authority/fuzz/Cargo.lock", "kv/fuzz/Cargo.lock"] {
         let mut looked_at = 0;
         for package in table(path)["package"].as_array().unwrap() {
@@ -244,7 +244,7 @@ fn the_fuzzers_lock_files_know_what_our_crates_depend_on() {
 }
 
 #[test]
-fn locked_versions_reach_their_floors() {
+fn locked_versions_meet_their_minimums() {
     let lock = table("Cargo.lock");
     let mut locked: BTreeMap<&str, Vec<Version>> = BTreeMap::new();
     for package in lock["package"].as_array().unwrap() {

@@ -56,7 +56,7 @@ struct Parser<'a> {
 pub fn parse(text: &str, limits: &Limits) -> Result<(Policy, Places), PolicyError> {
     if text.len() > limits.policy_text_bytes {
         let start = text.floor_char_boundary(limits.policy_text_bytes);
-        let hint = format!("{} bytes, the most is {}", text.len(), limits.policy_text_bytes);
+        let hint = format!("{} bytes, the limit is {}", text.len(), limits.policy_text_bytes);
         return Err(PolicyError::new(Kind::TooLong, Span { start, end: start }, text).with_hint(hint));
     }
     let mut parser = Parser {

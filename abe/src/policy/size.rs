@@ -62,7 +62,7 @@ pub fn check(policy: &Policy, plaintext_bytes: usize, limits: &Limits, text: &st
         return Err(PolicyError::new(PolicyErrorKind::TooLarge, span, text).with_hint(hint));
     }
     let size = bytes.map_or_else(|| "beyond all bounds".to_owned(), |bytes| format!("{bytes} bytes"));
-    let mut hint = format!("it would be {size}, the most is {}", limits.ciphertext_bytes);
+    let mut hint = format!("it would be {size}, the limit is {}", limits.ciphertext_bytes);
     for cost in [costliest_repeat(policy), negations(policy)].into_iter().flatten() {
         hint.push_str("; ");
         hint.push_str(&cost);
@@ -79,7 +79,7 @@ fn costliest_repeat(policy: &Policy) -> Option<String> {
     let (label, count) = counts.iter().map(|(label, values)| (label, values.len())).max_by_key(|(_, count)| *count)?;
     (count > 1).then(|| {
         let bytes = (count - 1) * G2_COLUMN_BYTES;
-        format!("label `{label}` stands in {count} conditions, and its repeats cost {bytes} bytes")
+        format!("label `{label}` appears in {count} conditions, and its repeats cost {bytes} bytes")
     })
 }
 

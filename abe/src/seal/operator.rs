@@ -178,9 +178,9 @@ pub(super) fn read_text<const LEN: usize>(
     what: &'static str,
 ) -> Result<Zeroizing<[u8; LEN]>, Error> {
     let malformed = |at, problem| Error::Malformed { what, at, problem };
-    let digits = text.strip_prefix(prefix.as_bytes()).ok_or_else(|| malformed(0, "it does not begin as one"))?;
+    let digits = text.strip_prefix(prefix.as_bytes()).ok_or_else(|| malformed(0, "wrong prefix"))?;
     if digits.len() != 2 * (LEN + CHECKSUM_BYTES) {
-        return Err(malformed(prefix.len(), "it has another length"));
+        return Err(malformed(prefix.len(), "wrong length"));
     }
     let mut bytes = Zeroizing::new(vec![0; LEN + CHECKSUM_BYTES]);
     let mut wrong = 0;
@@ -190,7 +190,7 @@ pub(super) fn read_text<const LEN: usize>(
         wrong |= high_wrong | low_wrong;
     }
     if wrong != 0 {
-        return Err(malformed(prefix.len(), "a character that is no lower-case hexadecimal digit"));
+        return Err(malformed(prefix.len(), "a character that is not a lower-case hexadecimal digit"));
     }
     let (key, found) = bytes.split_at(LEN);
     let key = Zeroizing::new(<[u8; LEN]>::try_from(key).expect("the checksum's bytes are behind it"));

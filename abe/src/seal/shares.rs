@@ -53,7 +53,7 @@ impl OperatorSecretKey {
     pub fn from_shares(texts: &[SecretBytes]) -> Result<Self, Error> {
         let read = texts.iter().map(|text| read_text::<SHARE_BYTES>(text.expose(), PREFIX, WHAT));
         let read = read.collect::<Result<Vec<_>, _>>()?;
-        let (about, _) = read.first().ok_or_else(|| malformed("there is none"))?.split_at(1 + FINGERPRINT_BYTES);
+        let (about, _) = read.first().ok_or_else(|| malformed("none given"))?.split_at(1 + FINGERPRINT_BYTES);
         if read.iter().any(|share| !share.starts_with(about)) {
             return Err(malformed("it belongs to another key than the first one"));
         }
@@ -62,11 +62,11 @@ impl OperatorSecretKey {
         }
         let shares: Vec<Vec<u8>> = read.iter().map(|share| share[about.len()..].to_vec()).collect();
         let shares = Zeroizing::new(shares);
-        let key = Gf256::combine_bytes(&*shares).map(Zeroizing::new).map_err(|_| malformed("one is there twice"))?;
-        let key = Zeroizing::new(<[u8; X25519_BYTES]>::try_from(&key[..]).map_err(|_| malformed("another length"))?);
+        let key = Gf256::combine_bytes(&*shares).map(Zeroizing::new).map_err(|_| malformed("duplicate share"))?;
+        let key = Zeroizing::new(<[u8; X25519_BYTES]>::try_from(&key[..]).map_err(|_| malformed("wrong length"))?);
         let key = Self::from_bytes(&key);
         let is_right = key.public_key().fingerprint().as_bytes()[..] == about[1..];
-        if is_right { Ok(key) } else { Err(malformed("together they are not the key")) }
+        if is_right { Ok(key) } else { Err(malformed("they do not rebuild the key")) }
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enough_shares_are_the_key_and_fewer_or_others_are_not() {
+    fn only_enough_matching_shares_recover_the_key() {
         let random = &mut UnwrapErr(SysRng);
         let key = OperatorSecretKey::generate(random);
         let shares = key.to_shares(3, 5, random).unwrap();

@@ -117,7 +117,7 @@ fn the_system_secret_key_does_not_stay_on_the_stack() {
 }
 
 #[test]
-fn what_opens_a_ciphertext_does_not_stay_on_the_stack() {
+fn decryption_secrets_do_not_stay_on_the_stack() {
     let (public, secret) = setup(&mut UnwrapErr(SysRng)).unwrap();
     let key = secret.keygen(&mut UnwrapErr(SysRng), &Attributes::new([("a", "1")]).unwrap()).unwrap();
     let policy = Policy::parse("a: 1").unwrap();

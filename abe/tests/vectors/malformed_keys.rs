@@ -259,7 +259,7 @@ fn attribute_key_parts() -> usize {
 }
 
 #[test]
-fn malformed_keys_are_refused_with_a_place() {
+fn malformed_keys_are_refused_with_an_offset() {
     let cases = public_keys() + system_secret_keys() + attribute_lists() + attribute_key_parts();
     println!("malformed keys: {cases} cases");
     assert!(cases >= 40);

@@ -106,7 +106,7 @@ impl MachineClient {
         });
         let keys = keys.collect::<Result<Vec<_>, ClientError>>()?;
         if keys.is_empty() || !keys.windows(2).all(|pair| pair[0].generation < pair[1].generation) {
-            return Err(ClientError::Malformed("generations do not ascend"));
+            return Err(ClientError::Malformed("generations are not in ascending order"));
         }
         Ok(keys)
     }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_keeps_its_code_and_silence_is_told_apart() {
+    fn a_refusal_keeps_its_code_and_differs_from_no_answer() {
         let mut status = Status::unavailable("the system secret keys are sealed");
         assert!(matches!(refusal(&status), ClientError::Unreachable(_)));
         status.metadata_mut().insert(CODE_METADATA, "sealed".parse().unwrap());

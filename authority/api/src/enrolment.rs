@@ -95,17 +95,17 @@ impl EnrolmentToken {
         let encoded = text.strip_prefix(PREFIX).ok_or(refused("it does not begin with `cinenrol_`"))?;
         let bytes = Base64UrlUnpadded::decode_vec(encoded).map_err(|_| refused("a character is wrong or missing"))?;
         let bytes = Zeroizing::new(bytes);
-        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(refused("it is cut"))?;
+        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(refused("it is truncated"))?;
         let (body, checksum) = bytes.split_at(body);
         if crc32c::crc32c(body).to_le_bytes() != *checksum {
-            return Err(refused("it was mistyped or cut: its checksum is another"));
+            return Err(refused("it was mistyped or cut: checksum mismatch"));
         }
         let body = codec::decode::<Body, ENROLMENT_TOKEN_BYTES_MAX>("enrolment token", FORMAT, body);
         let body = body.map_err(|_| refused("another format"))?;
         if body.secret.0.is_empty() || body.secret.0.len() > SECRET_BYTES_MAX {
             return Err(refused("its secret has a wrong length"));
         }
-        let record_key = RecordVerifyingKey::from_bytes(&body.record_key).map_err(|_| refused("its key is none"))?;
+        let record_key = RecordVerifyingKey::from_bytes(&body.record_key).map_err(|_| refused("its key is invalid"))?;
         let secret = Zeroizing::new(body.secret.0.clone());
         let read = Self {
             cluster: body.cluster.clone(),
@@ -114,7 +114,7 @@ impl EnrolmentToken {
             record_key,
             secret,
         };
-        if read.to_text().as_str() == text { Ok(read) } else { Err(refused("not in its one spelling")) }
+        if read.to_text().as_str() == text { Ok(read) } else { Err(refused("not canonically encoded")) }
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_back_and_pins_what_was_put_in() {
+    fn a_token_round_trips_with_its_pins() {
         let text = token().to_text();
         assert!(text.len() < ENROLMENT_TOKEN_BYTES_MAX && text.starts_with(PREFIX));
         let read = EnrolmentToken::parse(&format!(" {}\n", *text)).unwrap();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_or_cut_text_is_taken() {
+    fn changed_or_truncated_tokens_are_refused() {
         let text = token().to_text();
         for at in 0..text.len() {
             let mut changed = text.as_bytes().to_vec();

@@ -229,7 +229,7 @@ impl Kind {
 #[non_exhaustive]
 pub enum KeyError {
     /// Not text, no known prefix, or parts missing or left over.
-    #[error("`{}` is the key of no record", .0.escape_debug())]
+    #[error("`{}` is not a record key", .0.escape_debug())]
     Unknown(String),
     /// A name in it is invalid.
     #[error(transparent)]
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_read_back_and_kinds_never_meet() {
+    fn every_key_round_trips_and_kinds_never_collide() {
         let keys = every_kind();
         assert_eq!(keys.iter().map(RecordKey::kind).collect::<Vec<_>>(), Kind::ALL);
         for key in &keys {

@@ -55,10 +55,10 @@ fn check_data_center(what: &'static str, text: &str) -> Result<(), NameError> {
         return Err(refused(what, text, "1 to 32 characters"));
     }
     if !text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_') {
-        return Err(refused(what, text, "only a-z, 0-9 and `_` are allowed: it is a word of policies"));
+        return Err(refused(what, text, "only a-z, 0-9 and `_` are allowed: it is used in policies"));
     }
     if matches!(text, "and" | "or" | "not") {
-        return Err(refused(what, text, "a word of the policy language's own"));
+        return Err(refused(what, text, "a reserved word of the policy language"));
     }
     Ok(())
 }
@@ -84,7 +84,7 @@ fn check_hostname(what: &'static str, text: &str) -> Result<(), NameError> {
     }
     let last = name.rsplit('.').next().unwrap_or_default();
     if last.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(refused(what, text, "an address is no name"));
+        return Err(refused(what, text, "an IP address is not a hostname"));
     }
     if labels < 2 {
         return Err(refused(what, text, "at least two labels, such as `shop.example`"));

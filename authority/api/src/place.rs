@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn places_outside_the_globe_are_seen() {
+    fn coordinates_out_of_range_are_detected() {
         let place = |latitude, longitude| Place { latitude, longitude };
         assert!(place(-90.0, 180.0).is_valid());
         for wrong in [place(90.1, 0.0), place(0.0, -180.1), place(f64::NAN, 0.0)] {

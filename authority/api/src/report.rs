@@ -119,8 +119,7 @@ impl TryFrom<proto::ReportRequest> for Report {
         }
         let mut round_trips = BTreeMap::new();
         for proto::RoundTrip { data_center, micros } in list {
-            let data_center =
-                data_center.parse().map_err(|_| malformed("round trips: a data centre's name is none"))?;
+            let data_center = data_center.parse().map_err(|_| malformed("round trips: invalid data centre name"))?;
             if !(1..=ROUND_TRIP_US_MAX).contains(&micros) {
                 return Err(malformed("round trips: outside 1 us to 60 s"));
             }
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_past_a_bound_is_refused() {
+    fn a_report_over_a_bound_is_refused() {
         let trip = |name: &str, micros| proto::RoundTrip { data_center: name.to_owned(), micros };
         let with = |change: &dyn Fn(&mut proto::ReportRequest)| {
             let mut changed = message();

@@ -175,7 +175,7 @@ impl Schema {
         for (name, label) in file.labels {
             let refused = |problem: &str| SchemaError::Label { label: name.clone(), problem: problem.to_owned() };
             if matches!(schema.labels.get(&name), Some(Label::Country | Label::DataCenter)) {
-                return Err(refused("is always there and has no list"));
+                return Err(refused("is built in and takes no list"));
             }
             let label = match (label.values, label.members, label.default) {
                 (Some(values), None, default) => Label::Listed { values, default },
@@ -230,12 +230,12 @@ impl Schema {
             }
             match label {
                 Label::Listed { values, default: Some(default) } if !values.contains(default) => {
-                    return Err(refused(name, format!("default `{default}` is none of its values")));
+                    return Err(refused(name, format!("default `{default}` is not one of its values")));
                 }
                 Label::Set(_) if name.contains('_') => {
                     return Err(refused(
                         name,
-                        "the name of a set holds no `_`: its members are joined to it".to_owned(),
+                        "the name of a set may not contain `_`: its members are joined to it".to_owned(),
                     ));
                 }
                 _ => {}
@@ -411,8 +411,8 @@ mod tests {
     fn bad_schemas_are_refused_with_their_label() {
         for (text, problem) in [
             ("[labels.cluster]\nvalues = [\"a\"]", "`cluster`"),
-            ("[labels.country]\nvalues = [\"a\"]", "is always there"),
-            ("[labels.my_set]\nmembers = [\"a\"]", "holds no `_`"),
+            ("[labels.country]\nvalues = [\"a\"]", "is built in"),
+            ("[labels.my_set]\nmembers = [\"a\"]", "may not contain `_`"),
             ("[labels.a]\nmembers = [\"b\"]\n[labels.a_b]\nvalues = [\"c\"]", "both become the label `a_b`"),
             ("[labels.region_EU]\nvalues = [\"c\"]", "both become the label `region_EU`"),
             ("[labels.a]\nvalues = [\"b c\"]", "value `b c`"),
@@ -420,7 +420,7 @@ mod tests {
             ("[labels.a]\nvalues = []", "0 values"),
             ("[labels.a]", "either `values`"),
             ("[labels.a]\nvalues = [\"b\"]\nmembers = [\"b\"]", "either `values`"),
-            ("[labels.a]\nvalues = [\"b\"]\ndefault = \"c\"", "none of its values"),
+            ("[labels.a]\nvalues = [\"b\"]\ndefault = \"c\"", "not one of its values"),
             ("[labels.a]\nmembers = [\"b\"]\ndefault = \"b\"", "a set has no `default`"),
             ("[labels.a]\nvalue = [\"b\"]", "unknown field"),
             ("labels = 1", "schema:"),

@@ -120,7 +120,7 @@ impl CaFollower {
                 }
             }
             if !problem.is_empty() && problem != last_problem {
-                tracing::warn!(%problem, "a change of the cluster's CA is not followed now");
+                tracing::warn!(%problem, "cannot follow changes of the cluster's CA");
             }
             last_problem = problem;
             tokio::select! {
@@ -185,7 +185,7 @@ impl CaFollower {
         let is_new = {
             let known = self.known.lock();
             if position < (known.change, known.step) {
-                return Err("the authority shows an older change of the CA than it did before".to_owned());
+                return Err("the authority reports an older change of the CA than it did before".to_owned());
             }
             position > (known.change, known.step)
         };
@@ -225,9 +225,9 @@ impl CaFollower {
         let mut bytes = [0; KEY_BYTES];
         if is_learned {
             hex::decode_to_slice(&known.record_key, &mut bytes)
-                .map_err(|_| format!("{}: record_key is none", self.path.display()))?;
+                .map_err(|_| format!("{}: record_key is invalid", self.path.display()))?;
         } else {
-            bytes = shown.try_into().map_err(|_| "the authority shows no record-signing key")?;
+            bytes = shown.try_into().map_err(|_| "the authority sent no record-signing key")?;
         }
         let key = RecordVerifyingKey::from_bytes(&bytes).map_err(|error| error.to_string())?;
         self.keep_record_key(bytes)?;
@@ -247,7 +247,7 @@ impl CaFollower {
                 return Ok(());
             }
         }
-        tracing::info!(record_key, "this process believes this record-signing key and its successors from now on");
+        tracing::info!(record_key, "this process trusts this record-signing key and its successors from now on");
         self.remember(|known| (known.record_key, known.pinned) = (record_key, pinned))
     }
 

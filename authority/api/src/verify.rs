@@ -25,10 +25,10 @@ use crate::records::{
 #[non_exhaustive]
 pub enum RecordError {
     /// Too few or too many bytes.
-    #[error("{0} bytes are no record")]
+    #[error("{0} bytes are not a record")]
     Length(usize),
     /// The authority did not sign these bytes.
-    #[error("its signature does not hold")]
+    #[error("its signature is invalid")]
     Signature,
     /// The bytes do not follow the format.
     #[error(transparent)]
@@ -309,7 +309,7 @@ impl Verifier {
         let body = Body::<T>::decode(format, bytes)?;
         // Sets and maps are read in any order, and with entries twice; equal records must be equal bytes.
         if body.encode(format) != bytes {
-            return Err(RecordError::Content("it is not encoded as its value is".to_owned()));
+            return Err(RecordError::Content("it is not canonically encoded".to_owned()));
         }
         if body.cluster != self.cluster {
             return Err(RecordError::Cluster(body.cluster));

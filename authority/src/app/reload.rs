@@ -89,7 +89,7 @@ impl Files {
         let files = Self::read(conf)?;
         let path = conf.data_dir.join(TAKEN_FILE);
         let wrong = |problem: &dyn std::fmt::Display| {
-            let advice = "remove it, and inventory and schema are taken as they are";
+            let advice = "remove it to accept the current inventory and schema";
             ProcessError::config(format!("{}: {problem}; {advice}", path.display()))
         };
         match Texts::kept(&conf.data_dir).map_err(|error| wrong(&error))? {
@@ -155,7 +155,7 @@ pub async fn reload(app: &Arc<App>, actor: &str, confirm: Option<&str>, dry_run:
     let _one_at_a_time = app.reloading.lock().await;
     let reader = app.clone();
     let read = blocking(move || propose(&reader)).await;
-    let (files, mut reloaded) = read.map_err(|error| internal("reading the inventory ended early", &error))??;
+    let (files, mut reloaded) = read.map_err(|error| internal("reading the inventory was aborted", &error))??;
     let is_confirmed = reloaded.confirm.is_none() || reloaded.confirm.as_deref() == confirm;
     if dry_run || !is_confirmed {
         return Ok(reloaded);
@@ -216,18 +216,18 @@ fn propose(app: &App) -> Result<(Files, Reloaded), Problem> {
 /// Reloads the files after a signal or a restore, and logs the result.
 pub async fn reload_and_log(app: &Arc<App>) {
     match reload(app, "authority", None, false).await {
-        Ok(Reloaded { taken: true, .. }) => tracing::info!("inventory and schema were read again"),
+        Ok(Reloaded { taken: true, .. }) => tracing::info!("inventory and schema were reloaded"),
         Ok(Reloaded { changes, .. }) => {
             let machines = changes.machines.len();
             let first = changes.machines.first().map(ToString::to_string);
             tracing::error!(
                 machines,
                 first,
-                "inventory and schema stay as they were: machines' keys say something else; `cinnabar inventory reload` \
-                 lists the changes and takes them"
+                "inventory and schema not reloaded: they differ from machines' keys; `cinnabar inventory reload` \
+                 lists the changes and applies them"
             );
         }
-        Err(problem) => tracing::error!(error = problem.detail(), "inventory and schema stay as they were"),
+        Err(problem) => tracing::error!(error = problem.detail(), "inventory and schema not reloaded"),
     }
 }
 

@@ -113,7 +113,7 @@ impl Restore {
         let until_ms = publisher.guard().restored_until(store_id, head_ms);
         let log = self.app.audit.path().to_owned();
         let read = blocking(move || Acts::read(&log, until_ms)).await;
-        let acts = read.map_err(|error| internal("reading the audit log ended early", &error))?;
+        let acts = read.map_err(|error| internal("reading the audit log was aborted", &error))?;
         let acts = acts.map_err(|error| internal("the audit log cannot be read", &error))?;
         let (history, written_back) = match known {
             Some(history) => (history, WrittenBack::default()),
@@ -130,7 +130,7 @@ impl Restore {
         };
         self.publish(&history).await?;
         publisher.guard().see(store_id, Some(&history));
-        tracing::warn!(store = %store_id, number = history.number, actor, "the restored store is ours");
+        tracing::warn!(store = %store_id, number = history.number, actor, "the restored store was accepted");
         // The backup may be older than the current schema.
         reload_and_log(&self.app).await;
         let mut lost = acts.lost(&publisher.directory().read());
@@ -340,14 +340,14 @@ fn check_clock(newest: &Checkpoint, now_ms: u64) -> Result<(), Problem> {
     if ahead_ms <= CHECKPOINT_AHEAD_MS_MAX {
         return Ok(());
     }
-    let detail = format!("The voters' newest word is {} s old by the authority's clock.", ahead_ms / 1_000);
+    let detail = format!("The voters' newest checkpoint is {} s old by the authority's clock.", ahead_ms / 1_000);
     Err(Problem::new(Code::Unavailable, detail)
         .hint("Compare the machines' clocks, set the wrong one, and send it again."))
 }
 
 /// The problem when the store refuses a record that it must have before it is used.
 fn refused(what: &str, error: &ClientError) -> Problem {
-    tracing::error!(%error, what, "the store did not take what a restore must not undo");
-    let detail = format!("The store did not take {what}: {error}.");
-    Problem::new(Code::Unavailable, detail).hint("Mend what it names, then run `cinnabar cluster restore` again.")
+    tracing::error!(%error, what, "cannot write the records that must survive a restore");
+    let detail = format!("The store did not accept {what}: {error}.");
+    Problem::new(Code::Unavailable, detail).hint("Fix that error, then run `cinnabar cluster restore` again.")
 }

@@ -32,8 +32,8 @@ pub async fn tell(
     });
     let told = told.await.map_err(|error| internal("the audit log", &error))?;
     told.map(drop).map_err(|error| {
-        tracing::error!(%error, "the audit log does not take a line: nothing is done");
-        Problem::new(Code::Unavailable, "The audit log cannot be written, so nothing is done.")
+        tracing::error!(%error, "cannot write the audit log: request refused");
+        Problem::new(Code::Unavailable, "The audit log cannot be written, so nothing was changed.")
             .hint("An operator must make room on the authority's disk; then try again.")
     })
 }

@@ -65,7 +65,7 @@ pub(super) fn read_ends(
             // Zeros between older lines are another kind of damage, because those lines were synced.
             let mut behind = tail[end..].split(|byte| *byte == b'\n').filter_map(|line| Line::read(line).ok());
             if behind.any(|(line, _)| line.time_ms.abs_diff(time_ms) > CUT_MS) {
-                return Err(damaged(0, "zeros, and behind them lines of more than a minute"));
+                return Err(damaged(0, "zeros, followed by more than a minute of lines"));
             }
             break;
         }

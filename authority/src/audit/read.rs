@@ -107,7 +107,7 @@ fn walk(path: &Path, mut each: impl FnMut(&Line, &AuditHead)) -> Result<Verified
         line.follows(&verified.head).map_err(damaged)?;
         match (number, line.act.as_str()) {
             (1, BEGIN) => verified.cluster.clone_from(&line.subject),
-            (1, _) => return Err(damaged("a log begins otherwise")),
+            (1, _) => return Err(damaged("not the first line of a log")),
             (_, CUT) if line.actor == OURSELVES => verified.cuts += 1,
             _ => {}
         }

@@ -41,7 +41,7 @@ fn first_bad_line(path: &Path, lines: &[Vec<u8>]) -> u64 {
 }
 
 #[test]
-fn what_was_appended_is_there_and_goes_on_after_opening_again() {
+fn entries_survive_a_reopen_and_the_log_continues() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let head = log(&path, 4);
@@ -125,7 +125,7 @@ fn no_byte_of_any_line_can_change() {
 }
 
 #[test]
-fn a_cut_end_or_a_log_written_anew_shows_against_a_head_kept_elsewhere() {
+fn a_truncated_or_rewritten_log_is_detected_with_an_external_head() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let head = log(&path, 5);
@@ -211,7 +211,7 @@ fn a_power_cut_costs_no_line_that_was_synced_and_none_that_is_whole() {
 }
 
 #[test]
-fn zeros_among_lines_of_some_minutes_are_no_power_cut() {
+fn zeros_among_lines_minutes_apart_are_not_treated_as_a_power_cut() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let mut head = log(&path, 1);
@@ -272,7 +272,7 @@ fn a_damaged_end_of_a_long_log_is_refused_on_opening() {
 }
 
 #[test]
-fn of_a_log_that_is_longer_than_its_end_the_end_is_checked() {
+fn opening_a_long_log_checks_its_tail() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let mut head = log(&path, 1);
@@ -310,7 +310,7 @@ fn exchange(audit: &Audit, file: File) -> File {
 }
 
 #[test]
-fn after_a_failed_write_the_log_goes_on_and_says_so() {
+fn after_a_failed_write_the_log_continues_and_records_the_failure() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let audit = open(&path).unwrap();
@@ -382,7 +382,7 @@ fn an_entry_past_a_bound_is_refused_and_the_log_goes_on() {
 }
 
 #[test]
-fn what_does_not_fit_one_line_goes_on_in_the_next_ones() {
+fn a_long_entry_continues_on_the_next_lines() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit.log");
     let audit = open(&path).unwrap();

@@ -247,7 +247,7 @@ impl Plan {
         }
         let Some(center) = &host.data_center else { return Ok(()) };
         if !host.has(HostRole::Replica) {
-            return fault(center, "host.data_center: leave it out: it says which machines follow a replica");
+            return fault(center, "host.data_center: leave it out: it selects which machines follow a replica");
         }
         if !self.data_center.iter().any(|known| known.id == *center.get_ref()) {
             return fault(center, "host.data_center: there is no [[data_center]] with this id");
@@ -270,7 +270,7 @@ impl Plan {
             for folder in [Folder::Config, Folder::State, Folder::Run] {
                 let path = self.path(host, folder);
                 if !path.is_absolute() {
-                    return fault(&host.name, format!("paths: {}: write it from `/` on", path.display()));
+                    return fault(&host.name, format!("paths: {}: must be an absolute path", path.display()));
                 }
                 if !folders.insert((address, path.clone())) {
                     let problem = format!("host.paths: {} is used twice at {address}; set another one", path.display());
@@ -390,7 +390,7 @@ fn check_address(address: &Spanned<String>, field: &str) -> Result<(), Fault> {
     if is_name || text.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
-    fault(address, format!("{field}: `{text}` is no host; write a name or an address, without a port"))
+    fault(address, format!("{field}: `{text}` is not a host; write a name or an address, without a port"))
 }
 
 /// `host:port`; an IPv6 address in brackets.
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_is_a_plan_also_with_what_it_has_commented_out() {
+    fn the_example_plan_is_valid_with_its_commented_lines_enabled_too() {
         let plan = Plan::parse(EXAMPLE).map_err(|Fault(_, problem)| problem).unwrap();
         assert_eq!((plan.hosts().len(), plan.url().as_str()), (3, "https://keys.example.com"));
         assert_eq!(plan.at(plan.authority_host(), Port::Authority), "core-1.example.com:7500");
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_has_its_place_its_field_and_what_to_write() {
+    fn an_error_has_a_position_a_field_and_a_hint() {
         for (old, new, problem) in [
             ("cluster = \"prod\"", "cluster = \"Prod\"", ":3:11: "),
             ("operators = [\"alice\", \"bob\"]", "operators = []", ":4:13: operators: name each operator once"),
@@ -431,18 +431,22 @@ mod tests {
             (
                 "\"keys.example.com\"",
                 "\"https://keys\"",
-                ":7:8: authority.name: `https://keys` is no host; write a name",
+                ":7:8: authority.name: `https://keys` is not a host; write a name",
             ),
             ("# key =", "key =", "authority: write both `cert` and `key`"),
             ("\"core-2\"", "\"core-1\"", ":17:8: host.name: it is taken"),
             ("\"core-2\"", "\"machines\"", "host.name: it is taken"),
-            ("\"core-2.example.com\"", "\"core-2:1\"", ":18:11: host.address: `core-2:1` is no host"),
+            ("\"core-2.example.com\"", "\"core-2:1\"", ":18:11: host.address: `core-2:1` is not a host"),
             ("\"core-2.example.com\"", "\"core-1.example.com\"", "host.ports: port 7410 is used twice"),
             ("[\"voter\", \"authority\"]", "[\"authority\"]", "host.roles: 2 hosts are voters; give 1, 3 or 5"),
             ("[\"voter\", \"authority\"]", "[\"voter\"]", "give one host the role `authority`"),
             ("[\"voter\", \"authority\"]", "[\"voters\"]", ":14:10: unknown variant `voters`, expected one of `voter`"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\ndata_center = \"fra\"", "host.data_center: leave it out"),
-            ("roles = [\"voter\"]", "roles = [\"voter\"]\npaths = { state = \"x\" }", "paths: x: write it from `/` on"),
+            (
+                "roles = [\"voter\"]",
+                "roles = [\"voter\"]\npaths = { state = \"x\" }",
+                "paths: x: must be an absolute path",
+            ),
             ("country = \"DE\"", "country = \"XX\"", "data centre `fra`: "),
             ("data_center = \"fra\"\n", "data_center = \"ams\"\n", "machine `fra-1`: there is no data centre `ams`"),
         ] {

@@ -77,9 +77,9 @@ impl WebCertificate {
         };
         let (chain_pem, key_pem) = (text(cert)?, Zeroizing::new(text(key)?));
         let leaf = CertificateDer::from_pem_slice(chain_pem.as_bytes()).map_err(|error| error.to_string())?;
-        let host = ServerName::try_from(name).map_err(|_| format!("authority.name: `{name}` is no host name"))?;
+        let host = ServerName::try_from(name).map_err(|_| format!("authority.name: `{name}` is not a host name"))?;
         let fits = EndEntityCert::try_from(&leaf).and_then(|leaf| leaf.verify_is_valid_for_subject_name(&host));
-        fits.map_err(|_| format!("authority.cert: {} is no server's certificate for {name}", cert.display()))?;
+        fits.map_err(|_| format!("authority.cert: {} is not a server certificate for {name}", cert.display()))?;
         Ok(Self { chain_pem, key_pem, ca_pem: None })
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_was_made_is_one_that_is_taken_for_its_name_alone() {
+    fn a_generated_certificate_is_accepted_only_for_its_name() {
         let (folder, env) = (tempfile::tempdir().unwrap(), Env::system());
         let [cert, key] = ["web.pem", "web.key"].map(|name| folder.path().join(name));
         for (name, other) in [("keys.example", "other.example"), ("127.0.0.1", "127.0.0.2")] {
@@ -100,7 +100,7 @@ mod tests {
             fs::write(&key, &made.key_pem).unwrap();
             assert!(WebCertificate::read(name, (&cert, &key), &env).unwrap().ca_pem.is_none());
             let refused = WebCertificate::read(other, (&cert, &key), &env).map(drop).unwrap_err();
-            assert!(refused.contains(&format!("is no server's certificate for {other}")), "{refused}");
+            assert!(refused.contains(&format!("is not a server certificate for {other}")), "{refused}");
         }
     }
 }

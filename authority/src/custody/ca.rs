@@ -193,7 +193,7 @@ impl Custody {
         let mut known = self.ca_file.lock();
         let present_pem = self.folder.read_ca_certificate()?;
         if self.read_next_ca()?.is_some_and(|next| next.certificate_pem != present_pem) {
-            let problem = "it is about to take the place of ca.sealed: seal that to others once the new CA issues";
+            let problem = "it is about to replace ca.sealed: seal that to others once the new CA issues";
             return Err(CustodyError::Damaged { path: self.ca_path("ca.next.sealed"), problem });
         }
         self.folder.replace_sealed(Secret::Ca, sealed)?;

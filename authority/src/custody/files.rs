@@ -132,17 +132,17 @@ impl Public {
             ModeWord::Demo => Mode::Demo,
         };
         let mut key = [0; 32];
-        hex::decode_to_slice(&json.record_verifying_key, &mut key).map_err(|_| "its key is no hexadecimal number")?;
-        let record_key = RecordVerifyingKey::from_bytes(&key).map_err(|_| "its key is no verifying key")?;
+        hex::decode_to_slice(&json.record_verifying_key, &mut key).map_err(|_| "its key is not hexadecimal")?;
+        let record_key = RecordVerifyingKey::from_bytes(&key).map_err(|_| "its key is not a verifying key")?;
         let signature = json.signature.ok_or("it is not signed")?;
-        let signature = hex::decode(signature).map_err(|_| "its signature is no hexadecimal number")?;
-        let signers = json.signers.map(|text| read_signers(&text).ok_or("its signers are none")).transpose()?;
+        let signature = hex::decode(signature).map_err(|_| "its signature is not hexadecimal")?;
+        let signers = json.signers.map(|text| read_signers(&text).ok_or("its signers are invalid")).transpose()?;
         if signers.as_ref().is_some_and(|signers| signers.newest().key != key) {
             return Err("its key is not the newest of its signers");
         }
         let public = Self { cluster: json.cluster, mode, record_key, signers, signature };
         let verified = public.record_key.verify(PUBLIC_DOMAIN, &public.signed_bytes(), &public.signature);
-        verified.map_err(|_| "its signature is not of its key: it was changed")?;
+        verified.map_err(|_| "its signature does not match its key: it was changed")?;
         Ok(public)
     }
 
@@ -300,7 +300,7 @@ impl Folder {
             return Err(self.damaged(secret, "it holds another secret"));
         }
         if file.cluster() != cluster.as_str().as_bytes() {
-            return Err(self.damaged(secret, "it is another cluster's"));
+            return Err(self.damaged(secret, "it belongs to another cluster"));
         }
         Ok(file)
     }

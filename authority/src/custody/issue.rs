@@ -52,7 +52,7 @@ pub fn issue(
 
 fn check(wanted: &Wanted) -> Result<(), String> {
     if wanted.role == Role::Edge {
-        return Err("edge machines enrol: `cinnabar machine token` makes what they need".to_owned());
+        return Err("edge machines enrol: `cinnabar machine token` creates their token".to_owned());
     }
     if wanted.days == 0 || wanted.days > CERTIFICATE_DAYS_MAX {
         return Err(format!("--days {}: 1 to {CERTIFICATE_DAYS_MAX}", wanted.days));

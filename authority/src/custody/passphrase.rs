@@ -66,19 +66,19 @@ pub enum PassphraseError {
         source: io::Error,
     },
     /// The descriptor is neither 0 nor 3 to [`DESCRIPTOR_MAX`].
-    #[error("passphrase from descriptor {0}: expected is 0, or 3 to 1023")]
+    #[error("passphrase from descriptor {0}: expected 0, or 3 to 1023")]
     Descriptor(u32),
     /// The input has more than one line: probably it is the wrong file.
     #[error("passphrase: more than one line")]
     Lines,
     /// There is no terminal, or it fails.
-    #[error("passphrase from the terminal: {0}; a file or a descriptor is the other way")]
+    #[error("passphrase from the terminal: {0}; use a file or a descriptor instead")]
     Terminal(io::Error),
     /// Ctrl-C, or the input ended before the end of the line.
     #[error("passphrase: not given")]
     Cancelled,
     /// The two answers differ.
-    #[error("passphrase: the second is not the first")]
+    #[error("passphrase: the two entries do not match")]
     Differs,
     /// The passphrase is too short or too long.
     #[error(transparent)]
@@ -114,7 +114,7 @@ impl Source {
 fn read_new_at(terminal: &File, what: &str) -> Result<SecretBytes, PassphraseError> {
     // A bad passphrase is refused before the second prompt.
     let first = checked(prompt(terminal, &format!("New passphrase for {what}: "))?)?;
-    let second = prompt(terminal, "The same again: ")?;
+    let second = prompt(terminal, "Repeat passphrase: ")?;
     if first == second { Ok(first) } else { Err(PassphraseError::Differs) }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gives_its_one_line_without_the_end() {
+    fn a_passphrase_file_is_read_without_its_line_ending() {
         for bytes in ["correct horse", "correct horse\n", "correct horse\r\n"] {
             let (_folder, source) = file(bytes.as_bytes(), 0o600);
             assert_eq!(source.read("test").unwrap().expose(), b"correct horse");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_passphrase_is_refused() {
+    fn invalid_passphrases_are_refused() {
         let refused = |bytes: &[u8]| {
             let (_folder, source) = file(bytes, 0o600);
             source.read("test").unwrap_err()
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_descriptor_gives_what_is_written_to_it() {
+    fn a_passphrase_is_read_from_a_descriptor() {
         let (reader, mut writer) = std::io::pipe().unwrap();
         let number = u32::try_from(reader.as_raw_fd()).unwrap();
         writer.write_all(b"correct horse\n").unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_terminal_is_an_error() {
+    fn prompting_without_a_terminal_is_an_error() {
         let nowhere = OpenOptions::new().read(true).write(true).open("/dev/null").unwrap();
         assert!(matches!(prompt(&nowhere, "test: "), Err(PassphraseError::Terminal(_))));
     }

@@ -38,7 +38,7 @@ impl Custody {
                 self.move_next()?;
                 Ok(next)
             }
-            _ => Err(self.folder.damaged(Secret::Records, "public.json names another key")),
+            _ => Err(self.folder.damaged(Secret::Records, "public.json names a different key")),
         }
     }
 
@@ -117,12 +117,12 @@ impl Custody {
     ) -> Result<(), CustodyError> {
         let mut known = self.records_file.lock();
         if self.folder.read_public()?.record_key != key.verifying_key() {
-            let problem = "another key took its place meanwhile: try again";
+            let problem = "the key was replaced concurrently: try again";
             return Err(self.folder.damaged(Secret::Records, problem));
         }
         let next = self.next_path();
         if next.exists() {
-            let problem = "it is about to take the place of records.sealed: try again in a moment";
+            let problem = "it is about to replace records.sealed: try again in a moment";
             return Err(CustodyError::Damaged { path: next, problem });
         }
         self.folder.replace_sealed(Secret::Records, sealed)?;

@@ -246,7 +246,7 @@ async fn the_newest_deadline_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_generation_is_opened_alone_and_each_closes_at_its_own_deadline() {
+async fn generations_are_unsealed_separately_and_resealed_at_their_own_deadlines() {
     let (_outer, _, [.., system], fresh) = made();
     let (custody, opener, first) = (fresh.custody, Opener::Operator(&system), Generation::FIRST);
     custody.unseal(opener, UNSEAL_USUAL).unwrap();
@@ -268,7 +268,7 @@ async fn one_generation_is_opened_alone_and_each_closes_at_its_own_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_clock_closes_also_where_the_timer_does_not_come() {
+async fn the_deadline_holds_even_if_the_timer_does_not_fire() {
     let (_outer, folder, [.., system], _) = made();
     let clock = Arc::new(Ahead::default());
     let custody = Custody::open(&folder, clock.clone()).unwrap();
@@ -394,7 +394,7 @@ async fn a_new_generation_opens_with_every_passphrase_of_the_last_one_and_needs_
 }
 
 #[test]
-fn a_passphrase_opens_what_it_closed() {
+fn a_passphrase_opens_the_files_sealed_to_it() {
     let outer = tempfile::tempdir().unwrap();
     let [right, wrong] = ["correct horse battery", "correct house battery"].map(|text| SecretBytes::new(text.into()));
     let keys = [operator(), operator()];

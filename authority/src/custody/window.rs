@@ -139,7 +139,7 @@ impl Window {
         state.close(deadline.max(self.clock.now()));
         let left = state.keys.len();
         if left < before {
-            tracing::info!(still_open = left, "the time is over: system secret keys are sealed");
+            tracing::info!(still_open = left, "unseal period ended: system secret keys are sealed");
         }
     }
 

@@ -62,7 +62,7 @@ pub async fn accept(publisher: &Publisher, zone: &ZoneId, decision: &Decision) {
         Ok::<_, PublishError>((plan, ()))
     });
     if let Err(error) = written.await {
-        tracing::warn!(%error, "what a zone accepted was not noted: alarms count from its minimum");
+        tracing::warn!(%error, "cannot record the holders that a zone accepted: alarms use its minimum");
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use crate::fleet::preview::Wait;
 
     #[test]
-    fn a_region_is_slower_by_much_or_not_at_all() {
+    fn only_a_large_slowdown_of_a_region_counts() {
         let accepted = Accepted {
             zone: "shop".parse().unwrap(),
             policy: PolicyIdField(cinnabar_abe::PolicyId::from_bytes([1; 32])),

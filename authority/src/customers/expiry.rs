@@ -27,7 +27,7 @@ impl Ending {
         let Self { near, expired } = self;
         let lists = "`cinnabar cert list --expiring 14` lists them.";
         (near + expired > 0)
-            .then(|| format!("Customers' certificates: {near} near their end, {expired} expired. {lists}"))
+            .then(|| format!("Customers' certificates: {near} expiring soon, {expired} expired. {lists}"))
     }
 }
 

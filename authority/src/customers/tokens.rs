@@ -261,7 +261,7 @@ impl Presented {
             at if directory.machines().keys().any(|machine| enrolled(machine) == at) => {
                 "The token was used before: it enrols a machine once."
             }
-            _ => "The token was ended: a newer one took its place, or it was withdrawn.",
+            _ => "The token was replaced by a newer one, or withdrawn.",
         };
         Problem::new(Code::Unauthenticated, detail).hint("Ask for a new one.")
     }
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn an_enrolment_text_pins_what_the_authority_is() {
+    fn an_enrolment_token_pins_the_authority() {
         let (secret, token) = minted(machine_scope(), NOW + ENROLMENT_MS);
         let record_key = RecordSigningKey::from_bytes(&[7; 32]).verifying_key();
         let pins = Pins { cluster: "prod".parse().unwrap(), ca_sha256: [9; 32], record_key };

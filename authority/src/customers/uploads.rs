@@ -214,8 +214,8 @@ impl From<PublishError> for Problem {
                 ClientError::Unreachable { .. } | ClientError::Revoked | ClientError::Certificate(_),
             ) => {
                 tracing::warn!(%error, "the store does not answer");
-                Self::new(Code::Unavailable, "The store does not answer; the change may still come to be, whole.")
-                    .hint("Look whether it is there before you send it again.")
+                Self::new(Code::Unavailable, "The store does not answer; the change may still be applied in full.")
+                    .hint("Check whether it was applied before you retry.")
             }
             PublishError::Store(_) => {
                 tracing::error!(%error, "the store refused a change");
@@ -223,13 +223,13 @@ impl From<PublishError> for Problem {
             }
             PublishError::Replaced(replaced) => (*replaced).into(),
             PublishError::SignerEnded => {
-                tracing::error!(%error, "nothing can be changed by this process");
-                Self::new(Code::Unavailable, "Another process of the authority has to take this change.")
+                tracing::error!(%error, "this process cannot make changes");
+                Self::new(Code::Unavailable, "Another process of the authority has to make this change.")
             }
             PublishError::Contended => Self::new(Code::Conflict, error.to_string()),
             _ => {
                 tracing::error!(%error, "a record could not be published");
-                Self::new(Code::Internal, "The record could not be made.")
+                Self::new(Code::Internal, "The record could not be created.")
             }
         }
     }
@@ -250,7 +250,7 @@ impl Uploads {
             let _permit = permit;
             work(&this)
         });
-        done.await.map_err(|error| internal("a check ended early", &error))?
+        done.await.map_err(|error| internal("a check was aborted", &error))?
     }
 
     fn zone(&self, id: &ZoneId) -> Result<Zone, Problem> {
@@ -356,7 +356,7 @@ impl Uploads {
             }
             let same = ready.checked.spki_sha256 == kept.spki_sha256 && this.is_under(&ready.decision, &kept.policy);
             if ready.checked.private_key_pkcs8.is_none() && !same {
-                let detail = "The key is closed to its policy: another policy or another key pair needs it again.";
+                let detail = "The key is encrypted to its policy: another policy or another key pair needs it again.";
                 return Err(Problem::new(Code::KeyRequired, detail)
                     .at("/private_key")
                     .hint("Send `private_key` with this change."));
@@ -597,7 +597,7 @@ fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
     if held < zone.limits.keys_max as usize {
         return Ok(());
     }
-    Err(Problem::new(Code::Quota, format!("Zone {} holds {held} keys, as many as it may.", zone.id)))
+    Err(Problem::new(Code::Quota, format!("Zone {} holds {held} keys, which is its limit.", zone.id)))
 }
 
 /// Refuses another certificate for a name that has reached its limit.
@@ -607,7 +607,7 @@ fn check_room(directory: &Directory, fresh: &Cert) -> Result<(), Problem> {
         held.len() >= NAME_CERTS_MAX && held.iter().all(|one| one.id != fresh.id)
     };
     let Some(name) = fresh.hostnames.iter().find(is_full) else { return Ok(()) };
-    let detail = format!("`{name}` has {NAME_CERTS_MAX} certificates, as many as it may.");
+    let detail = format!("`{name}` has {NAME_CERTS_MAX} certificates, which is the limit.");
     Err(Problem::new(Code::Quota, detail).at("/certificate").hint("Delete those that are not used any more."))
 }
 
@@ -621,7 +621,7 @@ fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Pr
         return Ok(());
     }
     let detail =
-        format!("Zone {} has ended {ended} names of hosts, certificates and secrets, as many as it may.", zone.id);
+        format!("Zone {} has deleted {ended} hostnames, certificates and secrets, which is its limit.", zone.id);
     Err(Problem::new(Code::Quota, detail)
         .hint("Replace the certificate under its id, use names that the zone had, or ask for a higher `keys_max`."))
 }
@@ -632,7 +632,7 @@ fn check_earlier(earlier: &[PolicyRef]) -> Result<(), Problem> {
     if earlier.len() <= EARLIER_POLICIES_MAX {
         return Ok(());
     }
-    let detail = format!("This private key has had {EARLIER_POLICIES_MAX} other policies, as many as it may.");
+    let detail = format!("This private key has had {EARLIER_POLICIES_MAX} other policies, which is the limit.");
     Err(Problem::new(Code::Quota, detail).hint("Replace the certificate with one for a new key pair."))
 }
 
@@ -655,7 +655,7 @@ fn wrapped(
     let public = PolicyPublicKey::from_bytes(public_key).map_err(|error| internal("a policy's key", &error))?;
     let mut random = generator(rng).map_err(|error| internal("no randomness", &error))?;
     let wrapped = wrap(&mut random, &public, context, secret.expose());
-    let wrapped = wrapped.map_err(|error| internal("a secret was not wrapped", &error))?;
+    let wrapped = wrapped.map_err(|error| internal("cannot wrap a secret", &error))?;
     Ok(Bytes::copy_from_slice(wrapped.as_bytes()))
 }
 

@@ -136,7 +136,7 @@ impl Zones {
         let zone = Zone { id, domains: read_domains(domains)?, limits: limits.over(LIMITS_DEFAULT) };
         let check = |directory: &Directory| {
             if directory.standing(&zone.key()).live {
-                return Err(Problem::new(Code::Conflict, format!("There is a zone {} already.", zone.id)).at("/id"));
+                return Err(Problem::new(Code::Conflict, format!("Zone {} already exists.", zone.id)).at("/id"));
             }
             check_overlap(directory, &zone)
         };

@@ -158,7 +158,7 @@ impl Inventory {
             let center = entry.read(schema, &regions).map_err(refused)?;
             schema.attributes(cluster, &center.facts).map_err(|error| refused(error.to_string()))?;
             if inventory.data_centers.insert(center.id.clone(), center).is_some() {
-                return Err(refused("it is there twice".to_owned()));
+                return Err(refused("it is listed twice".to_owned()));
             }
         }
         for entry in file.machine {
@@ -178,7 +178,7 @@ impl Inventory {
                 inventory.addresses.insert(entry.id.clone(), address);
             }
             if inventory.machines.insert(entry.id, facts).is_some() {
-                return Err(refused("it is there twice".to_owned()));
+                return Err(refused("it is listed twice".to_owned()));
             }
         }
         Ok(inventory)
@@ -242,10 +242,10 @@ impl FileCenter {
                 .split_once('.')
                 .is_some_and(|(set, member)| facts.sets.get(set).is_some_and(|members| members.contains(member)));
             if !held {
-                return Err(format!("reviewed_until: `{what}` is no `set.member` that it has"));
+                return Err(format!("reviewed_until: `{what}` is not a `set.member` that it has"));
             }
             let day = Date::parse(&text, format_description!("[year]-[month]-[day]"))
-                .map_err(|_| format!("reviewed_until: `{text}` is no day such as 2027-06-30"))?;
+                .map_err(|_| format!("reviewed_until: `{text}` is not a date such as 2027-06-30"))?;
             reviewed_until.insert(what, day);
         }
         let Self { id, country, place, upstreams, .. } = self;
@@ -257,7 +257,7 @@ impl FileCenter {
 fn lay(facts: &mut Facts, attributes: &BTreeMap<String, Value>, schema: &Schema) -> Result<(), String> {
     for (name, value) in attributes {
         if [COUNTRY, DATA_CENTER, CLUSTER].contains(&name.as_str()) {
-            return Err(format!("attributes: `{name}` follows from the data centre and is not written here"));
+            return Err(format!("attributes: `{name}` comes from the data centre and cannot be set here"));
         }
         match (schema.labels().get(name), value) {
             (Some(Label::Listed { .. }), Value::String(value)) => {
@@ -266,11 +266,11 @@ fn lay(facts: &mut Facts, attributes: &BTreeMap<String, Value>, schema: &Schema)
             (Some(Label::Set(_)), Value::Array(members)) => {
                 let members: Option<BTreeSet<String>> =
                     members.iter().map(|member| member.as_str().map(str::to_owned)).collect();
-                let members = members.ok_or_else(|| format!("attributes: `{name}` is a list of words"))?;
+                let members = members.ok_or_else(|| format!("attributes: `{name}` must be a list of words"))?;
                 facts.sets.insert(name.clone(), members);
             }
-            (Some(Label::Listed { .. }), _) => return Err(format!("attributes: `{name}` is one word")),
-            (Some(_), _) => return Err(format!("attributes: `{name}` is a list of words")),
+            (Some(Label::Listed { .. }), _) => return Err(format!("attributes: `{name}` must be one word")),
+            (Some(_), _) => return Err(format!("attributes: `{name}` must be a list of words")),
             (None, _) => return Err(format!("attributes: `{name}` is not in the schema")),
         }
     }
@@ -292,7 +292,7 @@ mod tests {
         "[[data_center]]\nid = \"fra\"\ncountry = \"DE\"\nattributes = { region = [\"WEUR\"], standard = [\"pci\"] }\n";
 
     #[test]
-    fn a_machine_has_what_its_data_centre_has_unless_it_says_otherwise() {
+    fn a_machine_inherits_from_its_data_centre_unless_overridden() {
         let text = format!(
             "{FRA}[[machine]]\nid = \"fra-1\"\ndata_center = \"fra\"\n[[machine]]\nid = \"fra-2\"\ndata_center = \"fra\"\n\
              attributes = {{ tier = \"highest\", standard = [] }}\n"
@@ -311,22 +311,25 @@ mod tests {
     fn faults_are_named_with_their_entry() {
         let machine = |rest: &str| format!("{FRA}[[machine]]\nid = \"fra-1\"\n{rest}");
         for (text, problem) in [
-            (format!("{FRA}{FRA}"), "data centre `fra`: it is there twice"),
+            (format!("{FRA}{FRA}"), "data centre `fra`: it is listed twice"),
             ("[[data_center]]\nid = \"fra\"\ncountry = \"XX\"\n".to_owned(), "country `XX` is not in ISO 3166-1"),
             ("[[data_center]]\nid = \"FRA\"\ncountry = \"DE\"\n".to_owned(), "data centre `FRA`"),
             (format!("{FRA}place = {{ latitude = 91.0, longitude = 0.0 }}\n"), "latitude is -90 to 90"),
             (format!("{FRA}colour = 1\n"), "unknown field"),
             (format!("{FRA}upstreams = [\"relay\"]\n"), "`relay` is not `host:port`"),
-            (format!("{FRA}[regions]\nEU = [\"FR\"]\nSOUTH = []\n"), "`SOUTH` is no member"),
-            (machine("data_center = \"fra\"\nattributes = { region = [\"EU\"] }\n[regions]\nEU = []"), "DE is none of"),
-            (format!("{FRA}reviewed_until = {{ \"standard.iso\" = \"2027-01-01\" }}\n"), "no `set.member` that it has"),
-            (format!("{FRA}reviewed_until = {{ \"standard.pci\" = \"soon\" }}\n"), "no day such as"),
+            (format!("{FRA}[regions]\nEU = [\"FR\"]\nSOUTH = []\n"), "`SOUTH` is not a member"),
+            (machine("data_center = \"fra\"\nattributes = { region = [\"EU\"] }\n[regions]\nEU = []"), "DE is not one"),
+            (
+                format!("{FRA}reviewed_until = {{ \"standard.iso\" = \"2027-01-01\" }}\n"),
+                "not a `set.member` that it has",
+            ),
+            (format!("{FRA}reviewed_until = {{ \"standard.pci\" = \"soon\" }}\n"), "not a date such as"),
             (machine("data_center = \"fra\"\naddress = \"fra-1\""), "address: `fra-1` is not `host:port`"),
             (machine("data_center = \"ams\""), "machine `fra-1`: there is no data centre `ams`"),
-            (machine("data_center = \"fra\"\nattributes = { country = \"FR\" }"), "follows from the data centre"),
+            (machine("data_center = \"fra\"\nattributes = { country = \"FR\" }"), "comes from the data centre"),
             (machine("data_center = \"fra\"\nattributes = { colour = \"red\" }"), "`colour` is not in the schema"),
-            (machine("data_center = \"fra\"\nattributes = { region = \"EU\" }"), "`region` is a list of words"),
-            (machine("data_center = \"fra\"\nattributes = { tier = [\"highest\"] }"), "`tier` is one word"),
+            (machine("data_center = \"fra\"\nattributes = { region = \"EU\" }"), "`region` must be a list of words"),
+            (machine("data_center = \"fra\"\nattributes = { tier = [\"highest\"] }"), "`tier` must be one word"),
             (machine("data_center = \"fra\"\nattributes = { tier = \"low\" }"), "`tier` must be one of"),
         ] {
             let refused = read(&text).unwrap_err().to_string();

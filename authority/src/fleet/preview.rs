@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_measured_round_trip_takes_the_place_of_the_estimate() {
+    fn a_measured_round_trip_replaces_the_estimate() {
         let [fra, ams, syd] = [(50.1, 8.7), (52.4, 4.9), (-33.9, 151.2)]
             .map(|(latitude, longitude)| Point::from(Place { latitude, longitude }));
         let ids = ["ams", "syd"].map(|id| id.parse::<DataCenterId>().unwrap());
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_values_that_were_there() {
+    fn quantiles_are_observed_values() {
         let one_each = |waits: &[f64]| Quantiles::new(waits.iter().map(|ms| (*ms, 1)));
         assert_eq!(one_each(&[]).at(50), None);
         assert_eq!((one_each(&[5.0]).at(50), one_each(&[5.0]).at(95)), (Some(5.0), Some(5.0)));

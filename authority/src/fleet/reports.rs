@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_machine_has_one_voice_and_an_old_voice_falls_silent() {
+    async fn each_machine_counts_once_and_old_reports_expire() {
         let (reports, measured) = reports();
         let say = |machine: &str, micros| reports.take(&id(machine), &dc("fra"), report("ams", micros), |_| true);
         let between = |from: &str, to: &str| measured.load().get(&dc(from)).and_then(|row| row.get(&dc(to)).copied());

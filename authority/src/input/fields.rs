@@ -96,7 +96,7 @@ impl Fields {
             Value::Array(values) => values.into_iter().map(into_text).collect(),
             _ => None,
         };
-        texts.ok_or_else(|| self.wrong(name, "a list of texts"))
+        texts.ok_or_else(|| self.wrong(name, "a list of strings"))
     }
 
     /// Takes an integer within these limits.
@@ -219,7 +219,7 @@ impl<'de> Visitor<'de> for ObjectVisitor {
         let mut fields = Fields { pointer: String::new(), left: Vec::new() };
         while let Some(name) = map.next_key::<String>()? {
             if fields.left.len() == JSON_FIELDS_MAX || fields.left.iter().any(|(earlier, _)| *earlier == name) {
-                return Err(serde::de::Error::custom("a field too many"));
+                return Err(serde::de::Error::custom("duplicate field, or too many fields"));
             }
             fields.left.push((name, map.next_value()?));
         }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_nobody_takes_is_an_error_that_names_it() {
+    fn an_unknown_field_is_named_in_the_error() {
         let body = fields(r#"{"polciy":"region: EU"}"#);
         assert_eq!(code(body.finish()), (Code::UnknownField, Some("/polciy".to_owned())));
         let mut body = fields(r#"{"geo":{"a/b":1}}"#);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn no_error_repeats_what_was_sent() {
+    fn no_error_repeats_the_input() {
         for body in [r#"{"private_key":"c4nary"#, r#"{"private_key":"c4nary" x}"#, r#""c4nary""#, r#"{"k":c4nary}"#] {
             let problem = Fields::parse(body.as_bytes()).err().unwrap();
             assert!(!format!("{problem:?}").contains("c4nary"), "{problem:?}");

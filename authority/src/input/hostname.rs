@@ -38,10 +38,10 @@ pub enum HostnameError {
     #[error("in a certificate, a name is written in ASCII")]
     NotAscii,
     /// A `*` that is not the whole first label, or that has fewer than two labels after it.
-    #[error("`*` can only be the whole first label, with at least two labels behind it")]
+    #[error("`*` can only be the whole first label, with at least two labels after it")]
     Wildcard,
     /// An IP address.
-    #[error("an IP address is no hostname")]
+    #[error("an IP address is not a hostname")]
     IpAddress,
     /// A dot at the end, where only the stored form is accepted.
     #[error("a dot at the end")]
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hostname_is_refused_with_the_reason() {
+    fn an_invalid_hostname_is_refused_with_the_reason() {
         use HostnameError::*;
         let label = "a".repeat(64);
         let long = format!("{}.example", ["a".repeat(49).as_str(); 5].join("."));
@@ -283,7 +283,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics_and_what_is_read_is_its_own_stored_form(text in "\\PC{0,80}|[*a-z0-9.xn-]{0,80}") {
+        fn no_text_panics_and_parsing_is_idempotent(text in "\\PC{0,80}|[*a-z0-9.xn-]{0,80}") {
             if let Ok(read) = from_user(&text) {
                 prop_assert_eq!(&name(read.as_str()), &read);
                 prop_assert!(read.as_str().len() <= HOSTNAME_BYTES_MAX);

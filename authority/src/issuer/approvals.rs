@@ -66,7 +66,7 @@ impl fmt::Display for Approval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Destroy(generation) => write!(f, "Destroying the secret key of generation {generation}"),
-            Self::RestoredStore(store) => write!(f, "Going on with the restored store {store}"),
+            Self::RestoredStore(store) => write!(f, "Continuing with the restored store {store}"),
             Self::RestoredKeys => f.write_str("Using keys that were restored from a backup"),
             Self::Unseal => f.write_str("Unsealing outside the usual hours"),
             Self::Recipients => f.write_str("Sealing the system secret keys to others"),
@@ -142,7 +142,7 @@ impl Approvals {
         };
         let person = key.public_key().fingerprint();
         if self.nobody == Some(person) {
-            return Err("this key is the issuer's own credential, and no person's".to_owned());
+            return Err("this key is the issuer's own credential, not a person's".to_owned());
         }
         if self.people(custody, what)?.contains(&person) {
             Ok(person)

@@ -19,7 +19,7 @@ pub fn make_key(
         .map_err(|error| internal("a machine's attributes", &error))?;
     let key = keygen(&attributes)?;
     if *key.attributes() != attributes || key.attributes().wildcard_labels().next().is_some() {
-        return Err(internal("a machine's key", &"it carries something else than was asked for"));
+        return Err(internal("a machine's key", &"its attributes differ from those requested"));
     }
     Ok(key)
 }

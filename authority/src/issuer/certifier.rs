@@ -173,7 +173,7 @@ pub fn renewable(ca: &IssuingCa, old: &[u8]) -> Result<Identity, Problem> {
         let issuer = issuer.as_ref().and_then(|pem| pem.parse_x509().ok());
         issuer.is_some_and(|issuer| is_signed_by(certificate, &issuer))
     };
-    let (_, certificate) = X509Certificate::from_der(old).map_err(|_| refused("it is none"))?;
+    let (_, certificate) = X509Certificate::from_der(old).map_err(|_| refused("it is malformed"))?;
     let mut issuers = std::iter::once(issuing.ca.certificate_pem()).chain(issuing.last.as_deref());
     if !issuers.any(|issuer| is_by(issuer, &certificate)) {
         return Err(refused("another CA issued it"));
@@ -185,7 +185,7 @@ pub fn renewable(ca: &IssuingCa, old: &[u8]) -> Result<Identity, Problem> {
     let (now_s, end_s) = (env.clock.unix_ms() / 1000, certificate.validity().not_after.timestamp());
     let last_s = u64::try_from(end_s).unwrap_or(0).saturating_add(RENEWED_AFTER_END.as_secs());
     if identity.role != Role::Authority && now_s > last_s {
-        return Err(refused("it ended too long ago"));
+        return Err(refused("it expired too long ago"));
     }
     Ok(identity)
 }

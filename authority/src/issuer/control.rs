@@ -177,7 +177,7 @@ impl Control {
 
     async fn answer(&self, mut stream: BoxIo, uid: u32) -> io::Result<()> {
         if uid != rustix::process::geteuid().as_raw() && uid != 0 {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {uid} is not answered")));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {uid} is not allowed")));
         }
         let mut line = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
         let mut len = 0;

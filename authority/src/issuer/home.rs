@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_copied_back_is_not_at_home() {
+    fn a_folder_restored_from_a_copy_is_detected() {
         let outer = tempfile::tempdir().unwrap();
         let [live, backup] = ["live", "backup"].map(|name| outer.path().join(name));
         fs::create_dir(&live).unwrap();

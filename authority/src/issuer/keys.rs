@@ -287,7 +287,7 @@ pub async fn on_core<T: Send + 'static>(
         let _permit = permit;
         work()
     });
-    done.await.map_err(|error| internal("the issuer's work ended early", &error))
+    done.await.map_err(|error| internal("the issuer's task was aborted", &error))
 }
 
 /// Error for a system secret key that cannot be used, with advice for operators.

@@ -68,7 +68,7 @@ pub fn change(
     let mut names: Vec<String> = operators.iter().map(|key| format!("operator key {}", key.fingerprint())).collect();
     names.extend(passphrase.as_ref().map(|_| "passphrase".to_owned()));
     if names.is_empty() {
-        return Err("name who shall open them: --to-operator-key or --to-passphrase-file".to_owned());
+        return Err("specify the recipients: --to-operator-key or --to-passphrase-file".to_owned());
     }
     let cost = PassphraseCost::default();
     let recipients: Vec<Recipient<'_>> = operators.iter().map(|key| Recipient::Operator(*key)).collect();

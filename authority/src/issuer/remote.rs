@@ -48,7 +48,7 @@ impl Remote {
     /// Creates the client, without a call.
     pub fn new(conf: &IssuerSocket) -> Self {
         let user = conf.user.unwrap_or_else(|| rustix::process::geteuid().as_raw());
-        let state = Mutex::new(Err(silent(&"it was not asked yet")));
+        let state = Mutex::new(Err(silent(&"not contacted yet")));
         let (calls, ended) = (Semaphore::new(ISSUER_CALLS_MAX), tokio::sync::Mutex::default());
         Self { socket: conf.socket.clone(), user, state, calls, begun: AtomicU64::new(0), ended }
     }
@@ -220,7 +220,7 @@ impl Remote {
     }
 
     async fn call(&self, call: &Call) -> Result<Answer, Problem> {
-        let _permit = self.calls.acquire().await.map_err(|error| internal("no call to the issuer", &error))?;
+        let _permit = self.calls.acquire().await.map_err(|error| internal("cannot call the issuer", &error))?;
         self.call_within(CALL_MAX, call).await
     }
 
@@ -250,5 +250,5 @@ fn silent(why: &dyn Display) -> Problem {
 }
 
 fn unexpected() -> Problem {
-    internal("the issuer's process", &"it answered something else than was asked")
+    internal("the issuer's process", &"its response does not match the request")
 }

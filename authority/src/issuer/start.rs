@@ -23,7 +23,7 @@ pub(crate) fn open_folder(folder: &Path, env: &Env) -> Result<(Arc<Custody>, Arc
     let audit =
         Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(ProcessError::failed)?;
     let audit = Arc::new(audit.ending(|error| {
-        tracing::error!(%error, "nobody knows what is on the disk: this process ends");
+        tracing::error!(%error, "the state of the disk is unknown: exiting");
         threads::exit(EXIT_DISK);
     }));
     Ok((custody, audit))

@@ -74,7 +74,7 @@ impl Healer {
                 let may_wait = |key: &RecordKey| is_known_in_part(key.kind()) && !(is_due && waiting.contains(key));
                 let (later, now): (Vec<_>, Vec<_>) = missing.into_iter().partition(may_wait);
                 if let Err(problem) = self.mend_all(&now).await {
-                    tracing::warn!(problem = problem.detail(), "missing records could not be put back yet");
+                    tracing::warn!(problem = problem.detail(), "missing records could not be restored yet");
                 }
                 if is_due {
                     waiting = later.into_iter().collect();
@@ -115,7 +115,7 @@ impl Healer {
                 Ok(()) => {}
                 Err(error @ PublishError::Store(ClientError::Unreachable { .. })) => return Err(error.into()),
                 Err(error) => {
-                    tracing::warn!(%key, %error, "a missing record could not be put back yet");
+                    tracing::warn!(%key, %error, "a missing record could not be restored yet");
                     failed = Some(error);
                 }
             }

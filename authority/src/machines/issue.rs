@@ -52,11 +52,11 @@ impl<'a> World<'a> {
     pub fn facts(self, id: &MachineId) -> Result<&'a Facts, Problem> {
         if self.directory.revoked().contains_key(id) {
             let detail = format!("Machine {id} was revoked.");
-            return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it anew."));
+            return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it again."));
         }
         self.inventory.machine(id).ok_or_else(|| {
             let detail = format!("There is no machine {id} in the inventory.");
-            Problem::new(Code::MachineUnknown, detail).hint("Write it into the inventory and reload that.")
+            Problem::new(Code::MachineUnknown, detail).hint("Add it to the inventory and reload.")
         })
     }
 
@@ -194,9 +194,9 @@ impl<'a> World<'a> {
             // The machine keeps its earlier key.
             issued.extend(before.map(|before| Issued { generation: *generation, attributes: before.as_ref().clone() }));
             let why = change.map(|label| {
-                format!("holds a key of generation {generation} with another `{label}` than the inventory says")
+                format!("holds a key of generation {generation} whose `{label}` differs from the inventory")
             });
-            let again = || format!("was lost before generation {generation} with what the inventory gives it again");
+            let again = || format!("was lost before generation {generation} and would get the same attributes again");
             fault = why.or_else(|| is_lost_again.then(again)).or(fault);
         }
         let could_be = generations.iter().all(|generation| is_open(*generation));

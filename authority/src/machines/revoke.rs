@@ -107,14 +107,14 @@ pub fn select(world: World<'_>, selection: &Selection) -> Result<BTreeSet<Machin
         Selection::Where(text) => matching(world, text)?,
     };
     if found.is_empty() {
-        return Err(Problem::new(Code::MachineUnknown, "No machine is meant by this."));
+        return Err(Problem::new(Code::MachineUnknown, "No machine matches."));
     }
     Ok(found)
 }
 
 fn matching(world: World<'_>, text: &str) -> Result<BTreeSet<MachineId>, Problem> {
     if text.trim().is_empty() {
-        return Err(Problem::new(Code::InvalidField, "An empty filter would mean every machine.").at("/where"));
+        return Err(Problem::new(Code::InvalidField, "An empty filter would match every machine.").at("/where"));
     }
     let unready = || Problem::new(Code::Unavailable, "The store has no schema yet.");
     let (_, schema) = world.directory.schema().ok_or_else(unready)?;

@@ -242,7 +242,7 @@ fn satisfies(issued: &[Issued], policy: &Policy) -> bool {
 // === Keys of a machine ===
 
 #[test]
-fn a_machine_is_given_what_the_inventory_says_and_its_record_says_that() {
+fn a_machines_keys_and_record_match_the_inventory() {
     let fixture = Fixture::issued();
     let (_, schema) = fixture.directory.schema().unwrap();
     for (id, facts) in fixture.inventory.machines() {
@@ -281,7 +281,7 @@ proptest! {
     // 200 policies, each against every machine.
     #![proptest_config(ProptestConfig::with_cases(50))]
     #[test]
-    fn preview_satisfaction_and_decryption_are_one(texts in proptest::collection::vec(policy_texts(), 4)) {
+    fn preview_satisfaction_and_decryption_agree(texts in proptest::collection::vec(policy_texts(), 4)) {
         static ISSUED: OnceLock<(Fixture, BTreeMap<MachineId, AttributeKey>)> = OnceLock::new();
         let (fixture, keys) = ISSUED.get_or_init(|| {
             let fixture = Fixture::issued();
@@ -446,7 +446,7 @@ fn a_newcomer_of_a_drained_data_centre_is_drained_too() {
 // === Revocation ===
 
 #[test]
-fn a_filter_means_machines_by_what_was_issued_or_by_what_the_inventory_says() {
+fn a_filter_selects_machines_by_issued_or_inventory_attributes() {
     let mut fixture = Fixture::issued();
     let meant = |fixture: &Fixture, text: &str| {
         select(fixture.world(), &Selection::Where(text.to_owned()))
@@ -485,7 +485,7 @@ fn oracle(fixture: &Fixture, machines: &BTreeSet<MachineId>) -> (BTreeMap<String
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn the_blast_radius_is_what_machine_by_machine_would_find(
+    fn the_blast_radius_matches_a_check_of_each_machine(
         texts in proptest::collection::vec(policy_texts(), 1..12),
         filter in policy_texts(),
     ) {
@@ -512,7 +512,7 @@ proptest! {
     }
 
     #[test]
-    fn a_drain_costs_what_counting_again_afterwards_finds(
+    fn the_predicted_cost_of_a_drain_matches_a_recount(
         texts in proptest::collection::vec(policy_texts(), 1..12),
         center in 0..CENTERS.len(),
         back in any::<bool>(),

@@ -40,7 +40,7 @@ fn look(app: &App, newest: Newest) -> Newest {
         let inventory = app.inventory.load();
         let lapsed = inventory.lapsed(today);
         for (center, what) in &lapsed {
-            tracing::warn!(data_center = %center, what, "a review has lapsed");
+            tracing::warn!(data_center = %center, what, "a review is overdue");
         }
         gauge!(metrics::LAPSED).set(lapsed.len() as f64);
     }

@@ -110,7 +110,7 @@ pub async fn run(
         }
     });
     systemd::serving(health);
-    tracing::info!(version, socket = %conf.socket.display(), "the issuer serves");
+    tracing::info!(version, socket = %conf.socket.display(), "the issuer is serving");
     asked.wait().await;
     let _ = std::fs::remove_file(&conf.socket);
     match shutdown.drain().await {
@@ -122,7 +122,7 @@ pub async fn run(
 /// The approvals of operators; at a start there are none.
 fn approvals(conf: &IssuerConfig, nobody: Option<Fingerprint>) -> Result<Arc<Approvals>, ProcessError> {
     if conf.approvals == 0 && !conf.unseal_hours.is_always() {
-        let problem = "unseal_hours: set `approvals`, too: so many operators let another one unseal at other times";
+        let problem = "unseal_hours: set `approvals`, too: that many operators must approve unsealing at other times";
         return Err(ProcessError::config(problem));
     }
     let approvals = Approvals::new(conf.approvals).but_for(nobody).unsealing_in(conf.unseal_hours.clone());
@@ -198,7 +198,7 @@ impl Server {
                 continue;
             };
             if !self.users.contains(&user) {
-                tracing::warn!(user, "a user who may not call called");
+                tracing::warn!(user, "call from an unauthorised user");
                 metrics::denied().increment(1);
                 continue;
             }
@@ -387,7 +387,7 @@ impl Server {
         match self.keys.state().access(generation, public_key) {
             Access::Open => Ok(()),
             Access::Sealed | Access::Missing => {
-                let detail = format!("The secret key of generation {generation} is that of another public key.");
+                let detail = format!("The secret key of generation {generation} belongs to another public key.");
                 Err(Problem::new(Code::Sealed, detail)
                     .hint("Copy the right `system.*` files into the issuer's folder."))
             }
@@ -443,7 +443,7 @@ impl Hourly {
             *counted = (now, 0);
         }
         if counted.1 >= self.most {
-            tracing::error!(key = self.key, most = self.most, "the hour's bound is reached: nothing is issued");
+            tracing::error!(key = self.key, most = self.most, "hourly limit reached: nothing is issued");
             let detail = format!("The issuer did this {} times within the hour.", self.most);
             let hint = format!("If that is right, raise `{}` in the issuer's configuration.", self.key);
             return Err(Problem::new(Code::RateLimited, detail).hint(hint));

@@ -106,7 +106,7 @@ impl Follower {
             if matches!(error, FollowError::Tail(_) | FollowError::Silent | FollowError::Disbelief(_)) {
                 self.client.leave_current();
             }
-            tracing::warn!(%error, "following the store begins again");
+            tracing::warn!(%error, "reconnecting to the store");
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
@@ -166,7 +166,7 @@ impl Follower {
                 for record in &page.records {
                     let key = RecordKey::parse(&record.key).ok();
                     if let Err(error) = directory.take(&record.key, &record.value, record.mod_index) {
-                        tracing::error!(%error, "a record of the store is not ours");
+                        tracing::error!(%error, "a record in the store failed verification");
                         // The tail reads newer records again: they may be signed by a key that is not known yet.
                         if let Some(key) = key.as_ref().filter(|_| record.mod_index <= point.index) {
                             directory.refuse(key, &error.source, record.mod_index);
@@ -196,10 +196,10 @@ impl Follower {
         let checkpoint = self.verified(frame)?;
         let broken = |problem: &str| FollowError::Disbelief(format!("frame after {}: {problem}", from.index));
         if checkpoint.store_id != from.store_id {
-            return Err(broken("it is of another store"));
+            return Err(broken("it is from another store"));
         }
         if frame.after_index != from.index || frame.last_index() != checkpoint.index {
-            return Err(broken("it does not go on where the last one ended"));
+            return Err(broken("it does not continue where the last one ended"));
         }
         let mut last = from;
         for entry in &frame.entries {
@@ -288,7 +288,7 @@ pub async fn apply(
     for (key, found) in unknown.iter().zip(found) {
         let taken = if found.found {
             directory.take(&key.to_bytes(), &found.value, found.mod_index).unwrap_or_else(|error| {
-                tracing::error!(%error, index, "a record of the store is not ours");
+                tracing::error!(%error, index, "a record in the store failed verification");
                 // A newer record is read again when its own entry comes: it may be signed by a key that is not known
                 // yet.
                 if found.mod_index <= index {

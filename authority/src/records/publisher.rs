@@ -42,10 +42,10 @@ pub enum PublishError {
     #[error(transparent)]
     Store(#[from] ClientError),
     /// Others changed the same records repeatedly.
-    #[error("the records changed meanwhile, {TRIES_MAX} times over; try again")]
+    #[error("the records changed concurrently {TRIES_MAX} times; try again")]
     Contended,
     /// We wrote a record that our own verifier refuses: a bug of ours.
-    #[error("what was written is refused: {0}")]
+    #[error("the written record is refused: {0}")]
     Rejected(#[from] Rejected),
     /// The store was restored from a backup, and no operator has confirmed yet that it is ours.
     #[error(transparent)]

@@ -105,7 +105,7 @@ pub async fn run(publisher: &Publisher, clock: &dyn Clock) {
     };
     for names in behind.chunks(NAMES_AT_ONCE) {
         while let Err(error) = write(publisher, names, now_s()).await {
-            tracing::warn!(%error, "hostnames could not be brought up to date with their certificates; trying again");
+            tracing::warn!(%error, "cannot update hostnames from their certificates; retrying");
             tokio::time::sleep(PAUSE).await;
         }
     }

@@ -168,8 +168,8 @@ impl Signers {
                 return Err(under_way(known));
             }
             if directory.format() < FORMAT_LEAST {
-                let detail = "A machine runs a version that does not know of replaced record-signing keys.";
-                return Err(Problem::new(Code::Conflict, detail).hint("Bring every machine up to date first."));
+                let detail = "A machine runs a version that does not support replaced record-signing keys.";
+                return Err(Problem::new(Code::Conflict, detail).hint("Upgrade every machine first."));
             }
             if known.keys.len() == SIGNERS_MAX {
                 return Err(Problem::new(Code::TooMany, format!("There were {SIGNERS_MAX} record-signing keys.")));

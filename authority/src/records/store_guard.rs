@@ -96,7 +96,7 @@ impl StoreGuard {
     pub fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(STORE_FILE);
         let invalid = |problem: String| {
-            let advice = "remove it, and the authority belongs to the store that it finds";
+            let advice = "remove it, and the authority adopts the store that it finds";
             io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}; {advice}", path.display()))
         };
         let kept = match read_bounded(&path, STORE_FILE_BYTES_MAX) {
@@ -108,7 +108,7 @@ impl StoreGuard {
             if kept.format != FORMAT {
                 return Err(invalid(format!("format {} is not known", kept.format)));
             }
-            kept.store_id.parse::<StoreId>().map_err(|_| invalid("`store_id` is no store id".to_owned()))?;
+            kept.store_id.parse::<StoreId>().map_err(|_| invalid("`store_id` is not a store id".to_owned()))?;
         }
         Ok(Self { path: Some(path), inner: Mutex::new(Inner { kept, found: None }) })
     }
@@ -197,7 +197,7 @@ impl StoreGuard {
             let mut bytes = serde_json::to_vec_pretty(&next).expect("texts and numbers are JSON");
             bytes.push(b'\n');
             if let Err(error) = write_synced(path, &bytes, PRIVATE, true) {
-                tracing::error!(path = %path.display(), %error, "the store's id cannot be remembered");
+                tracing::error!(path = %path.display(), %error, "the store's id cannot be saved");
             }
         }
         inner.kept = Some(next);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn another_store_is_ours_only_when_a_newer_history_says_so() {
+    fn another_store_is_accepted_only_with_a_newer_history_record() {
         let folder = tempfile::tempdir().unwrap();
         let open = || StoreGuard::open(folder.path()).unwrap();
         let guard = open();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_restore_may_forget_is_remembered() {
+    fn the_guard_remembers_state_that_a_restore_may_lose() {
         let folder = tempfile::tempdir().unwrap();
         let guard = StoreGuard::open(folder.path()).unwrap();
         guard.see(FIRST, None);

@@ -155,7 +155,7 @@ impl ClusterCa {
         let change = self.under_way()?;
         if step.is_some_and(|step| step != change.step()) {
             let detail = "The change of the CA is not at the step that is to end.";
-            return Err(Problem::new(Code::Conflict, detail).hint("`cinnabar rotate ca status` shows how far it is."));
+            return Err(Problem::new(Code::Conflict, detail).hint("`cinnabar rotate ca status` shows the progress."));
         }
         Ok(change)
     }
@@ -181,7 +181,7 @@ impl ClusterCa {
         };
         let before = std::mem::replace(&mut *self.fault.lock(), fault.clone());
         if let Some(problem) = fault.filter(|problem| before.as_ref() != Some(problem)) {
-            tracing::warn!(problem = problem.detail(), "the change of the cluster's CA does not go on yet");
+            tracing::warn!(problem = problem.detail(), "the change of the cluster's CA cannot continue yet");
         }
         done.map(drop)
     }
@@ -272,7 +272,8 @@ impl ClusterCa {
         let (follower, change) = (self.parts.follower.clone(), change.clone());
         let followed = blocking(move || follower.follow(&change)).await;
         let followed = followed.map_err(|error| internal("the trusted CAs", &error))?;
-        followed.map_err(|problem| Problem::new(Code::Conflict, format!("This authority trusts as before: {problem}.")))
+        followed
+            .map_err(|problem| Problem::new(Code::Conflict, format!("This authority's trust is unchanged: {problem}.")))
     }
 
     /// Signs the record with the newest key if the key that signed it has ended: processes read the record without its
@@ -332,7 +333,9 @@ impl ClusterCa {
         }
         if known.as_ref().is_some_and(|change| change.hurried || !hurried) {
             let detail = "The cluster's CA is being replaced already.";
-            return Err(Problem::new(Code::RotationUnderWay, detail).hint("`cinnabar rotate ca status` shows how far."));
+            return Err(
+                Problem::new(Code::RotationUnderWay, detail).hint("`cinnabar rotate ca status` shows the progress.")
+            );
         }
         if stolen {
             self.check_keys()?;
@@ -370,7 +373,7 @@ impl ClusterCa {
         }
         let detail = format!("Machines would be locked out, their keys are not on record: {}.", listed(unknown));
         Err(Problem::new(Code::Conflict, detail).hint(
-            "They come there when the certificates are renewed: within a minute, of older versions within a day. \
+            "Keys are recorded when certificates are renewed: within a minute, on older versions within a day. \
              Revoke machines that cannot wait, or enrol them with new tokens.",
         ))
     }
@@ -472,7 +475,7 @@ impl ClusterCa {
 
     async fn forget_others(&self) {
         if let Err(error) = self.others.end(self.parts.publisher.client()).await {
-            tracing::debug!(%error, "what processes heard of the change stays in the store");
+            tracing::debug!(%error, "cannot delete the CA change's shared reports from the store");
         }
     }
 
@@ -660,8 +663,8 @@ fn still_needed(change: &CaChange, waits: &[Wait]) -> Problem {
 
 fn check_format(directory: &Directory) -> Result<(), Problem> {
     if directory.format() < FORMAT_LEAST {
-        let detail = "A machine runs a version that does not know of changes of the CA.";
-        return Err(Problem::new(Code::Conflict, detail).hint("Bring every machine up to date first."));
+        let detail = "A machine runs a version that does not support changes of the CA.";
+        return Err(Problem::new(Code::Conflict, detail).hint("Upgrade every machine first."));
     }
     Ok(())
 }
@@ -671,7 +674,7 @@ fn too_late_for_theft(change: &CaChange) -> Problem {
     let (detail, hint) = match change.step() {
         CaStep::Trust => (
             "The new CA's key was kept with the one that may be stolen.",
-            "Give it up with `cinnabar rotate ca cancel`, then run `cinnabar rotate ca start --stolen`.",
+            "Cancel it with `cinnabar rotate ca cancel`, then run `cinnabar rotate ca start --stolen`.",
         ),
         _ => (
             "The new CA issues already, also to whoever has the stolen key.",

@@ -133,7 +133,7 @@ impl Others {
             let tally = match codec::decode::<Tally, TALLY_BYTES_MAX>("hearing", FORMAT, &record.value) {
                 Ok(tally) => tally,
                 Err(error) => {
-                    tracing::warn!(%error, "what another process of the authority hears cannot be read");
+                    tracing::warn!(%error, "cannot read the reports shared by another authority process");
                     continue;
                 }
             };

@@ -378,7 +378,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &S
     let generations: BTreeSet<Generation> = needed.into_iter().chain(missing).collect();
     let is_prepared = seen.directory.systems().get(&new).is_some_and(|system| system.state == State::Prepared);
     let lost = |generation: Generation| match generation == new && is_prepared {
-        true => ", or give it up if it is lost: `cinnabar rotate cancel`",
+        true => ", or cancel if it is lost: `cinnabar rotate cancel`",
         false => "",
     };
     let sealed = generations.into_iter().filter_map(|generation| match (seen.access)(generation) {

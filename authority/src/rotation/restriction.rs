@@ -217,7 +217,7 @@ fn no_holder(effect: &Effect) -> Problem {
     let detail = format!("No data centre would hold `{canonical}` any more, with {keys} keys under it.");
     Problem::new(Code::LastHolders, detail)
         .at("/policy")
-        .hint(format!("Their sites would go dark. Restrict less, or send \"acknowledge\": [\"{FEW_HOLDERS}\"]."))
+        .hint(format!("Their sites would go offline. Restrict less, or send \"acknowledge\": [\"{FEW_HOLDERS}\"]."))
 }
 
 /// The customers' own policies in use, in the order of their ids.

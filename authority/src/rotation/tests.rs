@@ -208,7 +208,7 @@ impl Sim {
 }
 
 #[test]
-fn a_routine_rotation_goes_through_its_steps_and_names_what_it_waits_for() {
+fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
     let mut sim = Sim::new();
     sim.upload(1);
     sim.start(Because::Routine);
@@ -314,7 +314,7 @@ fn force_skips_proofs_and_never_the_issuing_of_keys() {
 }
 
 #[test]
-fn a_cancelled_generation_is_gone_and_the_one_in_use_stays() {
+fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     let mut sim = Sim::new();
     sim.upload(1);
     sim.put(Revoked { id: machine(0), at_ms: NOW_MS, reason: "sold".to_owned() });
@@ -360,7 +360,7 @@ fn a_process_without_the_new_secret_key_gives_up_no_old_one_even_by_force() {
 }
 
 #[test]
-fn a_policy_key_whose_ciphertexts_are_gone_keeps_no_rotation_back() {
+fn a_policy_key_without_ciphertexts_blocks_no_rotation() {
     let mut sim = Sim::new();
     sim.upload(1);
     let lost = keys().1[1].0.reference();

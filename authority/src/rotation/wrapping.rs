@@ -184,7 +184,7 @@ impl Wrapping {
             let detail =
                 "Keys cannot be wrapped again before every machine runs a version that reads the newer records.";
             return Err(
-                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are gone.")
+                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are lost.")
             );
         }
         loop {
@@ -238,7 +238,7 @@ impl Wrapping {
             Ok(key) => Ok(Some(key)),
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
-                tracing::error!(problem = problem.detail(), "a policy gets no new key, and its customers' keys stay");
+                tracing::error!(problem = problem.detail(), "cannot replace a policy's key: customer keys unchanged");
                 Ok(None)
             }
         }
@@ -325,7 +325,7 @@ impl Wrapping {
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
                 let (policy, problem) = (policy.id.0, problem.detail());
-                tracing::error!(%policy, problem, "a policy key does not open: what is wrapped to it stays");
+                tracing::error!(%policy, problem, "cannot open a policy key: keys wrapped to it are unchanged");
                 Ok(None)
             }
         }

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_call_what_is_theirs_and_nobody_else_calls_anything() {
+    fn only_machines_may_call_and_only_machine_methods() {
         for method in ["Renew", "Keys", "Report"] {
             let path = format!("/cinnabar.authority.v1.Machine/{method}");
             for role in Role::ALL {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_known_by_its_certificate_alone() {
+    fn a_caller_is_identified_only_by_its_certificate() {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
         let with = |identity: Option<&str>| {

@@ -79,7 +79,7 @@ impl Answer {
         let pieces = 0..self.body.len().div_ceil(UNREAD_PIECE_BYTES);
         let permits = pieces.map(|_| unread.try_admit(client.clone())).collect::<Result<_, _>>().map_err(|_| {
             metrics::count_limited("unread");
-            let detail = "Too many bytes of answers are not read yet.";
+            let detail = "Too much response data is still unread.";
             Refusal::from(Problem::new(Code::RateLimited, detail)).retry_after(UNAVAILABLE_RETRY_S)
         })?;
         Ok(Self { body: Bytes::from_owner(Unread { bytes: self.body, _permits: permits }), ..self })

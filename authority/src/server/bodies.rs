@@ -80,8 +80,7 @@ impl Room {
     }
 
     async fn turn(&self, client: Client) -> Result<Turn<'_>, Problem> {
-        let arrived =
-            self.arrived.try_admit(client.clone()).map_err(|_| busy("Too many requests wait for their turn"))?;
+        let arrived = self.arrived.try_admit(client.clone()).map_err(|_| busy("Too many requests are queued"))?;
         let share = self.share(client);
         let turn = async {
             // The client's own limit first: a request that waits for it takes no turn from other clients.
@@ -139,7 +138,7 @@ impl Bodies {
             body = unread.read(room.bytes_max, clock) => body?,
             () = arriving.revoked() => {
                 metrics::count_eviction("body");
-                return Err(busy("Newer requests needed the room of this unfinished one"));
+                return Err(busy("This unfinished request was evicted by newer ones"));
             }
         };
         drop(arriving);
@@ -173,7 +172,8 @@ impl Unread {
     /// Reads all of it. The received pieces are wiped too, unless something else still holds them. The buffers of TLS
     /// and HTTP, which had them before, are not.
     async fn read(&mut self, bytes_max: usize, clock: &dyn Clock) -> Result<Zeroizing<Vec<u8>>, Problem> {
-        let too_large = || Problem::new(Code::RequestTooLarge, format!("The body has at most {bytes_max} bytes here."));
+        let too_large =
+            || Problem::new(Code::RequestTooLarge, format!("The body is limited to {bytes_max} bytes here."));
         let bytes = self.announced.map_or(Ok(bytes_max), usize::try_from).unwrap_or(usize::MAX);
         if bytes > bytes_max {
             return Err(too_large());
@@ -187,7 +187,7 @@ impl Unread {
             let Some(frame) = timeout_at(deadline, self.body.frame()).await.map_err(|_| too_slow())? else {
                 return Ok(whole);
             };
-            let frame = frame.map_err(|_| Problem::new(Code::MalformedJson, "The body did not come whole."))?;
+            let frame = frame.map_err(|_| Problem::new(Code::MalformedJson, "The body is incomplete."))?;
             let Ok(piece) = frame.into_data() else { continue };
             if whole.len() + piece.len() > bytes {
                 return Err(too_large());

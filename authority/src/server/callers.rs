@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_stands_in_one_of_two_places() {
+    fn a_token_is_read_from_one_of_two_headers() {
         assert_eq!(read(&[]), Ok(None));
         for pairs in [
             &[("authorization", "Bearer t")][..],
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_credential_or_two_are_a_failure() {
+    fn partial_or_duplicate_credentials_are_refused() {
         for pairs in [
             &[("authorization", "t")][..],
             &[("authorization", "Basic dDp0")],

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_and_a_client_replace_their_own() {
+    fn a_source_or_client_at_its_limit_evicts_its_own_connections() {
         let room = Connections::new(NEW_PER_SOURCE_MAX);
         let (mut other, _kept) = greeted(&room, 2);
         let mut one: Vec<_> = (0..=NEW_PER_SOURCE_MAX).map(|_| greeted(&room, 1)).collect();

@@ -15,7 +15,7 @@ pub(super) fn list(mut ask: Ask) -> Result<Answer, Problem> {
     let (machines, all, after) = (ask.query.take("machines"), ask.query.flag("all")?, ask.query.take("after"));
     ask.query.finish()?;
     let after = after.map(|text| {
-        let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not one of an earlier answer.");
+        let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not from an earlier response.");
         RecordKey::parse(text.as_bytes()).map_err(wrong)
     });
     let after = after.transpose()?;

@@ -35,9 +35,9 @@ pub const EVICTED: &[&str] = &["body", "connection"];
 /// Describes every metric and starts every label value at zero.
 pub fn describe() {
     describe_counter!(REQUESTS, Unit::Count, "Requests by route, method and class of status");
-    describe_histogram!(UPLOAD_DURATION, Unit::Seconds, "Time of an upload of a certificate");
+    describe_histogram!(UPLOAD_DURATION, Unit::Seconds, "Duration of certificate uploads");
     describe_counter!(FAILURES, Unit::Count, "Requests with credentials that are not valid");
-    describe_counter!(LIMITED, Unit::Count, "Requests told to wait, by limit");
+    describe_counter!(LIMITED, Unit::Count, "Rate-limited requests, by limit");
     describe_gauge!(CONNECTIONS_OPEN, Unit::Count, "Customers' connections that are open");
     describe_counter!(HANDSHAKES, Unit::Count, "Customers' TLS handshakes by result");
     describe_counter!(EVICTIONS, Unit::Count, "Unfinished bodies and old connections that made room for newer ones");

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_what_the_table_says() {
+    fn the_openapi_file_matches_the_route_table() {
         let kept = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi.json")).unwrap();
         assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi writes it anew");
     }

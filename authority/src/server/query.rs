@@ -23,7 +23,7 @@ impl Query {
                 return Err(Problem::new(Code::InvalidField, "The query is not UTF-8."));
             };
             if pairs.iter().any(|(earlier, _)| *earlier == name) {
-                let detail = format!("The parameter `{}` stands there twice.", echo(&name));
+                let detail = format!("The parameter `{}` appears twice.", echo(&name));
                 return Err(Problem::new(Code::InvalidField, detail));
             }
             pairs.push((name, value));

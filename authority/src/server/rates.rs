@@ -97,7 +97,7 @@ impl Rates {
     /// `rate-limited`, with the time to wait.
     pub fn change(&self, zone: &ZoneId, per_minute: u32) -> Result<(), Refusal> {
         let taken = self.changes.take(&self.seam, zone, per_minute);
-        taken.map_err(|wait| refused("changes", &format!("The zone may change {per_minute} things a minute."), wait))
+        taken.map_err(|wait| refused("changes", &format!("The zone may make {per_minute} changes a minute."), wait))
     }
 
     /// Counts a policy check by a zone.
@@ -106,7 +106,7 @@ impl Rates {
     /// `rate-limited`, with the time to wait.
     pub fn check(&self, zone: &ZoneId) -> Result<(), Refusal> {
         let taken = self.checks.take(&self.seam, zone, CHECKS_PER_MINUTE);
-        taken.map_err(|wait| refused("checks", &format!("A zone may have {CHECKS_PER_MINUTE} checks a minute."), wait))
+        taken.map_err(|wait| refused("checks", &format!("A zone may run {CHECKS_PER_MINUTE} checks a minute."), wait))
     }
 
     /// Counts a read by a zone.
@@ -124,7 +124,7 @@ impl Rates {
     /// `rate-limited`, with the time to wait.
     pub fn provision(&self, provisioner: &NodeName) -> Result<(), Refusal> {
         let taken = self.provisioned.take(&self.seam, provisioner, PROVISIONED_PER_MINUTE);
-        let detail = format!("A provisioner may have {PROVISIONED_PER_MINUTE} tokens a minute.");
+        let detail = format!("A provisioner may create {PROVISIONED_PER_MINUTE} tokens a minute.");
         taken.map_err(|wait| refused("changes", &detail, wait))
     }
 
@@ -139,7 +139,11 @@ impl Rates {
         }
         let source = if self.failures.len() >= SOURCES_MAX { Source::from(OTHERS) } else { source };
         self.failures.check_key(&source).map_err(|until| {
-            refused("failures", "Too many requests from there had no valid credentials.", wait(&until, &self.seam))
+            refused(
+                "failures",
+                "Too many requests from this address had no valid credentials.",
+                wait(&until, &self.seam),
+            )
         })
     }
 
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_zone_has_its_minute_and_no_other_zones() {
+    async fn each_zone_has_a_separate_limit_per_minute() {
         let (rates, [a, b]) = (rates(), ["a", "b"].map(|id| id.parse::<ZoneId>().unwrap()));
         for _ in 0..3 {
             rates.change(&a, 3).unwrap();

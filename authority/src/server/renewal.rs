@@ -79,7 +79,7 @@ impl Renewals {
         let identity = self.tls.identify(old, judged_s * 1000).map_err(|fault| refused(&fault))?;
         if identity.role == Role::Edge {
             let detail = "The certificate is an edge machine's, which renews it by itself.";
-            return Err(Problem::new(Code::Forbidden, detail).hint("Once it has ended, enrol the machine again."));
+            return Err(Problem::new(Code::Forbidden, detail).hint("Once it has expired, enrol the machine again."));
         }
         // A renewed certificate keeps its start, so it never counts as short.
         if identity.role == Role::Operator && identity == *by && last_s - first_s < u64::from(RENEWED_DAYS) * DAY_S {
@@ -180,7 +180,7 @@ impl Renewal for Renewals {
     }
 
     async fn trust(&self, request: Request<TrustRequest>) -> Result<Response<TrustResponse>, Status> {
-        let denied = |_| Status::permission_denied("only a member of the cluster may report whom it trusts");
+        let denied = |_| Status::permission_denied("only a member of the cluster may report which CAs it trusts");
         let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
         let caller = peer.require(REPORTERS).map_err(denied)?;
         let cluster_ca = self.cluster_ca.get().ok_or_else(|| Status::unavailable("the authority is starting"))?;

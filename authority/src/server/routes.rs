@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_means_one_row_or_none() {
+    fn a_request_matches_at_most_one_route() {
         for (n, route) in ROUTES.iter().enumerate() {
             assert!(ROUTES[..n].iter().all(|other| (other.method, other.path) != (route.method, route.path)));
             assert!(ROUTES[..n].iter().all(|other| other.call != route.call), "{route:?}");
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_which_methods_it_takes() {
+    fn a_path_reports_its_allowed_methods() {
         let Found::WrongMethod(allow) = found("POST", "/v1/zones/z/certificates/i") else { panic!() };
         assert_eq!(allow, "GET, PUT, DELETE, HEAD");
         assert!(matches!(found("HEAD", "/v1/zones"), Found::Route(route, _) if route.call == Call::ListZones));

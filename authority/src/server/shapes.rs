@@ -192,13 +192,13 @@ fn policy(fields: &mut Fields) -> Result<Option<PolicyText>, Problem> {
         && new.text != old.text
     {
         let detail = "`policy` and `policy_restrictions` are two names of one field, and they differ.";
-        return Err(Problem::new(Code::ExclusiveFields, detail).at(old.pointer).hint("send `policy` alone"));
+        return Err(Problem::new(Code::ExclusiveFields, detail).at(old.pointer).hint("send only `policy`"));
     }
     let policy = new.or(old);
     let Some(label) = geo_label(fields)? else { return Ok(policy) };
     if let Some(policy) = policy {
         let detail = format!("`{}` and `geo_restrictions` exclude each other.", &policy.pointer[1..]);
-        let hint = format!("send `policy` alone; the label `{}` is the policy `{}`", label.as_str(), label.policy());
+        let hint = format!("send only `policy`; the label `{}` is the policy `{}`", label.as_str(), label.policy());
         return Err(Problem::new(Code::ExclusiveFields, detail).at("/geo_restrictions").hint(hint));
     }
     Ok(Some(PolicyText { text: label.policy().to_owned(), pointer: LABEL_POINTER }))

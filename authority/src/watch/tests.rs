@@ -28,7 +28,7 @@ fn accept(fixture: &mut Fixture, policy: PolicyId, holders: u16) {
 }
 
 #[test]
-fn a_policy_is_weak_below_its_zones_minimum_or_what_was_accepted() {
+fn a_policy_is_weak_below_its_zones_minimum_or_the_accepted_count() {
     // Frankfurt and Amsterdam are in the union; the zone wants three data centres.
     let mut fixture = Fixture::issued();
     let policy = fixture.put_key(1, EU);
@@ -87,7 +87,7 @@ fn encrypt(fixture: &mut Fixture, id: PolicyId, version: PolicyKeyVersion, gener
 }
 
 #[test]
-fn what_a_machine_had_counts_as_lost_until_the_policies_have_new_keys() {
+fn a_machines_keys_count_as_lost_until_the_policies_have_new_keys() {
     let mut fixture = Fixture::issued();
     let policy = fixture.put_key(1, EU);
     encrypt(&mut fixture, policy, PolicyKeyVersion::FIRST, Generation::FIRST);

@@ -87,7 +87,7 @@ impl Notice {
             };
             let mut lines: Vec<String> = policies.iter().map(line).collect();
             if named < self.policies.len() {
-                lines.push(format!("{} policies more lost holders.", self.policies.len() - named));
+                lines.push(format!("{} more policies lost holders.", self.policies.len() - named));
             }
             lines.extend(self.machines.iter().cloned());
             if lines.is_empty() {
@@ -154,11 +154,11 @@ impl Webhook {
                 metrics::webhook(sent.is_ok()).increment(1);
                 match sent {
                     Err(problem) if attempt < self.conf.attempts => {
-                        tracing::warn!(problem, attempt, "the webhook did not take a notice; it is sent again");
+                        tracing::warn!(problem, attempt, "webhook delivery failed; retrying");
                         sleep(pause.next_delay()).await;
                         continue;
                     }
-                    Err(problem) => tracing::error!(problem, "the webhook did not take a notice; it is given up"),
+                    Err(problem) => tracing::error!(problem, "webhook delivery failed; notice dropped"),
                     Ok(()) => {}
                 }
                 told = notice;

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_crosses_a_status_whole() {
+    fn a_refusal_round_trips_through_a_status() {
         for code in CODES {
             let tried = vec![Attempt { machine: "ams-1".to_owned(), code: code.into(), ..Attempt::default() }];
             let refusal = Refusal { code, message: "because".to_owned(), tried };

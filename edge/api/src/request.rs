@@ -77,7 +77,7 @@ impl TryFrom<proto::SignRequest> for SignRequest {
 
     fn try_from(message: proto::SignRequest) -> Result<Self, Refusal> {
         let scheme = Scheme::from_code(message.scheme)
-            .ok_or_else(|| bad_scheme(format!("scheme: {:#06x} is none that is made here", message.scheme)))?;
+            .ok_or_else(|| bad_scheme(format!("scheme: {:#06x} is not supported", message.scheme)))?;
         if message.zone.is_empty() || message.zone.len() > ZONE_BYTES_MAX {
             return Err(malformed("zone: 1 to 63 characters"));
         }
@@ -87,7 +87,7 @@ impl TryFrom<proto::SignRequest> for SignRequest {
         let spki_sha256 = message.spki_sha256.as_ref().try_into().map_err(|_| malformed("spki_sha256: 32 bytes"))?;
         let traceparent = message.traceparent;
         if !traceparent.is_empty() && !is_traceparent(&traceparent) {
-            return Err(malformed("traceparent: not as W3C Trace Context has it"));
+            return Err(malformed("traceparent: not valid W3C Trace Context"));
         }
         let budget = match message.budget_ms {
             0 => BUDGET_DEFAULT,
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_is_refused_and_the_field_named() {
+    fn a_request_out_of_bounds_is_refused_and_the_field_named() {
         use proto::sign_request::Input::{Digest, Message};
         let code = |change: &dyn Fn(&mut proto::SignRequest)| {
             let mut changed = message();

@@ -103,7 +103,7 @@ fn parse(key: &[u8]) -> Option<RecordKey> {
             let ours =
                 Kind::ALL.iter().any(|kind| kind.prefix().ends_with('/') && key.starts_with(kind.prefix().as_bytes()));
             if ours {
-                tracing::error!(%error, "a key of the store that no record has");
+                tracing::error!(%error, "store key of no known record type");
                 crate::metrics::rejected("unknown", "malformed").increment(1);
             }
             None
@@ -121,7 +121,7 @@ impl Directory {
                 // More records must be verified; requests are served in the meantime.
                 Ok(true) if !shutdown.is_triggered() => continue,
                 Ok(_) => {}
-                Err(_) => tracing::error!("following the copy failed; it begins again"),
+                Err(_) => tracing::error!("cannot follow the local copy; retrying"),
             }
             tokio::select! {
                 () = shutdown.wait() => return,
@@ -319,7 +319,7 @@ impl Directory {
         let index = match scanned {
             Ok(index) => index,
             Err(error) => {
-                tracing::warn!(%error, "the copy cannot be read; it is tried again");
+                tracing::warn!(%error, "cannot read the local copy; retrying");
                 return false;
             }
         };

@@ -148,7 +148,7 @@ impl Inner {
     /// covered continues to serve; another one waits for the next head.
     pub(super) fn begin(&mut self, begun: &Begun, index: u64) {
         let Begun { history, head } = *begun;
-        tracing::warn!(number = history.number, index = history.index, "the store was restored: its records count now");
+        tracing::warn!(number = history.number, index = history.index, "the store was restored: using its records");
         let covered = self.kept.covered;
         self.standings = Standings::default();
         self.world = self.world.restored();

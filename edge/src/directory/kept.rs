@@ -122,10 +122,10 @@ impl KeptFile {
         let path = dir.join(FILE);
         let Some(bytes) = files::read_if_there(&path)? else { return Ok(Kept::default()) };
         let invalid = |problem: String| {
-            let advice = "remove it only if the whole data folder is to be fetched anew";
+            let advice = "remove it only if the whole data folder is to be fetched again";
             io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}; {advice}", path.display()))
         };
-        let body = files::without_checksum(&bytes).ok_or_else(|| invalid("its checksum does not hold".to_owned()))?;
+        let body = files::without_checksum(&bytes).ok_or_else(|| invalid("checksum mismatch".to_owned()))?;
         Kept::decode(body).map_err(|error| invalid(error.to_string()))
     }
 

@@ -46,7 +46,7 @@ impl Directory {
             }
         };
         if let Err(error) = self.shared.file.save_signers(record) {
-            tracing::error!(%error, "cannot keep the signing keys: a restart would know fewer");
+            tracing::error!(%error, "cannot save the signing keys: a restart would lose some");
         }
         tracing::info!(keys = learnt.signers().keys.len(), "the keys that sign records have changed");
         let ended =

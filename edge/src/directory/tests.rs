@@ -162,7 +162,7 @@ fn a_name_that_was_ended_stays_ended_and_a_dropped_tombstone_brings_nothing_back
 }
 
 #[test]
-fn a_record_that_was_forged_before_the_start_ends_its_name_alone() {
+fn a_record_that_was_forged_before_the_start_disables_only_its_name() {
     let (mut world, certs) = served();
     let policy = world.policy("country: US");
     let fresh = world.cert("c.example", 3, &policy);
@@ -280,7 +280,7 @@ fn the_age_of_a_head_rises_also_when_the_authoritys_clock_is_ahead() {
     world.store.clock.1.fetch_add(600_000, Ordering::Relaxed);
     assert_eq!(directory.trust().head_age_ms, 600_000, "it signed nothing for ten minutes");
     let limits = Staleness { head_max_ms: u64::MAX, remote_stale_max_ms: u64::MAX };
-    assert!(directory.alarms(&limits).iter().any(|alarm| alarm.contains("the authority is away")));
+    assert!(directory.alarms(&limits).iter().any(|alarm| alarm.contains("the authority may be down")));
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn a_missing_record_that_the_authority_wrote_again_is_used() {
 }
 
 #[test]
-fn a_revoked_machine_uses_nothing_and_says_why() {
+fn a_revoked_machine_uses_nothing_and_reports_the_reason() {
     let (mut world, certs) = served();
     let directory = world.store.directory(None);
     usable(&directory, "a.example").unwrap();
@@ -337,7 +337,7 @@ fn the_table_of_staleness_holds() {
 }
 
 #[test]
-fn a_copy_cut_off_from_the_store_signs_for_itself_and_in_the_end_for_itself_alone() {
+fn a_copy_cut_off_from_the_store_signs_for_itself_and_eventually_refuses_peers() {
     let (mut world, _) = served();
     let directory = world.store.directory(None);
     let limits = Staleness { head_max_ms: u64::MAX, remote_stale_max_ms: 12 * 3_600_000 };
@@ -352,7 +352,7 @@ fn a_copy_cut_off_from_the_store_signs_for_itself_and_in_the_end_for_itself_alon
 }
 
 #[test]
-fn changes_that_were_missed_are_read_again_and_what_vanished_is_refused() {
+fn changes_that_were_missed_are_read_again_and_missing_records_are_refused() {
     let (mut world, certs) = served();
     let directory = world.store.directory(None);
     usable(&directory, "a.example").unwrap();
@@ -436,7 +436,7 @@ fn names_that_visitors_make_up_cost_no_read_of_the_store() {
 }
 
 #[test]
-fn operators_throttle_a_zone_by_a_key_of_their_own() {
+fn operators_throttle_a_zone_through_a_dedicated_store_key() {
     let (mut world, _) = served();
     let (shop, key): (ZoneId, &[u8]) = ("shop".parse().unwrap(), b"operator/throttle/shop");
     world.store.put_raw(key, &b"500"[..]);

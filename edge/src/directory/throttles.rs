@@ -31,7 +31,7 @@ impl Throttles {
     pub(super) fn take(&mut self, key: &[u8], value: Option<&[u8]>) {
         let zone = key.strip_prefix(PREFIX).and_then(|zone| std::str::from_utf8(zone).ok()?.parse::<ZoneId>().ok());
         let Some(zone) = zone else {
-            tracing::warn!(key = %String::from_utf8_lossy(key), "this key throttles no zone: its end is no zone's name");
+            tracing::warn!(key = %String::from_utf8_lossy(key), "ignoring a throttle: its key has no valid zone name");
             return;
         };
         let Some(value) = value else {
@@ -48,7 +48,7 @@ impl Throttles {
                 tracing::info!(%zone, per_second, "a zone is throttled");
                 Arc::make_mut(&mut self.0).insert(zone, per_second);
             }
-            None => tracing::warn!(%zone, "a zone's throttle is no number of signatures a second"),
+            None => tracing::warn!(%zone, "ignoring a throttle: its value is not a valid rate"),
         }
     }
 

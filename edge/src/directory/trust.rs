@@ -97,20 +97,17 @@ impl Trust {
             }
         };
         say(self.revoked, "this machine is revoked: it signs nothing, and no other machine signs for it");
-        say(!self.serving, "there is no copy of the store that may be read");
+        say(!self.serving, "no readable copy of the store");
         say(self.forked, "the authority signed another history than this copy of the store has: nothing is used");
-        say(
-            self.overrun,
-            "more records were refused than can be remembered: somebody writes the store anew; nothing is used",
-        );
+        say(self.overrun, "too many refused records to track: somebody is rewriting the store; nothing is used");
         say(
             self.serving && !self.covered && !self.forked && !self.overrun,
             "no signed head covers the copy yet: nothing is used",
         );
-        say(self.head_age_ms > FRESH_MS, "the authority is away: its newest head is old");
+        say(self.head_age_ms > FRESH_MS, "the authority may be down: its newest head is old");
         say(self.checkpoint_age_ms > FRESH_MS, "this machine is cut off from the store");
         let ended = self.may_sign_local() && !self.may_sign_for_others(limits);
-        say(ended, "too long cut off: nothing is signed for others");
+        say(ended, "cut off for too long: nothing is signed for others");
         alarms
     }
 }
@@ -159,7 +156,7 @@ impl Directory {
         let Some(next) = next else { return };
         match self.shared.file.save(&next) {
             Ok(()) => self.change(|inner| inner.on_disk = Arc::new(next)),
-            Err(error) => tracing::error!(%error, "cannot keep what was seen: a restart would know less"),
+            Err(error) => tracing::error!(%error, "cannot save what was seen: a restart would forget it"),
         }
     }
 
@@ -190,7 +187,7 @@ impl Directory {
             _ if before == gate => {}
             OPEN => tracing::info!(applied, "records may be used"),
             REVOKED => tracing::error!(machine = %self.shared.me, "this machine is revoked: it signs nothing any more"),
-            OVERRUN => tracing::error!(refused, "more records are refused than can be remembered: nothing is used"),
+            OVERRUN => tracing::error!(refused, "too many refused records to track: nothing is used"),
             _ => tracing::warn!(applied, "records may not be used"),
         }
     }

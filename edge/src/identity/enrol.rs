@@ -82,7 +82,7 @@ impl Enrolment {
         let trust = conf.trust();
         let mut files = [&replica.tls.cert, &replica.tls.key, &replica.tls.ca, &trust].into_iter();
         if let Some(path) = files.find(|path| path.exists() && !again) {
-            let problem = format!("{}: is there; --again replaces what an earlier enrolment wrote", path.display());
+            let problem = format!("{}: exists; --again replaces what an earlier enrolment wrote", path.display());
             return Err(EnrolError::Config(problem));
         }
         if trust.exists() {
@@ -120,11 +120,11 @@ impl Enrolment {
         };
         pins.check_ca(ca.as_bytes()).map_err(|problem| EnrolError::Answer(format!("`ca` {problem}")))?;
         let leaf = CertificateDer::from_pem_slice(certificate.as_bytes())
-            .map_err(|_| EnrolError::Answer("`certificate` is no PEM certificate".to_owned()))?;
+            .map_err(|_| EnrolError::Answer("`certificate` is not valid PEM".to_owned()))?;
         let own = CertificateRequest::from_bytes(&self.key.request_der);
         let own = own.map_err(|error| EnrolError::Failed(error.to_string()))?.public_key_der();
         let (_, parsed) = X509Certificate::from_der(&leaf)
-            .map_err(|_| EnrolError::Answer("`certificate` is no certificate".to_owned()))?;
+            .map_err(|_| EnrolError::Answer("`certificate` is malformed".to_owned()))?;
         if parsed.public_key().raw != own {
             return Err(EnrolError::Answer("`certificate` is for another key".to_owned()));
         }

@@ -64,7 +64,7 @@ impl Identity {
                     pause
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "this machine's attribute keys are not renewed; it is tried again");
+                    tracing::warn!(%error, "cannot renew this machine's attribute keys; retrying");
                     backoff.next_delay()
                 }
             };
@@ -90,7 +90,7 @@ impl Identity {
             match read.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(keys) if keys.is_empty() => {}
                 Ok(keys) => self.keys.take(keys),
-                Err(error) => tracing::error!(%error, "the sealed attribute keys cannot be used; new ones are fetched"),
+                Err(error) => tracing::error!(%error, "the sealed attribute keys cannot be used; fetching new ones"),
             }
         }
         self.keys.settle();
@@ -202,7 +202,7 @@ impl Identity {
         }
         match self.directory.generations().last() {
             Some(newest) if !self.keys.newest().contains_key(newest) => {
-                Err(format!("the authority gives no key of generation {newest} yet"))
+                Err(format!("the authority issues no key of generation {newest} yet"))
             }
             _ => Ok(()),
         }

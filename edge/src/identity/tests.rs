@@ -65,7 +65,7 @@ fn a_stolen_data_folder_opens_nothing_without_the_sealing_key() {
 }
 
 #[test]
-fn a_plain_file_is_what_it_says_and_a_damaged_one_is_refused() {
+fn a_plain_file_round_trips_and_a_damaged_one_is_refused() {
     let data = tempfile::tempdir().unwrap();
     let world = World::new(Mode::Demo);
     let file = KeyFile::new(data.path(), Sealing::Plain, Arc::new(SystemRng));
@@ -177,7 +177,7 @@ impl Desk {
 }
 
 #[test]
-fn a_machine_enrols_once_and_pins_what_its_token_says() {
+fn a_machine_enrols_once_and_takes_its_pins_from_the_token() {
     let desk = Desk::new();
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
@@ -248,7 +248,7 @@ fn a_machine_enrols_again_and_its_running_process_takes_the_new_key() {
 }
 
 #[test]
-fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_beside_the_old() {
+fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_next_to_the_old() {
     let (desk, other) = (Desk::new(), Desk::new());
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");

@@ -124,7 +124,7 @@ impl Keyring {
                 true
             }
             Err(error) => {
-                tracing::debug!(%error, policy = %policy.record.id.0, %generation, "a policy's key is not opened again");
+                tracing::debug!(%error, policy = %policy.record.id.0, %generation, "cannot reopen a policy's key");
                 let has_ciphertext = |opening: Opening| {
                     self.shared.directory.ciphertext(&policy.reference(), opening.generation).is_ok()
                 };

@@ -74,7 +74,7 @@ async fn a_policy_that_is_not_satisfied_costs_nothing_and_opens_nothing() {
 }
 
 #[tokio::test]
-async fn what_arrives_is_opened_before_anybody_asks_and_leaves_when_this_machine_is_revoked() {
+async fn new_keys_are_opened_eagerly_and_dropped_when_this_machine_is_revoked() {
     let mut world = World::new(Mode::Production);
     let policies = [world.policy("country: DE"), world.policy("country: US"), world.policy("not country: US")];
     let cert = world.cert("a.example", 1, &policies[2]);
@@ -121,7 +121,7 @@ async fn a_policy_key_that_was_made_again_after_a_restore_is_opened_at_once() {
 }
 
 #[tokio::test]
-async fn it_has_looked_once_the_keys_of_the_start_opened_what_they_open() {
+async fn the_first_pass_completes_once_the_initial_keys_are_opened() {
     let mut world = World::new(Mode::Production);
     let policy = world.policy("country: DE");
     world.serve(&world.cert("a.example", 1, &policy));
@@ -161,7 +161,7 @@ async fn another_key_than_the_certificate_shows_is_never_used() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_not_what_was_issued_is_not_used() {
+async fn a_key_that_differs_from_the_issued_one_is_not_used() {
     let mut world = World::new(Mode::Production);
     let policy = world.policy("country: US");
     let cert = world.cert("a.example", 1, &policy);

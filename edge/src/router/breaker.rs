@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_in_a_row_eject_and_one_request_looks() {
+    fn consecutive_failures_eject_a_peer_and_one_trial_request_follows() {
         let now = SystemClock.now();
         let mut breaker = ejected(now);
         assert!(!breaker.is_usable(now) && !breaker.enter(now));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_alone_has_a_bound_and_news_end_it() {
+    fn ejection_time_is_bounded_and_ends_when_the_peer_returns() {
         let mut now = SystemClock.now();
         let mut breaker = ejected(now);
         for _ in 0..20 {

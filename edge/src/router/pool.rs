@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_silence_with_time_and_broken_connections_are_faults() {
+    fn only_real_timeouts_and_broken_connections_count_as_faults() {
         use RefusalCode::{Deadline, Internal, NoHolder, NotPermitted, Overloaded};
         assert_eq!(Verdict::new(None, true), Verdict::Fault);
         assert_eq!(Verdict::new(None, false), Verdict::Nothing, "a visitor left it no time");

@@ -115,7 +115,7 @@ async fn the_nearest_signs_then_the_second_then_the_third_then_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_peer_may_be_behind_with_is_asked_of_the_next() {
+async fn a_refusal_by_a_possibly_stale_peer_is_retried_at_the_next() {
     let world = World::new(fast()).await;
     world.measured().await;
     world.fra.records.revoke("ams-1");
@@ -186,7 +186,7 @@ async fn parked_remote_requests_delay_no_local_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_never_answers_is_left_alone_and_looked_at_again() {
+async fn a_silent_peer_is_ejected_and_tried_again_later() {
     // Long enough for the others to answer on a busy machine.
     let config = RouterConfig { attempt_timeout: Duration::from_secs(1), deadline: PATIENCE, ..fast() };
     let world = World::new(config).await;
@@ -296,7 +296,7 @@ async fn probes_open_one_connection_to_a_machine() {
 }
 
 #[tokio::test]
-async fn a_trace_crosses_with_a_span_of_its_own() {
+async fn a_trace_propagates_with_a_new_span() {
     let cluster = Cluster::new();
     let node = cluster.node("ams-1", "ams").start().await;
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -353,7 +353,7 @@ async fn data_centers_without_a_connection_are_measured_and_only_near_ones_conne
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn visitors_who_leave_no_time_eject_nobody() {
+async fn requests_with_short_deadlines_eject_no_peer() {
     let world = World::new(fast()).await;
     world.measured().await;
     world.fra.keys.park(EC);

@@ -29,7 +29,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_sign_and_probe_and_nothing_else_and_nobody_else_does() {
+    fn only_peers_may_call_and_only_sign_and_probe() {
         for rule in ACCESS {
             let peers = rule.path.contains(".Signer/") || rule.path.contains(".Peer/");
             for role in Role::ALL {

@@ -171,7 +171,7 @@ impl Agent for AgentService {
         let mut alarms = self.parts.directory.alarms(&self.parts.staleness);
         let generation = self.parts.keyring.generation();
         if self.parts.insecure {
-            alarms.push("this machine's attribute keys lie in a plain file".to_owned());
+            alarms.push("this machine's attribute keys are in a plain file".to_owned());
         }
         if generation == 0 {
             alarms.push("this machine has no attribute key: it signs nothing itself".to_owned());

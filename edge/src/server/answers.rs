@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_cut_frees_what_nobody_reads_and_wakes_who_waits() {
+    async fn a_cut_frees_unread_answers_and_wakes_waiters() {
         let (sender, unread, cut) = answers(2);
         let answer = Arc::new(());
         let kept: Weak<()> = Arc::downgrade(&answer);

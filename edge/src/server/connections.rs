@@ -89,10 +89,7 @@ impl AsyncRead for PeerConnection {
             self.closed.increment(1);
         }
         if self.is_taken {
-            return Poll::Ready(Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                "a newer connection has its place",
-            )));
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a newer connection")));
         }
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }

@@ -25,11 +25,11 @@ pub fn check_user<T>(request: &Request<T>, allowed: &[u32]) -> Result<u32, Refus
     match request.extensions().get::<LocalPeer>().map(|peer| peer.user) {
         Some(uid) if allowed.contains(&uid) => Ok(uid),
         Some(uid) => {
-            tracing::warn!(uid, "a user who may not ask asked");
-            let message = format!("user {uid} may not ask: list it in the edge node's configuration, [local]");
+            tracing::warn!(uid, "refused an unauthorised user");
+            let message = format!("user {uid} is not authorised: list it in the edge node's configuration, [local]");
             Err(Refusal::new(RefusalCode::NotPermitted, message))
         }
-        None => Err(Refusal::new(RefusalCode::NotPermitted, "nobody knows who asks")),
+        None => Err(Refusal::new(RefusalCode::NotPermitted, "unidentified caller")),
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use crate::testing::Cluster;
 
     #[test]
-    fn users_that_are_not_listed_take_no_place_of_the_terminator() {
+    fn users_that_are_not_listed_take_no_slot_of_the_terminator() {
         let open = Open::new(vec![33]);
         let others = (0..).map(|n| open.try_admit(1000 + n / u32::try_from(LOCAL_CONNECTIONS_PER_USER_MAX).unwrap()));
         let held: Vec<_> = others.map_while(Result::ok).collect();

@@ -64,7 +64,7 @@ impl<K: Hash + Eq + Clone> Counts<K> {
     fn take(&self, key: &K) -> Result<(), Refusal> {
         let refused = || {
             let Self { what, per_second, .. } = self;
-            Refusal::new(RefusalCode::Overloaded, format!("a {what} has {per_second} signatures a second for peers"))
+            Refusal::new(RefusalCode::Overloaded, format!("{what} limit for peers: {per_second} signatures a second"))
         };
         let limiter = self.limiter.as_ref().ok_or_else(refused)?;
         if limiter.len() >= COUNTED_MAX {
@@ -126,7 +126,7 @@ impl Rates {
 
     fn take_of_throttle(&self, zone: &ZoneId, per_second: u32) -> Result<(), Refusal> {
         let refused = || {
-            let message = format!("an operator lets zone {zone} have {per_second} signatures a second on each machine");
+            let message = format!("an operator limits zone {zone} to {per_second} signatures a second on each machine");
             Refusal::new(RefusalCode::Overloaded, message)
         };
         let quota = Quota::per_second(NonZeroU32::new(per_second).ok_or_else(refused)?);
@@ -172,7 +172,7 @@ impl Rates {
 
     fn warn(&self, zone: &ZoneId, refusal: &Refusal) {
         if self.may_warn(zone) {
-            tracing::warn!(%zone, reason = %refusal.message, "a zone has used up its signatures");
+            tracing::warn!(%zone, reason = %refusal.message, "a zone reached its rate limit");
         }
     }
 
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_a_zone_and_a_key_have_their_second_each() {
+    async fn peers_zones_and_keys_have_separate_limits_per_second() {
         let rates = SignRates { peer_per_second: 3, zone_per_second: 4, key_per_second: 2 };
         let rates = Rates::new(rates, Arc::new(SystemClock));
         let peer = |name: &str| name.parse::<MachineId>().unwrap();

@@ -20,13 +20,13 @@ use cinnabar_edge_api::{Hash, Input, Scheme};
 #[non_exhaustive]
 pub enum KeyError {
     /// Not PKCS #8, or not the kind of key that the certificate names.
-    #[error("the key is not of its certificate's kind")]
+    #[error("the key type does not match its certificate")]
     Malformed,
     /// The scheme does not fit the kind of key, or the input does not fit the scheme.
     #[error("the scheme does not fit the key")]
     Scheme,
     /// The library failed.
-    #[error("the library did not sign")]
+    #[error("signing failed")]
     Library,
 }
 

@@ -152,14 +152,14 @@ fn started(counter: Counter) -> Counter {
 
 fn describe() {
     use metrics::{describe_counter as count, describe_histogram as time};
-    count!(SIGN, Unit::Count, "Requests for signatures by who was to sign, scheme and result");
-    time!(SIGN_SECONDS, Unit::Seconds, "Time of a request for a signature at the node that was asked");
+    count!(SIGN, Unit::Count, "Signature requests by signer, scheme and result");
+    time!(SIGN_SECONDS, Unit::Seconds, "Signature request latency at the receiving node");
     time!(QUEUE_SECONDS, Unit::Seconds, "Time that a signature waited for a worker");
-    time!(FORWARD_SECONDS, Unit::Seconds, "Time of an attempt to have another machine sign, by its data centre");
-    count!(EJECTIONS, Unit::Count, "Machines left alone because attempts failed in a row");
+    time!(FORWARD_SECONDS, Unit::Seconds, "Latency of a forwarded signing attempt, by the peer's data centre");
+    count!(EJECTIONS, Unit::Count, "Peers ejected after consecutive failures");
     count!(PROBES, Unit::Count, "Probes of other machines by result");
-    count!(ATTEMPTS, Unit::Count, "Attempts to have another machine sign, by result");
-    count!(RETRIES_WITHHELD, Unit::Count, "Further attempts that the budget of retries did not allow");
+    count!(ATTEMPTS, Unit::Count, "Forwarded signing attempts by result");
+    count!(RETRIES_WITHHELD, Unit::Count, "Retries denied by the retry budget");
     count!(DENIED, Unit::Count, "Calls refused by the access table, by the caller's role");
-    count!(CLOSED, Unit::Count, "Connections of peers closed because a newer one needed their place");
+    count!(CLOSED, Unit::Count, "Peer connections evicted by newer ones");
 }

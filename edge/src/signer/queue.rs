@@ -163,7 +163,7 @@ impl Drop for Place<'_> {
 }
 
 fn late() -> Refusal {
-    Refusal::new(RefusalCode::Deadline, "its time passed before it was signed")
+    Refusal::new(RefusalCode::Deadline, "deadline exceeded before signing")
 }
 
 struct Job {
@@ -262,7 +262,7 @@ impl Pool {
             Lane::Forwarded => &mut lanes.forwarded,
         };
         if lane.len() >= self.lane_max {
-            return Err(Refusal::new(RefusalCode::Overloaded, format!("{} signatures wait already", self.lane_max)));
+            return Err(Refusal::new(RefusalCode::Overloaded, format!("{} signatures are queued", self.lane_max)));
         }
         let left_to_callers = job.work.lane == Lane::Forwarded && job.work.is_cheap() && lane.len() < self.batch;
         lane.push_back(job);

@@ -91,7 +91,7 @@ pub struct Failed {
 impl Failed {
     /// The handshake has missed its deadline.
     pub fn late() -> Self {
-        Self { result: "timeout", message: "no complete handshake in time".to_owned() }
+        Self { result: "timeout", message: "handshake timed out".to_owned() }
     }
 
     /// The handshake has lost its permit.
@@ -202,7 +202,7 @@ impl S2n {
         }
         drop(under_way);
         // Only an error starts the delay, so the result is always an error.
-        let mut message = "a message that does not belong there or does not verify".to_owned();
+        let mut message = "an unexpected or invalid message".to_owned();
         self.blinding
             .wait(async {
                 if let Err(error) = accept.await {

@@ -57,7 +57,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
         let listeners: Result<Vec<TcpListener>, _> = listeners.into_iter().map(TcpListener::from_std).collect();
         let started = Terminator::start(conf, env, listeners.map_err(failed)?)?;
         if changed {
-            tracing::info!(user, "no longer root");
+            tracing::info!(user, "dropped root privileges");
         }
         started.run(version).await
     })
@@ -128,7 +128,7 @@ impl Terminator {
             accepting.await.map_err(failed)?;
         }
         if let Drained::TimedOut { left } = visitors.shutdown().drain().await {
-            tracing::warn!(left, "connections were cut at shutdown");
+            tracing::warn!(left, "connections aborted at shutdown");
         }
         outcome
     }

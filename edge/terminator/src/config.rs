@@ -181,7 +181,7 @@ impl TerminatorConfig {
         match (&self.upstream, self.demo_responder) {
             (None, false) => return invalid("upstream", "is missing; write `host:port` or `unix:PATH`"),
             (Some(_), true) => {
-                return invalid("demo_responder", "takes the place of `upstream`: leave one of them out");
+                return invalid("demo_responder", "conflicts with `upstream`: remove one");
             }
             (None, true) if self.proxy_protocol => return invalid("proxy_protocol", "needs an `upstream`"),
             _ => {}
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_form_lets_pass_is_named() {
+    fn well_formed_but_invalid_settings_are_named() {
         config().check().unwrap();
         let field = |change: &dyn Fn(&mut TerminatorConfig)| {
             let mut changed = config();

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_say_who_signed() {
+    fn headers_name_the_signer() {
         let place = Place { data_center: "us-1\r\nx: y".to_owned(), machine: "us-1-a".to_owned() };
         let signed = SignedBy {
             machine: "de-1-a".to_owned(),

@@ -31,9 +31,9 @@ pub struct SignedBy {
 pub enum Refused {
     #[error("nothing serves {0:?}")]
     UnknownName(String),
-    #[error("the client names no server")]
+    #[error("the client sent no SNI")]
     NoName,
-    #[error("the edge node gives no certificates: {0}")]
+    #[error("the edge node returned no certificates: {0}")]
     Edge(String),
     #[error("certificate {id}: {problem}")]
     Certificate { id: String, problem: String },

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_complete_with_its_last_byte_however_it_is_cut() {
+    async fn a_hello_is_complete_at_its_last_byte_however_it_is_split() {
         for (bytes, fragment) in [(500, 1000), (500, 3), (500, 1), (0, 4), (10_000, 700)] {
             let sent = hello(bytes, fragment);
             for piece in [1, 7, sent.len() - 1, sent.len()] {

@@ -29,17 +29,13 @@ pub const METRICS: &[Described] = &[
     (
         HANDSHAKES,
         &[("result", RESULTS), ("version", &["none", "1.2", "1.3"]), ("resumed", &["no", "yes"])],
-        "Handshakes by what became of them",
+        "Handshakes by result",
     ),
-    ("cinnabar_terminator_handshake_duration_seconds", &[], "Time of a handshake that was completed"),
+    ("cinnabar_terminator_handshake_duration_seconds", &[], "Duration of completed handshakes"),
     ("cinnabar_terminator_greetings_open", &[], "Connections without a complete ClientHello"),
-    ("cinnabar_terminator_handshakes_open", &[], "Handshakes under way, from the complete ClientHello on"),
+    ("cinnabar_terminator_handshakes_open", &[], "Handshakes in progress, from the complete ClientHello on"),
     ("cinnabar_terminator_connections_open", &[], "Connections open, of every kind"),
-    (
-        "cinnabar_terminator_connections_evicted_total",
-        &[],
-        "Silent open connections closed to make room for newer ones",
-    ),
+    ("cinnabar_terminator_connections_evicted_total", &[], "Idle connections evicted by newer ones"),
     ("cinnabar_terminator_sign_wait_duration_seconds", &[], "Time a handshake waited for its signature"),
     ("cinnabar_terminator_unknown_names_total", &[], "Handshakes for a name that nothing serves"),
     ("cinnabar_terminator_blinded_open", &[], "Connections that wait out the delay after a suspicious error"),
@@ -49,7 +45,7 @@ pub const METRICS: &[Described] = &[
         "Suspicious errors by whether the delay was waited out",
     ),
     ("cinnabar_terminator_decrypt_refused_total", &[], "Operations refused because they would decrypt"),
-    ("cinnabar_terminator_upstream_failures_total", &[], "Connections that the upstream did not take"),
+    ("cinnabar_terminator_upstream_failures_total", &[], "Failed connections to the upstream"),
     ("cinnabar_terminator_names_kept", &[], "Names, wildcards among them, whose configuration is kept"),
 ];
 

@@ -63,7 +63,7 @@ impl RemoteKey {
             OperationType::Sign(signature, hash) => (*signature, *hash),
             _ => {
                 self.metrics.decrypt_refused.increment(1);
-                return Err(Refused::Signature("nothing is decrypted here".to_owned()));
+                return Err(Refused::Signature("decryption is not supported".to_owned()));
             }
         };
         let bytes = operation.input_size().map_err(internal)?;
@@ -76,7 +76,7 @@ impl RemoteKey {
         let chosen = connection.selected_cert().ok_or_else(none)?;
         let chosen = chosen.application_context::<Chosen>().ok_or_else(none)?;
         let (scheme, digest) = scheme(signature, hash, chosen.p384, digest)
-            .ok_or_else(|| Refused::Signature(format!("{signature:?} with {hash:?} is not made")))?;
+            .ok_or_else(|| Refused::Signature(format!("{signature:?} with {hash:?} is unsupported")))?;
         let budget = watch.deadline.saturating_duration_since(self.env.clock.now());
         Ok(SignRequest {
             id: 0,

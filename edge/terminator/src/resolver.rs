@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_is_the_librarys() {
+    fn the_library_knows_the_security_policy() {
         Builder::new().set_security_policy(&Policy::from_version(POLICY).unwrap()).unwrap();
         let none = Policy::from_version("20991231").unwrap();
         assert!(Builder::new().set_security_policy(&none).is_err(), "an unknown one is an error");

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_makes_tickets_for_one_life_and_reads_for_one_more() {
+    async fn a_key_encrypts_tickets_for_one_lifetime_and_decrypts_for_one_more() {
         let (env, life) = (Env::system(), Duration::from_secs(100));
         let first = TicketKeys::new(&env).unwrap();
         assert!(!first.is_old(env.clock.now(), life));

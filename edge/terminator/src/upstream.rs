@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_is_as_its_specification_has_it() {
+    fn the_proxy_header_matches_its_specification() {
         let header = proxy_header(
             "192.0.2.1:56324".parse().unwrap(),
             "198.51.100.7:443".parse().unwrap(),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_ipv6_and_mapped_ones() {
+    fn the_proxy_header_carries_ipv6_and_mapped_addresses() {
         let header =
             proxy_header("[2001:db8::1]:1".parse().unwrap(), "[2001:db8::2]:443".parse().unwrap(), &session(None));
         assert_eq!(header[13], TCP6);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_ends_it_and_a_shutdown_hastens_that() {
+    async fn an_idle_connection_is_closed_and_sooner_during_shutdown() {
         let idle = Duration::from_secs(60);
         for asked in [false, true] {
             let ((_client, mut near), (far, _upstream)) = (duplex(64), duplex(64));

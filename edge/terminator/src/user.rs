@@ -33,13 +33,13 @@ pub enum UserError {
         source: std::io::Error,
     },
     /// The process has more than one thread already.
-    #[error("user: the process has {0} threads, it can be changed while it has one")]
+    #[error("user: the process has {0} threads, changing the user needs exactly one")]
     Threads(usize),
     /// The system refused.
     #[error("user: {0}")]
     System(std::io::Error),
     /// The process could become root again.
-    #[error("user: root could be had back")]
+    #[error("user: root could be regained")]
     Kept,
 }
 
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn several_threads_are_too_many() {
+    fn switching_user_is_refused_with_several_threads() {
         if !geteuid().is_root() {
             return;
         }

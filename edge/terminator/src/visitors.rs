@@ -236,7 +236,7 @@ impl Visitors {
         }
         let place = Place { data_center: status.data_center, machine: status.machine };
         if let Err(error) = demo::respond(stream, &place, session, idle).await {
-            tracing::debug!(%peer, %error, "the demo's answer was not taken");
+            tracing::debug!(%peer, %error, "cannot send the demo response");
         }
     }
 

@@ -51,7 +51,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Revocation, Error> {
 
 /// Reads the records of a whole prefix; what has no identity's key is logged and left out.
 pub fn read_all<'a>(records: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>) -> Vec<Revocation> {
-    let logged = |error| tracing::error!(%error, "a record under {PREFIX} revokes nothing");
+    let logged = |error| tracing::error!(%error, "ignoring an invalid revocation under {PREFIX}");
     records.into_iter().filter_map(|(key, value)| read(key, value).map_err(logged).ok()).collect()
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_comes_back_and_a_damaged_one_revokes_everything() {
+    fn a_record_round_trips_and_a_damaged_one_revokes_everything() {
         let identity: Identity = "spiffe://prod/operator/alice".parse().unwrap();
         let key = key(&identity);
         assert_eq!(key.as_bytes(), b"cluster/revoked/operator/alice");

@@ -190,19 +190,19 @@ proptest! {
     }
 
     #[test]
-    fn a_command_comes_back_and_nothing_near_it_does(command in any_command(), at: prop::sample::Index, byte: u8) {
+    fn a_command_round_trips_and_its_mutations_do_not(command in any_command(), at: prop::sample::Index, byte: u8) {
         prop_assert_eq!(&Command::decode(&command.encode()).unwrap(), &command);
         attack(&command.encode(), at, byte, Command::decode, Command::encode);
     }
 
     #[test]
-    fn a_frame_comes_back_and_nothing_near_it_does(frame in any_frame(), at: prop::sample::Index, byte: u8) {
+    fn a_frame_round_trips_and_its_mutations_do_not(frame in any_frame(), at: prop::sample::Index, byte: u8) {
         prop_assert_eq!(&Frame::decode(&frame.encode()).unwrap(), &frame);
         attack(&frame.encode(), at, byte, Frame::decode, |frame| frame.encode().to_vec());
     }
 
     #[test]
-    fn a_signed_checkpoint_comes_back_and_nothing_near_it_does(signed in any_signed(), at: prop::sample::Index, byte: u8) {
+    fn a_signed_checkpoint_round_trips_and_its_mutations_do_not(signed in any_signed(), at: prop::sample::Index, byte: u8) {
         prop_assert_eq!(&SignedCheckpoint::decode(&signed.encode()).unwrap(), &signed);
         attack(&signed.encode(), at, byte, SignedCheckpoint::decode, SignedCheckpoint::encode);
         let body = |bytes: &[u8]| SignedCheckpoint { body: bytes.to_vec().into(), ..signed.clone() }.decode_body();
@@ -210,7 +210,7 @@ proptest! {
     }
 
     #[test]
-    fn a_signed_history_comes_back_and_nothing_near_it_does(at: prop::sample::Index, byte: u8) {
+    fn a_signed_history_round_trips_and_its_mutations_do_not(at: prop::sample::Index, byte: u8) {
         let signed = history();
         attack(&signed.encode(), at, byte, SignedHistory::decode, SignedHistory::encode);
         let body = |bytes: &[u8]| SignedHistory { body: bytes.to_vec().into(), ..signed.clone() }.decode_body();
@@ -218,14 +218,14 @@ proptest! {
     }
 
     #[test]
-    fn a_write_comes_back_from_its_message(write in any_write()) {
+    fn a_write_round_trips_through_its_message(write in any_write()) {
         let message = proto::WriteRequest::from(write.clone());
         prop_assert_eq!(Write::try_from(message).unwrap(), write);
     }
 }
 
 #[test]
-fn the_formats_are_these_bytes() {
+fn encodings_match_the_golden_bytes() {
     let command = Command::Write(Write {
         conditions: vec![Condition { key: key("c"), mod_index: 0x0102 }],
         ops: vec![put("k", "value"), Op::Delete { key: key("d") }],
@@ -410,7 +410,7 @@ fn a_store_id_is_read_as_it_is_written() {
 }
 
 #[test]
-fn a_cluster_name_that_is_none_is_refused() {
+fn an_invalid_cluster_name_is_refused() {
     let cluster: ClusterId = "acme".parse().unwrap();
     let good = Command::Genesis { cluster, store_id: StoreId([0; 16]) }.encode();
     let mut bad = good.clone();

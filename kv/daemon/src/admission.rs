@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shows_signs_of_life_outlasts_the_silent() {
+    fn active_connections_outlast_silent_ones() {
         let admission = Admission::new(3, 3);
         let (busy, silent, late) = (admission.admit(1), admission.admit(2), admission.admit(3));
         busy.renew();

@@ -126,7 +126,7 @@ mod tests {
     static ALLOCATOR: Allocator = Allocator;
 
     #[test]
-    fn the_peak_is_what_was_held_at_once() {
+    fn the_peak_is_the_most_memory_held_at_once() {
         let (_, peak) = peak_bytes(|| {
             drop(vec![1u8; 1000]);
             let mut grows = vec![1u8; 3000];
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_threads_hold_is_not_counted() {
+    fn memory_of_other_threads_is_not_counted() {
         let (_, peak) = peak_bytes(|| std::thread::spawn(|| vec![1u8; 1 << 20].len()).join().unwrap());
         assert!(peak < 1 << 19, "{peak}");
     }

@@ -20,7 +20,7 @@ pub fn raise(connections: usize) -> u64 {
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
     {
-        tracing::warn!(%error, "the limit on file descriptors stays as it is");
+        tracing::warn!(%error, "cannot raise the file descriptor limit");
     }
     let (allowed, needed) = (allowed(), u64::try_from(connections + OWN_MAX).unwrap_or(u64::MAX));
     if allowed < needed {
@@ -41,7 +41,7 @@ fn allowed() -> u64 {
 /// Describes the gauges.
 pub(crate) fn describe() {
     describe_gauge!(OPEN, Unit::Count, "File descriptors in use");
-    describe_gauge!(MAX, Unit::Count, "Most file descriptors that this process may use");
+    describe_gauge!(MAX, Unit::Count, "File descriptor limit of this process");
 }
 
 /// Sets the gauges. Reads a folder with an entry for each descriptor: not for a thread that carries requests.

@@ -81,7 +81,7 @@ pub type BoxIo = Box<dyn Io>;
 #[non_exhaustive]
 pub enum RngError {
     /// The operating system's generator failed. The machine is broken or the sandbox forbids the call; do not go on.
-    #[error("the operating system gives no random bytes: {0}")]
+    #[error("the operating system returned no random bytes: {0}")]
     Os(getrandom::Error),
 }
 

@@ -161,9 +161,9 @@ impl fmt::Debug for Health {
 
 fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, check: Check) {
     let mut checks = checks.write().unwrap_or_else(PoisonError::into_inner);
-    assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a name of its own");
+    assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a unique name");
     assert!(checks.iter().all(|(taken, _)| *taken != name), "check `{name}` is registered twice");
-    assert!(checks.len() < CHECKS_MAX, "more checks than anybody reads");
+    assert!(checks.len() < CHECKS_MAX, "too many health checks");
     checks.push((name, check));
 }
 
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_ready_when_every_check_is_and_says_which_is_not() {
+    async fn a_process_is_ready_when_every_check_is_and_names_failing_checks() {
         let served = serve();
         assert_eq!(served.get("/readyz").await, (200, "ready\n".to_owned()));
         served.health.check_ready("store", || Ok(String::new()));

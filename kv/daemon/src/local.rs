@@ -96,11 +96,11 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
             if std::os::unix::net::UnixStream::connect(path).is_ok() {
-                return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process answers on it"));
+                return Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by another process"));
             }
             std::fs::remove_file(path)?;
         }
-        Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "in the way, and no socket")),
+        Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "exists and is not a socket")),
         Err(_) => {}
     }
     UnixListener::bind(path)
@@ -156,7 +156,7 @@ impl LocalConnection {
             Ok(permit) => Some(Self { stream, peer, _permit: permit }),
             Err(full) => {
                 // At debug level: a refused caller can connect again as often as it likes.
-                tracing::debug!(user = peer.user, %full, "a local connection is refused");
+                tracing::debug!(user = peer.user, %full, "refused a local connection");
                 None
             }
         }

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_and_local_services_never_take_the_places_of_the_core() {
+    fn edges_and_local_services_never_take_the_slots_of_the_core() {
         let members = Members::new(MemberLimits { others_max: 4, core_max: 2, per_caller_max: 2 });
         let mut held = Vec::new();
         for caller in [member(Role::Edge, "e1"), Caller::Local(1000)] {

@@ -46,7 +46,7 @@ impl MemoryReport {
         if self.is_complete() {
             tracing::info!(protected = %self, "memory");
         } else {
-            tracing::warn!(protected = %self, "memory is protected in part only");
+            tracing::warn!(protected = %self, "memory is only partly protected");
         }
     }
 }
@@ -103,7 +103,7 @@ pub fn use_small_pages() {
         return;
     }
     if let Err(error) = disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "the kernel may give huge pages");
+        tracing::debug!(%error, "cannot disable huge pages");
     }
 }
 
@@ -168,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn under_a_limit_nothing_is_locked_and_the_report_says_so() {
-        if !is_child("memory::tests::under_a_limit_nothing_is_locked_and_the_report_says_so") {
+    fn under_a_limit_nothing_is_locked_and_the_report_shows_it() {
+        if !is_child("memory::tests::under_a_limit_nothing_is_locked_and_the_report_shows_it") {
             return;
         }
         let mut sets = capabilities(None).unwrap();

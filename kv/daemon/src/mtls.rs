@@ -349,7 +349,7 @@ impl Tls {
             .certified
             .key
             .choose_scheme(signed::SCHEMES)
-            .ok_or_else(|| rustls::Error::General("the key makes none of our signature schemes".to_owned()))?;
+            .ok_or_else(|| rustls::Error::General("the key supports none of our signature schemes".to_owned()))?;
         Ok(Signature {
             certificate: loaded.leaf().to_vec(),
             scheme: signer.scheme().into(),

@@ -296,7 +296,7 @@ impl CertificateAuthority {
             return Err(PkiError::ForeignCluster { authority, identity });
         }
         if validity.not_after_s > self.not_after_s {
-            return Err(PkiError::Validity { validity, problem: "it ends after the authority's own" });
+            return Err(PkiError::Validity { validity, problem: "it would expire after the CA" });
         }
         Ok(())
     }
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_says_who_it_is_and_what_it_is_for() {
+    fn a_leaf_carries_its_identity_and_key_usage() {
         let authority = authority("prod");
         let identity: Identity = "spiffe://prod/voter/v1".parse().unwrap();
         let sans = [San::Dns("v1.example".to_owned()), San::Ip([127, 0, 0, 1].into())];

@@ -119,7 +119,7 @@ async fn listen(token: CancellationToken, (mut terminate, mut interrupt): (Signa
             _ = interrupt.recv() => ("SIGINT", EXIT_SIGINT),
         };
         if token.is_cancelled() {
-            tracing::warn!(signal = name, "second signal: leaving without draining");
+            tracing::warn!(signal = name, "second signal: exiting without draining");
             end_log();
             exit(code);
         }

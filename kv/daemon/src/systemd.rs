@@ -35,7 +35,7 @@ pub fn serving(health: Health) {
 
 fn report(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "systemd was not reached");
+        tracing::warn!(%error, "cannot notify systemd");
     }
 }
 

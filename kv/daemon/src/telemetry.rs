@@ -132,7 +132,7 @@ pub fn install_metrics(shutdown: &Shutdown) -> Result<PrometheusHandle, Telemetr
         return Ok(prometheus()?.build_recorder().handle());
     }
     let handle = prometheus()?.install_recorder()?;
-    describe_counter!(DROPPED, Unit::Count, "Lines of the log that were dropped because nobody read them fast enough");
+    describe_counter!(DROPPED, Unit::Count, "Log lines dropped because the reader was too slow");
     counter!(DROPPED).increment(0);
     descriptors::describe();
     descriptors::measure();

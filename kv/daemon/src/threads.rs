@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_simulated_process_ends_alone() {
+    async fn the_end_of_a_simulated_process_ends_no_other() {
         let machine = Rc::new(Simulated::default());
         let _entered = enter(machine.clone());
         let ended = blocking(|| exit(74));

@@ -61,11 +61,11 @@ impl Visitor<'_> for NameOrNumber {
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<User, E> {
-        u32::try_from(number).map(User).map_err(|_| E::custom(format!("{number} is no user's number")))
+        u32::try_from(number).map(User).map_err(|_| E::custom(format!("{number} is not a valid uid")))
     }
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<User, E> {
-        u32::try_from(number).map(User).map_err(|_| E::custom(format!("{number} is no user's number")))
+        u32::try_from(number).map(User).map_err(|_| E::custom(format!("{number} is not a valid uid")))
     }
 
     fn visit_str<E: de::Error>(self, name: &str) -> Result<User, E> {
@@ -98,7 +98,7 @@ mod tests {
         let config: Config = toml::from_str("").unwrap();
         assert_eq!((config.users.len(), config.user), (0, None));
         for (wrong, problem) in
-            [("users = [-1]", "no user's number"), ("user = \"nobody here\"", "no user `nobody here`")]
+            [("users = [-1]", "not a valid uid"), ("user = \"nobody here\"", "no user `nobody here`")]
         {
             let refused = toml::from_str::<Config>(wrong).unwrap_err().to_string();
             assert!(refused.contains(problem), "{refused}");

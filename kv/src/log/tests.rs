@@ -113,7 +113,7 @@ fn bytes_of(entries: &[LogEntry]) -> usize {
 }
 
 #[test]
-fn a_log_begins_anew_anywhere_also_before_its_first_entry() {
+fn a_log_can_be_reset_to_any_index_even_before_its_first_entry() {
     let (dir, all) = closed(40);
     let log = open(dir.path());
     purge(&log, all[26].point);
@@ -128,7 +128,7 @@ fn a_log_begins_anew_anywhere_also_before_its_first_entry() {
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_reopen() {
+fn acknowledged_entries_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let nested = dir.path().join("voter/raft");
     let log = open(&nested);
@@ -238,7 +238,7 @@ fn a_full_queue_stops_neither_readers_nor_the_thread() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_answered_well() {
+fn after_a_failed_sync_nothing_is_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let fatal = Arc::new(AtomicU64::new(0));
     let (failing, fails) = (Arc::new(AtomicBool::new(false)), fatal.clone());
@@ -269,7 +269,7 @@ fn after_a_failed_sync_nothing_is_answered_well() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_answered_well() {
+fn after_a_failed_write_nothing_is_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let fatal = Arc::new(AtomicU64::new(0));
     let fails = fatal.clone();
@@ -303,7 +303,7 @@ fn a_purge_never_goes_back() {
 }
 
 #[test]
-fn what_was_truncated_leaves_no_trace_in_the_index() {
+fn truncated_entries_leave_no_trace_in_the_index() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open_sized(dir.path(), options(), 1 << 20, 0).unwrap();
     append(&log, 1..=300, 1);
@@ -356,7 +356,7 @@ fn a_second_opener_is_kept_out() {
 }
 
 #[test]
-fn an_answer_may_hold_the_last_clone() {
+fn a_callback_may_hold_the_last_clone_of_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let (options, begins, go) = gated();
     let log = Log::open(dir.path(), options).unwrap();
@@ -373,7 +373,7 @@ fn an_answer_may_hold_the_last_clone() {
 }
 
 #[test]
-fn entries_out_of_place_and_payloads_out_of_bounds_are_refused_whole() {
+fn entries_out_of_order_and_payloads_out_of_bounds_are_refused_whole() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     let never = || -> Done { Box::new(|_| panic!("refused entries are not answered")) };
@@ -421,7 +421,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_log_is_its_model_whatever_happens_to_it(
+    fn a_log_matches_its_model_under_any_operations(
         acts in acts(),
         cache in prop_oneof![Just(0), Just(900), Just(1 << 20)],
         segment in prop_oneof![Just(SEGMENT), Just(1 << 20)],
@@ -476,7 +476,7 @@ proptest! {
 }
 
 #[test]
-fn what_waits_for_a_slow_disk_is_counted() {
+fn writes_queued_for_a_slow_disk_are_counted() {
     let dir = tempfile::tempdir().unwrap();
     let (syncing, syncs) = channel();
     let (go, gate) = channel();

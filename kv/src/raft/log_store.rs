@@ -44,7 +44,7 @@ fn answer() -> (Done, impl Future<Output = io::Result<()>>) {
     let done: Done = Box::new(move |result| {
         let _ = tell.send(result);
     });
-    let wait = async move { told.await.unwrap_or_else(|_| Err(io::Error::other("the log's thread has ended"))) };
+    let wait = async move { told.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited"))) };
     (done, wait)
 }
 

@@ -208,7 +208,7 @@ impl Answers {
         let body = tokio::select! {
             body = self.bodies.next() => body?,
             Ok(_) = self.given_up.wait_for(|upto| *upto > confirmed.load(Ordering::Relaxed)) => {
-                return Some(Err(failed(Status::aborted("too far behind: the log goes on without this member"))));
+                return Some(Err(failed(Status::aborted("too far behind: no longer keeping the log for this member"))));
             }
         };
         let answer = body.map_err(failed).and_then(|body| decode_answer::<StreamAppendResult<Types>>(&body));

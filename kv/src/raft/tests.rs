@@ -107,7 +107,7 @@ const MESSAGES: [&str; 19] = [
 ];
 
 #[test]
-fn the_stores_keep_every_law_that_openraft_asks_for() {
+fn the_stores_pass_the_openraft_storage_suite() {
     for on_disk in [true, false] {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(Suite::test_all(Builder { on_disk })).unwrap();

@@ -108,7 +108,7 @@ impl Replica {
             Ok(Some(history)) if Some(history.store_id) != self.verifier.store_id() => history,
             Ok(_) => return false,
             Err(error) => {
-                tracing::warn!(%error, "an upstream's history is not believed");
+                tracing::warn!(%error, "rejected an upstream's history");
                 return false;
             }
         };
@@ -126,7 +126,7 @@ impl Replica {
     pub(super) fn keep_history(&self) -> io::Result<()> {
         let record = self.local.get(history::KEY.as_bytes()).ok().and_then(|read| read.record);
         if let Some(Err(error)) = record.map(|record| self.histories.consider(&record.value)) {
-            tracing::debug!(%error, "the copy's history is not believed");
+            tracing::debug!(%error, "rejected the local copy's history");
         }
         self.histories.keep()
     }

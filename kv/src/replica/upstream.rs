@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_voter_is_not_gone_back_to() {
+    fn a_removed_voter_is_not_followed_again() {
         let status = |role: &str, health: &str, behind_ms| proto::StatusResponse {
             role: role.to_owned(),
             health: health.to_owned(),
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn learnt_voters_are_tried_last_and_the_one_that_is_followed_keeps_its_place() {
+    fn learnt_voters_are_tried_last_and_the_one_that_is_followed_keeps_its_position() {
         let upstreams = Upstreams::new(["relay1:1", "v1:1"].map(str::to_owned).to_vec());
         let voters = |names: &[&str]| names.iter().map(|name| (name.parse().unwrap(), format!("{name}:1"))).collect();
         let listed = || upstreams.describe().into_iter().map(|upstream| upstream.address).collect::<Vec<_>>();

@@ -113,7 +113,7 @@ impl ClusterService {
             match self.propose(voter, &Command::AllocateNode).await? {
                 Outcome::Done { index } if index > FIRST_ID_MAX => return Ok(index),
                 Outcome::Done { .. } => {}
-                _ => return Err(Status::unavailable("the store has no name yet: `cinnabar cluster init`")),
+                _ => return Err(Status::unavailable("the store has no id yet: `cinnabar cluster init`")),
             }
         }
     }
@@ -133,7 +133,7 @@ impl ClusterService {
                 }
             }
         };
-        let late = |_| Status::unavailable("no voter leads yet: ask again");
+        let late = |_| Status::unavailable("no leader yet: try again");
         tokio::time::timeout(Duration::from_millis(WRITE_WAIT_MS_MAX), named).await.map_err(late)?
     }
 
@@ -195,7 +195,7 @@ impl Cluster for ClusterService {
             members.insert(node_id, raft::Node { name, address: address.clone() });
         }
         let voter = self.voter().map_err(|_| {
-            Status::invalid_argument("init is asked of one of the voters that it names, under its advertised address")
+            Status::invalid_argument("send init to one of the voters that it names, under its advertised address")
         })?;
         let node_ids = members.keys().copied().collect();
         let genesis = Command::Genesis { cluster, store_id };
@@ -220,7 +220,7 @@ impl Cluster for ClusterService {
         }
         let store_id = StoreId::try_from(&request.store_id[..]).map_err(|error| invalid(&error))?;
         self.node.assign(Assignment { cluster, store_id, node_id: request.node_id }).await?;
-        tracing::info!(node_id = request.node_id, %store_id, "this voter has its id");
+        tracing::info!(node_id = request.node_id, %store_id, "already has a node id");
         Ok(Response::new(proto::AssignResponse { name: self.node.name().to_string() }))
     }
 

@@ -53,6 +53,6 @@ pub async fn publish(
     }
     let op = Op::Put { key: key.clone(), value: encoded.clone() };
     let index = write(node, core, voter, caller, vec![Condition { key, mod_index }], op).await?;
-    tracing::warn!(number = history.number, replaced = %history.replaced, store_id = %ours, "the cluster goes on with this store");
+    tracing::warn!(number = history.number, replaced = %history.replaced, store_id = %ours, "the cluster continues with this store");
     Ok(index)
 }

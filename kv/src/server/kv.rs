@@ -153,7 +153,7 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
             Refusal::AnsweredBefore => {
                 Status::already_exists("this sequence is older than the remembered answers of its client")
             }
-            Refusal::NoGenesis => Status::unavailable("the store has no name yet: `cinnabar cluster init`"),
+            Refusal::NoGenesis => Status::unavailable("the store has no id yet: `cinnabar cluster init`"),
             // This voter learns of the new format when it applies the entry that the others wrote.
             Refusal::Unbound => Status::unavailable("the cluster has just begun to write a newer format; try again"),
             Refusal::Malformed | Refusal::SecondGenesis => Status::internal("a checked write was refused at apply"),
@@ -221,7 +221,7 @@ impl Kv for KvService {
         let core = self.core()?;
         let request = request.into_inner();
         if request.linearizable {
-            let no_voter = || Status::failed_precondition("a linearizable read is asked of a voter, this is a replica");
+            let no_voter = || Status::failed_precondition("linearizable reads need a voter, this is a replica");
             let voter = core.voter.as_ref().ok_or_else(no_voter)?;
             match voter.read_index().await {
                 Ok(()) => {}
@@ -297,7 +297,7 @@ impl Kv for KvService {
         let started = self.node.env.clock.now();
         let caller = caller(&request)?.clone();
         let core = self.core()?;
-        let no_voter = || Status::failed_precondition("writes are taken by voters, this is a replica");
+        let no_voter = || Status::failed_precondition("writes need a voter, this is a replica");
         let voter = core.voter.as_ref().ok_or_else(no_voter)?;
         let write =
             Write::try_from(request.into_inner()).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -420,9 +420,9 @@ impl Watching {
         match after {
             After::Gone { oldest } => {
                 let (reason, counter) = if self.first {
-                    ("the changes after this index are gone", &self.node.metrics.resyncs_gone)
+                    ("the changes after this index were purged", &self.node.metrics.resyncs_gone)
                 } else {
-                    ("the watch was too slow, or a snapshot took the place of the log", &self.node.metrics.resyncs_slow)
+                    ("the watch was too slow, or a snapshot replaced the log", &self.node.metrics.resyncs_slow)
                 };
                 counter.increment(1);
                 self.ended = true;

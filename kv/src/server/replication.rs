@@ -63,7 +63,7 @@ fn check_store(core: &Core, asked: Option<StoreId>) -> Result<(), Status> {
 fn check_votes(core: &Core) -> Result<(), Status> {
     match &core.voter {
         Some(voter) if !voter.votes() => {
-            Err(Status::unavailable("this node is no voter of the cluster: follow another"))
+            Err(Status::unavailable("this node is not a voter of the cluster: follow another"))
         }
         _ => Ok(()),
     }

@@ -70,7 +70,7 @@ pub enum SourceError {
     #[error(transparent)]
     Scan(#[from] ScanError),
     /// The process is ending.
-    #[error("this process is ending")]
+    #[error("shutting down")]
     Ended,
 }
 

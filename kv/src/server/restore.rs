@@ -38,7 +38,7 @@ pub async fn restore(node: &Arc<Node>, mut messages: Streaming<RestoreRequest>) 
             node.tls.also_trusting(&old_ca).map_err(|error| Status::invalid_argument(format!("old_ca: {error}")))?
         }
     };
-    let busy = |_| Status::unavailable("this voter is being restored, or gets its id: try again");
+    let busy = |_| Status::unavailable("this voter is being restored or initialised: try again");
     let one = node.membership.clone().try_lock_owned().map_err(busy)?;
     if let Some(ours) = node.assignment()? {
         return restored_before(node, &ours, &backup).await;
@@ -57,7 +57,7 @@ pub async fn restore(node: &Arc<Node>, mut messages: Streaming<RestoreRequest>) 
         if restored.is_err()
             && let Err(error) = restore::remove_cut(&node.data_dir)
         {
-            tracing::warn!(%error, "a backup that was not restored stays on the disk");
+            tracing::warn!(%error, "cannot remove an unrestored backup");
         }
         restored
     });
@@ -90,8 +90,8 @@ async fn restored_before(node: &Arc<Node>, ours: &Assignment, backup: &BackupPoi
         return Ok(RestoreResponse { store_id: ours.store_id.to_bytes(), node_id: ours.node_id });
     }
     Err(Status::failed_precondition(format!(
-        "this voter is node {} of store {}, which did not begin with this backup. To go on with a restore that was cut, \
-         name the voter first that was first then. To give up this store for the backup, stop every voter, empty its \
+        "this voter is node {} of store {}, which did not begin with this backup. To resume an interrupted restore, \
+         list the same voter first as before. To give up this store for the backup, stop every voter, empty its \
          data_dir (here {}), start it, and repeat the restore",
         ours.node_id,
         ours.store_id,

@@ -45,7 +45,7 @@ pub async fn revoke(
     if request.forget {
         // Do this even if this copy has no record: it may be behind, and the condition detects that.
         write(node, core, voter, caller, conditions, Op::Delete { key }).await?;
-        tracing::warn!(%subject, %caller, "a revocation was taken back");
+        tracing::warn!(%subject, %caller, "a revocation was removed");
         return Ok(proto::RevokeResponse::default());
     }
 
@@ -55,7 +55,7 @@ pub async fn revoke(
     let next_s = now_ms / 1000 + 1;
     // Issuers' clocks may be ahead by as much as certificates are backdated.
     if request.issued_before_s > next_s + BACKDATE_S {
-        return Err(invalid("issued_before_s", &"it is still to come, by this node's clock"));
+        return Err(invalid("issued_before_s", &"it is in the future, by this node's clock"));
     }
     let standing = record.and_then(|record| revocations::read(key.as_bytes(), &record.value).ok());
     let asked_s = if request.issued_before_s == 0 { next_s } else { request.issued_before_s };

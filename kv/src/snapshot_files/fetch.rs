@@ -112,16 +112,16 @@ impl Fetch {
             self.file = Some(File::create(path)?);
         }
         if chunk.index != self.index || chunk.offset != self.offset {
-            return damaged("the upstream sent another part than was asked for");
+            return damaged("the upstream sent the wrong chunk");
         }
         let end = chunk.offset.saturating_add(chunk.data.len() as u64);
         if end > chunk.total_bytes {
-            return damaged("the snapshot is longer than the upstream said");
+            return damaged("the snapshot exceeds its announced length");
         }
         let mut hasher = self.hasher.clone();
         hasher.update(&chunk.data);
         if hasher.finalize().as_bytes()[..] != chunk.running_hash[..] {
-            return damaged("a chunk's running hash does not hold");
+            return damaged("running hash mismatch in a chunk");
         }
         let file = self.file.as_ref().expect("opened above");
         file.write_all_at(&chunk.data, self.offset)?;
@@ -172,7 +172,7 @@ impl Fetch {
         let store_id = store_id.map_or(Bytes::new(), |id| id.to_bytes());
         let request = SnapshotRequest { index: self.index, offset: self.offset, store_id, at_least: self.at_least };
         let mut wait = Duration::from_millis(FIRST_CHUNK_MS_MAX);
-        let silent = |_| Status::deadline_exceeded("the upstream fell silent");
+        let silent = |_| Status::deadline_exceeded("the upstream timed out");
         let mut chunks = tokio::time::timeout(wait, client.snapshot(request)).await.map_err(silent)??.into_inner();
         let mut total = None;
         while let Some(chunk) = tokio::time::timeout(wait, chunks.message()).await.map_err(silent)?? {
@@ -189,7 +189,7 @@ impl Fetch {
         // The bytes came from another upstream, and this one adds nothing to them: nothing has verified them, and an
         // upstream that sends them again each time would keep out the snapshots of all others.
         if total.is_none() && self.offset > 0 {
-            return Err(Status::data_loss("nothing follows what was fetched before: it is fetched anew"));
+            return Err(Status::data_loss("cannot resume the snapshot download: restarting it"));
         }
         if total.is_some_and(|total| total != self.offset) {
             return Err(Status::unavailable("the upstream ended the snapshot early"));

@@ -137,7 +137,7 @@ async fn held_log_has_a_bound_and_goes_when_the_disk_runs_full() {
 }
 
 #[tokio::test]
-async fn no_file_below_what_is_asked_for_is_served() {
+async fn no_snapshot_older_than_requested_is_served() {
     let scene = Scene::new();
     let old = scene.write(10);
     assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), old);
@@ -167,7 +167,7 @@ async fn a_file_that_a_revoked_voter_signed_is_served_to_nobody() {
 }
 
 #[tokio::test]
-async fn a_disk_without_room_makes_no_file_and_says_so() {
+async fn a_disk_without_room_makes_no_file_and_reports_it() {
     let scene = Scene::new();
     scene.write(10);
     scene.free.store(SNAPSHOT_RESERVE_BYTES, Ordering::Relaxed);

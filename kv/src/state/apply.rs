@@ -60,7 +60,7 @@ impl Tip {
         let sum = if meta.sum.is_empty() { Some(Sum::default()) } else { Sum::from_bytes(&meta.sum) };
         let mut tip = Self {
             applied: meta.applied,
-            sum: sum.ok_or_else(|| damaged("its sum has another length".to_owned()))?,
+            sum: sum.ok_or_else(|| damaged("its sum has a wrong length".to_owned()))?,
             records: meta.records,
             record_bytes: meta.record_bytes,
             store: meta.store,

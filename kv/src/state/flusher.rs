@@ -238,7 +238,7 @@ impl Shared {
         let Some(taken) = self.next(wait) else { return Turn::Ended };
         let Some(last) = taken.last() else { return Turn::Idle };
         if let Err(error) = commit(engine, &taken) {
-            tracing::error!(%error, "the state cannot be written; this process must end");
+            tracing::error!(%error, "the state cannot be written; this process must exit");
             self.failed.store(true, Ordering::Release);
             self.queue.lock().busy = false;
             self.less.notify_all();

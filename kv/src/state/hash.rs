@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_forgets_order_and_what_was_removed() {
+    fn the_sum_forgets_order_and_removed_records() {
         let digests: Vec<Digest> = (0..50u64).map(|n| digest(Space::Record, &n.to_be_bytes(), n, b"value")).collect();
         let mut forward = Sum::default();
         digests.iter().for_each(|d| forward.add(d));

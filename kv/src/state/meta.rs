@@ -67,7 +67,7 @@ impl Meta {
                 false => Err(damaged("it is missing".to_owned())),
             };
         };
-        let body = without_checksum(&bytes).ok_or_else(|| damaged("its checksum does not hold".to_owned()))?;
+        let body = without_checksum(&bytes).ok_or_else(|| damaged("checksum mismatch".to_owned()))?;
         if let Some(format) = body.first().filter(|format| **format > META_FORMAT) {
             let what = engine.dir().map_or("the state".to_owned(), |dir| dir.display().to_string());
             let problem = format!("format {format}, this version reads up to {META_FORMAT}");

@@ -91,7 +91,7 @@ pub fn parse_head(bytes: &[u8]) -> Result<(Head, &[u8]), StoreError> {
     let digest = head[12..].try_into().expect("thirty-two bytes");
     let stored = if length <= INLINE_BYTES_MAX { length } else { 0 };
     if inline.len() != stored {
-        return Err(damaged("another length than its head says"));
+        return Err(damaged("length differs from its header"));
     }
     Ok((Head { mod_index, length, digest }, inline))
 }
@@ -152,7 +152,7 @@ pub fn assemble(
         value.freeze()
     };
     if value.len() != head.length || digest(space, key, head.mod_index, &value) != head.digest {
-        return Ok(Err("its digest does not hold".to_owned()));
+        return Ok(Err("digest mismatch".to_owned()));
     }
     Ok(Ok(Record { mod_index: head.mod_index, value }))
 }

@@ -35,7 +35,7 @@ const DUMP_WAITS_MAX: usize = 200;
 pub enum ScanError {
     /// The scan was ended: idle for too long, or too much was overwritten in the meantime. Start again.
     #[error(
-        "the scan was ended: idle for more than {SCAN_IDLE_MS_MAX} ms, or overtaken by too many writes; start anew"
+        "the scan was ended: idle for more than {SCAN_IDLE_MS_MAX} ms, or overtaken by too many writes; restart it"
     )]
     Lost,
     /// Too many scans are open.

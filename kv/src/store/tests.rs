@@ -33,7 +33,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_engine_is_the_ordered_map(
+    fn every_engine_behaves_like_an_ordered_map(
         batches in batches(),
         asked in proptest::collection::vec((key(), key(), 0..9usize), 8),
     ) {

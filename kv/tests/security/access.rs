@@ -49,7 +49,7 @@ fn the_table_names_every_call_of_every_service_and_nothing_else() {
 }
 
 #[test]
-fn the_table_is_the_one_that_was_decided() {
+fn the_table_matches_the_specified_permissions() {
     use Role::{Authority, Edge, Operator, Replica, Voter};
     let decided = |path: &str| -> (&[Role], bool) {
         match path.rsplit_once('/').expect("a path has a method") {
@@ -198,7 +198,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_replica_and_on_a_voter_witho
 }
 
 #[tokio::test]
-async fn what_is_not_in_the_table_is_refused_to_everybody() {
+async fn a_call_that_is_not_in_the_table_is_refused_to_everybody() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     let unknown = [
@@ -275,7 +275,7 @@ async fn an_operators_batch_with_one_foreign_key_is_refused_whole() {
 }
 
 #[tokio::test]
-async fn the_authority_writes_neither_what_operators_say_nor_the_stores_own_records() {
+async fn the_authority_writes_neither_operators_records_nor_the_stores_own_records() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     let mut authority = pki.kv(Role::Authority, &node.address);

@@ -38,7 +38,7 @@ async fn meets(
 type Change = fn(&mut Vec<SnapshotChunk>);
 
 #[tokio::test]
-async fn chunks_that_are_not_the_files_are_refused_and_an_honest_upstream_heals() {
+async fn forged_chunks_are_refused_and_an_honest_upstream_repairs_the_copy() {
     let scene = Scene::new().await;
     let index = SnapshotFile::read(&scene.new).header.index;
     let genuine = chunks(index, &scene.new, CHUNK_BYTES);

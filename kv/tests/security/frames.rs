@@ -81,12 +81,12 @@ async fn nothing_tampered_is_applied(keeps: Keeps) {
 }
 
 #[tokio::test]
-async fn a_replica_in_memory_applies_nothing_that_a_relay_made_of_frames() {
+async fn a_replica_in_memory_applies_no_tampered_frames() {
     nothing_tampered_is_applied(Keeps::InMemory).await;
 }
 
 #[tokio::test]
-async fn a_replica_on_disk_applies_nothing_that_a_relay_made_of_frames() {
+async fn a_replica_on_disk_applies_no_tampered_frames() {
     nothing_tampered_is_applied(Keeps::OnDisk).await;
 }
 

@@ -67,7 +67,7 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn a_state_that_a_voter_swears_differently_about_is_not_served_until_another_is_fetched() {
+async fn a_state_that_contradicts_a_checkpoint_is_not_served_until_another_is_fetched() {
     for keeps in [Keeps::InMemory, Keeps::OnDisk] {
         let counted = Counted::here();
         let scene = Scene::new().await;

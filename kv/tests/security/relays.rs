@@ -109,7 +109,7 @@ async fn a_tampering_relay_is_left_for_the_honest_upstream() {
         write_until_left(&client, &replica).await;
         replica.reaches(&node).await;
         let upstreams = replica.upstreams();
-        assert!(upstreams[0].1.starts_with("not believed"), "{kind:?}: {upstreams:?}");
+        assert!(upstreams[0].1.starts_with("rejected"), "{kind:?}: {upstreams:?}");
         assert!(!upstreams[0].0 && upstreams[1].0, "{kind:?}: {upstreams:?}");
         assert_eq!(replica.replica.path(), ["v1"], "{kind:?}");
         let disbelieved = ["malformed", "signature", "foreign", "chain", "old"].map(|result| counted.frames(result));
@@ -121,7 +121,7 @@ async fn a_tampering_relay_is_left_for_the_honest_upstream() {
 }
 
 #[tokio::test]
-async fn what_a_poisoned_replica_feeds_is_what_the_voters_signed() {
+async fn a_poisoned_replica_forwards_only_frames_that_voters_signed() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     let client = pki.client(Role::Authority, &node.address);

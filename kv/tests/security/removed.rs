@@ -153,7 +153,7 @@ async fn a_replica_leaves_a_voter_that_is_removed_at_once() {
         .await
         .expect("the replica leaves the removed voter at once");
     let (followed, problem) = replica.upstreams()[0].clone();
-    assert!(!followed && problem.contains("no voter of the cluster"), "{problem}");
+    assert!(!followed && problem.contains("not a voter of the cluster"), "{problem}");
 }
 
 /// A machine whose clock can be set ahead, and for which one host can replace all others except its upstream.
@@ -218,7 +218,7 @@ async fn a_replica_whose_upstreams_left_the_cluster_follows_the_voters_that_its_
     .await;
     write(&client, "sni/after", "1").await;
     relay.reaches(leader).await;
-    until("it is refused", || replica.upstreams()[0].1.contains("no voter of the cluster")).await;
+    until("it is refused", || replica.upstreams()[0].1.contains("not a voter of the cluster")).await;
     assert_eq!(replica.upstreams().len(), 1, "a node that restarts is waited for");
     // Only the named voter may answer at a voter's address: a copy may have come with wrong addresses.
     machine.is_misled.store(true, Ordering::Relaxed);

@@ -82,7 +82,7 @@ fn code(answer: Result<u64, ClientError>) -> Code {
 }
 
 #[tokio::test]
-async fn copies_with_a_longer_log_follow_the_restored_store_by_the_authoritys_word() {
+async fn copies_with_a_longer_log_follow_the_restored_store_once_the_authority_confirms_it() {
     let scene = Scene::new().await;
     let (pki, dirs) = (&scene.pki, [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let open = |n: usize, upstreams: &[&str]| {
@@ -205,7 +205,7 @@ async fn only_an_authority_of_this_cluster_names_the_store_that_comes_next() {
 }
 
 #[tokio::test]
-async fn a_replica_believes_no_upstreams_word_for_a_store() {
+async fn a_replica_does_not_switch_stores_on_an_upstreams_claim() {
     let scene = Scene::new().await;
     let elsewhere = scene.restored("v2").await;
     let genuine = scene.history(&elsewhere, 7);
@@ -261,7 +261,7 @@ async fn a_restore_can_be_repeated_and_takes_no_voter_from_another_store() {
 }
 
 #[tokio::test]
-async fn a_backup_that_does_not_hold_leaves_the_voter_empty() {
+async fn an_invalid_backup_leaves_the_voter_empty() {
     let scene = Scene::new().await;
     let node = TestNode::start(&scene.pki, Role::Voter, "v2");
     let good = std::fs::read(&scene.backup).unwrap();

@@ -179,7 +179,7 @@ async fn a_relay_passes_on_nothing_that_a_revoked_voter_signed() {
 }
 
 #[tokio::test]
-async fn an_operator_is_not_locked_out_by_its_own_hand_and_a_revocation_reaches_never_back() {
+async fn operators_cannot_lock_themselves_out_and_a_revocation_never_moves_back() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     // The operator that sends the revocation.

@@ -237,7 +237,7 @@ async fn another_store_is_refused_until_an_operator_names_it() {
 }
 
 #[tokio::test]
-async fn a_replica_told_to_follow_another_store_serves_nothing_newer_of_the_old_one() {
+async fn a_replica_configured_to_follow_another_store_serves_nothing_newer_of_the_old_one() {
     let scene = Scene::new().await;
     let other = voter(&scene.pki, "w1").await;
     let dir = tempfile::tempdir().unwrap();

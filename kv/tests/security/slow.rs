@@ -74,7 +74,7 @@ async fn tails_that_do_not_read_cost_nothing_and_get_every_frame_from_the_log_la
 }
 
 #[tokio::test]
-async fn a_tail_that_did_not_read_while_the_log_went_is_told_to_take_a_snapshot() {
+async fn a_tail_that_fell_behind_the_purged_log_must_fetch_a_snapshot() {
     let counted = Counted::here();
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
@@ -94,7 +94,7 @@ async fn a_tail_that_did_not_read_while_the_log_went_is_told_to_take_a_snapshot(
 }
 
 #[tokio::test]
-async fn a_watch_that_does_not_read_is_told_that_it_missed_changes() {
+async fn a_watch_that_does_not_read_learns_that_it_missed_changes() {
     let counted = Counted::here();
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;

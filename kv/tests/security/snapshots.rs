@@ -239,8 +239,8 @@ fn malformed(genuine: &Bytes) -> Vec<Case> {
     vec![
         ("its end cut", genuine.slice(..genuine.len() - 40), "snapshot"),
         ("its end cut, sealed", sealed(body[..body.len() - 9].to_vec()), "snapshot"),
-        ("its hash flipped", flipped(genuine, genuine.len() - 1), "hash does not hold"),
-        ("a byte more", [&genuine[..], &[0]].concat().into(), "hash does not hold"),
+        ("its hash flipped", flipped(genuine, genuine.len() - 1), "hash mismatch"),
+        ("a byte more", [&genuine[..], &[0]].concat().into(), "hash mismatch"),
         ("a header without end", sealed(long), "a header of"),
         ("another format", sealed(format), "is of a newer version"),
         ("something else", Bytes::from_static(b"not a snapshot at all"), "not a snapshot"),
@@ -337,7 +337,7 @@ async fn a_snapshot_of_another_history_is_not_served() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_no_snapshot_is_not_served() {
+async fn a_malformed_snapshot_is_not_served() {
     let scene = Scene::new().await;
     are_refused(&scene, malformed(&scene.new)).await;
 }

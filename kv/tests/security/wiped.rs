@@ -164,7 +164,7 @@ async fn an_assigned_voter_refuses_every_other_assignment() {
 }
 
 #[tokio::test]
-async fn a_replacement_right_after_an_init_of_five_has_an_id_of_its_own() {
+async fn a_replacement_right_after_an_init_of_five_gets_a_new_id() {
     let pki = Pki::new();
     let nodes = cluster(&pki, &["v1", "v2", "v3", "v4", "v5"]).await;
     let fresh = TestNode::start(&pki, Role::Voter, "v6");

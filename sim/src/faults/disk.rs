@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_outlives_every_power_cut() {
+    fn synced_data_outlives_every_power_cut() {
         for seed in 0..200 {
             let disk = HostDisk::default();
             let file = written(&disk, "log", b"synced");
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_what_fits_and_then_fails_until_something_is_removed() {
+    fn a_full_disk_accepts_a_partial_write_and_then_fails_until_something_is_removed() {
         let disk = HostDisk::default();
         let (old, log) = (written(&disk, "old", b"0123456789"), written(&disk, "log", b"ab"));
         disk.set_free(Some(3));
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_what_it_was_to_keep() {
+    fn a_failed_sync_loses_the_unsynced_data() {
         let disk = HostDisk::default();
         let file = written(&disk, "log", b"synced");
         file.sync_data().unwrap();

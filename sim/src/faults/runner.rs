@@ -60,7 +60,7 @@ impl Sum {
     /// Faults by kind, and the number of histories with hardly any answers.
     pub fn details(&self) -> String {
         let kinds: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
-        format!("{}; {} histories had hardly an answer", kinds.join(", "), self.say_little)
+        format!("{}; {} histories had few answers", kinds.join(", "), self.say_little)
     }
 }
 
@@ -119,7 +119,7 @@ pub fn run_one(input: &Input, options: Options<'_>, trace: Option<&Path>) -> any
         if waited > HISTORY_MAX {
             child.kill()?;
             child.wait()?;
-            return Ok(broken("ends", format!("no end within {HISTORY_MAX:?}")));
+            return Ok(broken("ends", format!("timed out after {HISTORY_MAX:?}")));
         }
         std::thread::sleep(LOOK_EVERY);
         waited += LOOK_EVERY;

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_demonstration_has_its_cities_where_they_are_here() {
+    fn the_demo_and_the_simulator_agree_on_city_coordinates() {
         let cities = built_in();
         for site in &cinnabar_kit::sites::SITES {
             let city = cities.iter().find(|city| city.id.as_str() == site.id).unwrap();

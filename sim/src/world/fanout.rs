@@ -151,7 +151,7 @@ fn model(args: &Args, cities: usize, frame_bytes: f64, entry_bytes: f64) -> Vec<
             count(DOWNSTREAMS.others_max)
         ),
         format!(
-            "Frames were made and weighed: {} and {} for each change of {VALUE_BYTES} bytes.",
+            "Measured frame size: {} and {} for each change of {VALUE_BYTES} bytes.",
             bytes(frame_bytes),
             bytes(entry_bytes)
         ),
@@ -163,7 +163,7 @@ fn limits() -> Vec<String> {
     vec![
         "Links are never full, and nothing is lost on them.".to_owned(),
         "Costs were measured with values of 256 bytes on one processor type. Where all 100 replicas share two \
-         processors with their relay, this model can be checked: it is as late as they were, within a third."
+         processors with their relay, this model can be checked: its delays match theirs within a third."
             .to_owned(),
     ]
 }
@@ -204,7 +204,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
             lines.push(Line { name, points: points.collect() });
         }
     }
-    let busiest = format!("What the busiest nodes carry, with {} changes a second", args.changes.last().unwrap_or(&0));
+    let busiest = format!("Load on the busiest nodes, with {} changes a second", args.changes.last().unwrap_or(&0));
     let largest = args.machines.iter().copied().max().unwrap_or(1) as usize;
     Ok(Report {
         title: "How long a change takes to reach every machine in the world".to_owned(),

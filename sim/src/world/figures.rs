@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_three_digits_that_count_and_a_unit_that_fits() {
+    fn numbers_have_three_significant_digits_and_a_unit_that_fits() {
         for (text, expected) in [
             (number(0.0), "0"),
             (number(0.01234), "0.0123"),

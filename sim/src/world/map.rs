@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_where_they_belong() {
+    fn coordinates_are_projected_correctly() {
         let (x, y) = position(Place { latitude: 0.0, longitude: 0.0 });
         assert!((x - 459.0).abs() < 0.1 && (y - 254.1).abs() < 0.1);
         // Fiji is at the right edge, Alaska at the left one.

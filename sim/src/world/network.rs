@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn files_take_the_place_of_the_table() {
+    fn files_replace_the_table() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
             let path = folder.path().join(name);

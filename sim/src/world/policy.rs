@@ -391,7 +391,7 @@ mod tests {
     const MAP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/policy-map.svg");
 
     #[test]
-    fn the_example_policy_costs_what_the_pages_say() {
+    fn the_cost_of_the_example_policy_matches_the_docs() {
         let network = Network::built_in().unwrap();
         let study = Study::new(&network, EXAMPLE).unwrap();
         assert_eq!(study.answer()[0], "32 of 173 data centres hold the key, in 26 countries.");
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_felt_and_the_last_holders_is_final() {
+    fn losing_a_holder_adds_latency_and_losing_the_last_stops_service() {
         let network = Network::built_in().unwrap();
         let study = Study::new(&network, "dc: fra or dc: syd").unwrap();
         let [center, country] = study.worst().map(Option::unwrap);
@@ -425,7 +425,7 @@ mod tests {
 
     /// The demonstration simulates the same distances between real processes. Its output is in the README.
     #[test]
-    fn the_demonstration_waited_as_long_as_this_says() {
+    fn predicted_latency_matches_the_demo() {
         let sites: String = cinnabar_kit::sites::SITES
             .iter()
             .map(|site| format!("{},,{},{:?},{:?}\n", site.id, site.country, site.place.latitude, site.place.longitude))
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn the_map_of_the_readme_is_what_the_command_draws() {
+    fn the_map_of_the_readme_matches_the_commands_output() {
         let map = map::file(&Study::new(&Network::built_in().unwrap(), EXAMPLE).unwrap().map());
         let drawn = std::fs::read_to_string(MAP).unwrap_or_default();
         let command = format!("cinnabar-sim world policy '{EXAMPLE}' --map docs/policy-map.svg");

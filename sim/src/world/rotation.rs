@@ -126,8 +126,8 @@ fn model(args: &Args, weights: &Weights) -> Vec<String> {
             time(REPORT_EVERY.as_secs_f64())
         ),
         format!(
-            "Made and weighed, for the policy `{POLICY}`: the record of a machine has {}, of an encrypted \
-             policy key {}, of a certificate {}.",
+            "Measured sizes for the policy `{POLICY}`: the record of a machine has {}, of an encrypted policy key {}, \
+             of a certificate {}.",
             bytes(weights.machine_record),
             bytes(weights.ciphertext_record),
             bytes(weights.certificate_record)
@@ -139,8 +139,8 @@ fn model(args: &Args, weights: &Weights) -> Vec<String> {
 fn limits() -> Vec<String> {
     vec![
         "Nobody is offline, and no step waits for an operator.".to_owned(),
-        "The times are the least that is possible: each piece of work also waits for the store and the audit log. \
-         `make bench-rotate` measures a real rotation."
+        "The times are lower bounds: each piece of work also waits for the store and the audit log. `make \
+         bench-rotate` measures a real rotation."
             .to_owned(),
         "The steps come one after the other; what overlaps ends sooner.".to_owned(),
         "Every machine gets the record of every other one, so the traffic to all grows with the square of \

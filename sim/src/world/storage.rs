@@ -184,8 +184,8 @@ fn model(args: &Args, weights: &Weights) -> Vec<String> {
             count(args.policies as usize)
         ),
         format!(
-            "Made and weighed just now: a customer's key of {} takes {} wrapped to a public key, and {} \
-             encrypted under the policy `{POLICY}`. A policy key takes {}, a machine's own key {}.",
+            "Sizes measured in this run: a customer's key of {} takes {} wrapped to a public key, and {} encrypted \
+             under the policy `{POLICY}`. A policy key takes {}, a machine's own key {}.",
             bytes(f64::from(args.key_bytes)),
             bytes(weights.wrapped_key),
             bytes(weights.encrypted_key),

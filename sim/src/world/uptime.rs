@@ -330,7 +330,7 @@ fn table(results: &[(&str, [Tally; WAYS.len()])]) -> Table {
     });
     let columns = results.iter().map(|(name, _)| (*name).to_owned());
     Table {
-        title: "Successful probes: what the list brings, and what the rules bring".to_owned(),
+        title: "Successful probes: effect of the list and of the rules".to_owned(),
         columns: std::iter::once("holders and rules".to_owned()).chain(columns).collect(),
         rows: rows.collect(),
     }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_asked_until_it_is_noticed_and_not_after_it() {
+    fn a_failed_machine_gets_requests_only_until_it_is_detected() {
         let life = Life { since: 0.0, failures: vec![(100.0, 200.0)] };
         assert!(life.is_up(99.0) && !life.is_up(100.0) && life.is_up(200.0));
         assert!(!life.is_missed(101.0) && life.is_missed(110.0) && !life.is_missed(203.0));

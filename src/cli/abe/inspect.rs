@@ -45,7 +45,7 @@ fn describe(bytes: &[u8], cluster: &str) -> Result<Value, Error> {
         let key = AttributeKey::from_bytes(bytes).map_err(|error| match error {
             // Without the transform's label it is not a machine key.
             Error::Malformed { at, problem, .. } if !bytes.windows(8).any(|window| window == b"internal") => {
-                Error::Malformed { what: "file (it starts like no key and no ciphertext)", at, problem }
+                Error::Malformed { what: "file (neither a key nor a ciphertext)", at, problem }
             }
             other => other,
         })?;
@@ -77,13 +77,13 @@ fn describe_key(key: &AttributeKey, bytes: usize) -> Result<Value, Error> {
 /// Meaning of an audit's answer, in one sentence.
 pub fn meaning(verdict: Verdict, conditions: usize, satisfies: bool) -> &'static str {
     match (verdict, conditions, satisfies) {
-        (Verdict::Defective, 1, _) => "made by a defective encryptor: its id is not bound; encrypt it anew",
-        (Verdict::Defective, ..) => "readable by every key of its authority: replace what it holds and encrypt anew",
+        (Verdict::Defective, 1, _) => "made by a defective encryptor: its id is not bound; encrypt it again",
+        (Verdict::Defective, ..) => "readable by every key of its authority: replace what it holds and encrypt again",
         (Verdict::Sound, _, true) => "opened with this key, and not made by a defective encryptor",
         (Verdict::Sound, ..) => {
             "not made by a defective encryptor, if it is of this key's authority and its header unchanged"
         }
-        (Verdict::CannotTell, 1, false) => "a policy of one condition can be told only with a key that satisfies it",
+        (Verdict::CannotTell, 1, false) => "a policy of one condition can be checked only with a key that satisfies it",
         (Verdict::CannotTell, ..) => "does not open: another authority's, or damaged",
     }
 }

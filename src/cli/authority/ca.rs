@@ -101,7 +101,7 @@ fn check_own(at: &At) -> Result<(), CliError> {
         _ => "run `cinnabar pki renew` first",
     };
     Err(CliError::Conflict(format!(
-        "your own certificate, {file}, is of the old CA: {mend}. Other operators must, too"
+        "your own certificate, {file}, is from the old CA: {mend}. Other operators must, too"
     )))
 }
 
@@ -147,7 +147,7 @@ fn text(answer: &Value) -> String {
         out += &format!("  {process}{reason}\n");
     }
     if waits.len() > SHOWN_MAX {
-        out += &format!("  and {} more; -o json names all\n", waits.len() - SHOWN_MAX);
+        out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
     }
     if is_ready(answer) {
         out += "everything is ready: `cinnabar rotate ca finish` ends the old CA\n";
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_read_what_a_change_waits_for_and_what_comes_next() {
+    fn text_output_shows_the_blockers_and_the_next_step_of_a_change() {
         let status = |step: &str, waits: Value| {
             let processes = json!({ "done": 3, "of": 4 });
             let change = json!({

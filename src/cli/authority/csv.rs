@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_customers_words_stay_in_their_cell_and_are_no_formula() {
+    fn customer_text_stays_in_its_cell_and_is_never_a_formula() {
         let row = json!({
             "id": "c1", "issuer": "=HYPERLINK(\"https://evil.example\",\"a\nb\")", "hostnames": ["a.example", "b.example"],
             "not_after": 1_800_000_000, "serial": null,

@@ -58,7 +58,7 @@ pub fn run(zone: &str, mut upload: Upload, at: &At, format: Format) -> Result<()
     let call = Call { secrets: SECRETS, ..Call::send(Method::POST, path, upload.body()?) };
     let wait = |error: &CliError| {
         if format == Format::Text {
-            print_error(&format!("{error}; trying again in {} s\n", PAUSE.as_secs()));
+            print_error(&format!("{error}; retrying in {} s\n", PAUSE.as_secs()));
         }
         std::thread::sleep(PAUSE);
     };
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_pass_is_asked_again_and_a_refusal_is_the_last_word() {
+    fn transient_errors_are_retried_and_refusals_are_final() {
         let refusal = |status| CliError::Refused(Box::new(Refusal { status, problem: json!({}), policy: None }));
         let away = || CliError::Unreachable(String::new());
         for (failures, calls, done) in [

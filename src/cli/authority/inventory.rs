@@ -196,12 +196,12 @@ pub fn run_data_center(command: DataCenter, at: &At, format: Format) -> Result<(
         }
         DataCenter::Drain { id, force, dry_run } => {
             let body = json!({ "data_center": id, "force": force, "dry_run": dry_run });
-            let done = if dry_run { "would be asked for nothing new" } else { "asked for nothing new" };
+            let done = if dry_run { "would get no new requests" } else { "gets no new requests" };
             (Call::send(Method::POST, "/v1/data_centers:drain", body), id, done)
         }
         DataCenter::Undrain { id } => {
             let call = Call::send(Method::POST, "/v1/data_centers:undrain", json!({ "data_center": id }));
-            (call, id, "asked again")
+            (call, id, "gets requests again")
         }
     };
     at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, |answer| drained(answer, &id, done)))
@@ -234,7 +234,7 @@ pub fn run_inventory(command: Inventory, at: &At, format: Format) -> Result<(), 
     show_as(format, &answer, reloaded)?;
     match answer["confirm"].as_str() {
         Some(word) if answer["taken"] == false && !dry_run => Err(CliError::Conflict(format!(
-            "nothing was changed. To take these files, run `cinnabar inventory reload --confirm {}`",
+            "nothing was changed. To apply these files, run `cinnabar inventory reload --confirm {}`",
             people::plain(word)
         ))),
         _ => Ok(()),
@@ -243,9 +243,9 @@ pub fn run_inventory(command: Inventory, at: &At, format: Format) -> Result<(), 
 
 fn reloaded(answer: &Value) -> String {
     let machines = answer["machines"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let state = if answer["taken"] == true { "inventory and schema were read again\n" } else { "" };
+    let state = if answer["taken"] == true { "inventory and schema were reloaded\n" } else { "" };
     if machines.is_empty() {
-        return format!("{state}No machine's keys say anything else.\n");
+        return format!("{state}No machine's keys differ from the files.\n");
     }
     let rows = machines.iter().flat_map(|machine| {
         let labels = machine["labels"].as_array().cloned().unwrap_or_default();
@@ -258,9 +258,9 @@ fn reloaded(answer: &Value) -> String {
     });
     let rows: Vec<Value> = rows.collect();
     let count = people::count(machines.len() as u64, "machine");
-    let mut out = format!("{state}Keys of {count} say something else than the files:\n");
+    let mut out = format!("{state}Keys of {count} differ from the files:\n");
     out += &table(&rows, &["machine", "label", "keys", "inventory"]);
-    out += "Once machines have keys that say the same as the files:\n";
+    out += "Once machines have keys that match the files:\n";
     out += &effects(answer);
     for certificate in answer["certificates"].as_array().into_iter().flatten() {
         let text = |name: &str| people::plain(certificate[name].as_str().unwrap_or_default());
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_lists_what_it_changes_and_the_rotation_that_follows() {
+    fn a_reload_lists_its_changes_and_the_rotation_that_follows() {
         let answer = json!({
             "taken": false, "confirm": "0a1b", "rotation": "cinnabar rotate start --because-of lon-1",
             "machines": [
@@ -344,7 +344,7 @@ mod tests {
             "effects": [{ "before": 3, "after": 2, "least": 3, "keys": 1, "zones": ["shop"], "canonical": "region: EU" }],
             "certificates": [{ "zone": "shop", "id": "c1", "hostnames": ["a.example"] }],
         });
-        let text = "Keys of 2 machines say something else than the files:\n\
+        let text = "Keys of 2 machines differ from the files:\n\
                     MACHINE  LABEL                KEYS  INVENTORY\n\
                     lon-1    region_EU            1     0\n\
                     lon-2    not listed any more  -     -\n\
@@ -357,6 +357,9 @@ mod tests {
                     Afterwards run `cinnabar rotate start --because-of lon-1`.\n";
         assert_eq!(reloaded(&answer), text);
         let nothing = json!({ "taken": true, "confirm": null, "machines": [] });
-        assert_eq!(reloaded(&nothing), "inventory and schema were read again\nNo machine's keys say anything else.\n");
+        assert_eq!(
+            reloaded(&nothing),
+            "inventory and schema were reloaded\nNo machine's keys differ from the files.\n"
+        );
     }
 }

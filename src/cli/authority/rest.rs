@@ -213,7 +213,7 @@ impl At {
             (Some(address), _) => self.send_as_operator(address, call).await,
             (None, Some(url)) => self.send_as_customer(url, call).await,
             (None, None) => Err(CliError::Usage(
-                "say where the authority is: --authority HOST:PORT for operators, --url https://HOST for customers, \
+                "specify the authority: --authority HOST:PORT for operators, --url https://HOST for customers, \
                  or `cinnabar context add`"
                     .to_owned(),
             )),
@@ -237,7 +237,7 @@ impl At {
         }
         let place = self.clone().filled()?;
         let nowhere =
-            "say where the authority is: --authority HOST:PORT with --ca, --cert and --key, or `cinnabar context add`";
+            "specify the authority: --authority HOST:PORT with --ca, --cert and --key, or `cinnabar context add`";
         let address = place.authority.clone().ok_or_else(|| CliError::Usage(nowhere.to_owned()))?;
         Ok((address, place.operator_files()?))
     }
@@ -282,7 +282,7 @@ impl At {
         let tcp = Env::system().net.dial(&address).await.map_err(|error| unreachable(&error))?;
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| wrong())?;
         let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client_config()?));
-        let trusted = self.ca.as_ref().map_or("this system's store".to_owned(), |ca| ca.display().to_string());
+        let trusted = self.ca.as_ref().map_or("this system's trust store".to_owned(), |ca| ca.display().to_string());
         let refused = |error| {
             server_refusal(&error, &address, &trusted).map_or_else(|| unreachable(&error), CliError::Certificate)
         };
@@ -427,7 +427,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_options_in_place_of_json() {
+    fn a_refusal_names_options_instead_of_json() {
         let text = |problem| Refusal { status: 422, problem, policy: None }.text();
         let few = json!({ "code": "few-holders", "detail": "Two.", "pointer": "/policy",
             "hint": "Widen the policy, or send \"acknowledge\": [\"few-holders\"]." });

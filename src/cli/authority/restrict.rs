@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restriction_says_who_loses_what_and_how_it_stands() {
+    fn a_restriction_prints_its_losses_and_progress() {
         let answer = json!({
             "restriction": { "policy": "not country: RU", "canonical": "not country:RU", "since": "2026-12-22T10:00:00Z" },
             "keys": 3000, "policies": 2, "few_holders": [{ "policy": "00", "canonical": "region:EEUR", "before": 3,

@@ -120,7 +120,7 @@ fn start(machines: &[String], compromised: bool, dry_run: bool, at: &At, format:
     };
     let body = json!({ "because": because, "machines": machines, "dry_run": dry_run });
     if !dry_run && !at.curl && format == Format::Text && std::io::stderr().is_terminal() {
-        print_error("the authority makes the keys of the new generation; this can take a minute\n");
+        print_error("the authority is creating the keys of the new generation; this can take a minute\n");
     }
     let Some(answer) = at.call(&Call::send(Method::POST, format!("{ROTATION}:start"), body))? else { return Ok(()) };
     show_as(format, &answer, |answer| {
@@ -229,7 +229,7 @@ fn text(answer: &Value) -> String {
 /// Since when the record-signing key signs; empty for the first one.
 fn record_key(key: &Value) -> String {
     let on = |field: &str| key[field].as_str().map(|_| people::value(field, &key[field]));
-    let last = on("last_ends_on").map(|end| format!("; the last one counts until {end}")).unwrap_or_default();
+    let last = on("last_ends_on").map(|end| format!("; the previous one is valid until {end}")).unwrap_or_default();
     on("since").map(|since| format!("record-signing key: replaced {since}{last}\n")).unwrap_or_default()
 }
 
@@ -242,7 +242,7 @@ fn progress(rotation: &Value) -> String {
     let mut out = match word(rotation, "state") {
         "ended" => return format!("{head}: ended {}\n", on("ended_on")),
         "cancelled" => return format!("{head}: cancelled\n"),
-        "paused" => format!("{head}: paused; `cinnabar rotate resume` lets it go on\n{started}"),
+        "paused" => format!("{head}: paused; `cinnabar rotate resume` continues it\n{started}"),
         _ => format!("{head}: {}\n{started}", step(word(rotation, "step")).0),
     };
     for (counter, name) in COUNTERS {
@@ -263,11 +263,11 @@ fn progress(rotation: &Value) -> String {
         };
     }
     if waits.len() > SHOWN_MAX {
-        out += &format!("  and {} more; -o json names all\n", waits.len() - SHOWN_MAX);
+        out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
     }
     if let Some(machine) = waits.iter().find(|wait| wait["machine"].is_string()) {
         let exclude = people::plain(word(machine, "advice"));
-        out += &format!("machines go on by themselves; to leave out one that does not: {exclude}\n");
+        out += &format!("machines continue automatically; to exclude one that does not: {exclude}\n");
     }
     if len(&rotation["not_waited_for"]) > 0 {
         out += &format!("not waited for: {}\n", names(&rotation["not_waited_for"]));
@@ -317,7 +317,7 @@ fn watch(at: &At, format: Format) -> Result<(), CliError> {
             // The authority may be restarted meanwhile: the rotation goes on where it was.
             Err(error) if !seen.is_empty() && error.may_pass() => match format {
                 Format::Json => (seen.clone(), false),
-                Format::Text => (format!("{error}; asked again every second\n"), false),
+                Format::Text => (format!("{error}; retrying every second\n"), false),
             },
             Err(error) => return Err(error),
         };
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_what_is_done_how_far_it_is_and_whom_it_waits_for() {
+    fn a_status_prints_finished_steps_progress_and_blockers() {
         let told = text(&status());
         let expected = "generation 1 is in use\n\
                         rotation from 1 to 2, because of gru-1: the machines fetch their keys\n";
@@ -363,7 +363,7 @@ mod tests {
             "  machine keys   █████████████████░░░  7 of 8\n",
             "  proofs         ░░░░░░░░░░░░░░░░░░░░  0 of 8\n",
             "waits for\n  iad-1: no key of generation 2 yet, last report 14 s ago\n",
-            "machines go on by themselves; to leave out one that does not: cinnabar rotate exclude iad-1\n",
+            "machines continue automatically; to exclude one that does not: cinnabar rotate exclude iad-1\n",
             "not waited for: syd-3\n",
         ] {
             assert!(told.contains(line), "no {line:?} in\n{told}");
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_rotation_says_how_it_goes_on_and_an_ended_one_is_not_under_way() {
+    fn a_paused_rotation_prints_a_resume_hint_and_an_ended_one_is_not_running() {
         let mut answer = status();
         answer["rotation"]["state"] = "paused".into();
         assert!(text(&answer).contains("paused; `cinnabar rotate resume`"));
@@ -393,17 +393,17 @@ mod tests {
         let replaced = "record-signing key: replaced 2026-12-22 10:00 UTC";
         // The age in the line depends on the clock.
         let one = record_key(&key(Value::Null));
-        assert!(one.starts_with(replaced) && !one.contains("last one"), "{one}");
+        assert!(one.starts_with(replaced) && !one.contains("previous one"), "{one}");
         let both = record_key(&key("2026-12-23T10:00:00Z".into()));
         assert!(
-            both.starts_with(replaced) && both.contains("; the last one counts until 2026-12-23 10:00 UTC"),
+            both.starts_with(replaced) && both.contains("; the previous one is valid until 2026-12-23 10:00 UTC"),
             "{both}"
         );
         assert_eq!(record_key(&json!({ "key": "ab", "since": null, "last_ends_on": null })), "");
     }
 
     #[test]
-    fn a_long_list_of_keys_is_cut_and_says_how_to_get_all() {
+    fn a_long_list_of_keys_is_truncated_with_a_hint() {
         let key = json!({ "kind": "certificate", "zone": "shop", "id": "c1", "hostnames": ["a.example"] });
         let found = json!({ "keys": vec![key; 12], "total": 100_000 });
         let told = told(&found, &["gru-1".to_owned()]);

@@ -58,7 +58,7 @@ impl NewMachine {
         let path = config.unwrap_or_else(|| CONFIG.into());
         let files = [path.clone(), path.with_file_name(TERMINATOR_FILE)];
         if let Some(path) = files.iter().find(|path| path.exists()) {
-            let problem = "it is there: leave out --init to use it, or name another file with --config";
+            let problem = "already exists: leave out --init to use it, or name another file with --config";
             return Err(CliError::file(path, problem));
         }
         let token = EnrolmentToken::parse(token).map_err(|error| CliError::Failed(error.to_string()))?;
@@ -130,7 +130,7 @@ impl NewMachine {
         let needed = ["replica.upstreams", "authority.address"];
         let is_missing = |(key, value): &&Pair| value.is_empty() && needed.contains(&key.as_str());
         if let Some((key, _)) = keys.pairs.iter().find(is_missing) {
-            let older = "the authority is of an older version and does not say";
+            let older = "the authority runs an older version and does not send";
             return Err(CliError::Failed(format!("{older} `{key}`: make a new token, and add --set {key}=HOST:PORT")));
         }
         keys.read()
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_say_what_the_authority_answered_and_what_was_chosen() {
+    fn the_files_contain_the_authoritys_answer_and_the_chosen_options() {
         let folder = tempfile::tempdir().unwrap();
         let mut new = new_machine(folder.path(), &["terminator.upstream=site:80", "replica.cache_bytes=64MiB"]);
         new.write(None).unwrap();

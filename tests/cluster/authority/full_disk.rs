@@ -31,7 +31,7 @@ fn move_to_small_disk(folder: &Path) -> Result<Disk, String> {
 }
 
 #[test]
-fn a_full_disk_refuses_changes_and_room_is_all_that_it_needs() {
+fn a_full_disk_refuses_changes_until_space_is_freed() {
     let mut rig = Rig::prepared(Cluster::running(1, 71));
     let disk = match move_to_small_disk(&rig.folder.join("data/serve")) {
         Ok(disk) => disk,
@@ -45,7 +45,7 @@ fn a_full_disk_refuses_changes_and_room_is_all_that_it_needs() {
     add(0).unwrap();
     let filler = disk.fill();
     let refused = (1..ACTS_MAX).find_map(|n| add(n).err()).expect("the disk is full");
-    assert!(refused.told.contains("The audit log cannot be written, so nothing is done"), "{refused:?}");
+    assert!(refused.told.contains("The audit log cannot be written, so nothing was changed"), "{refused:?}");
     let ready = rig.ask("/readyz?verbose");
     assert!(ready.status == 503 && ready.body.contains("[-]audit_log No space left on device"), "{}", ready.body);
     let status = rig.command(&["status"]).unwrap();

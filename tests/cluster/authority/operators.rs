@@ -134,7 +134,7 @@ pub fn reload(rig: &mut Rig, machine: &Machine) {
     assert_eq!(unknown.1, "machine-unknown");
     write(rig, &format!("{INVENTORY}{MORE}"), STANDARD);
     let told = rig.reload();
-    assert!(told.contains("INFO") && told.contains("were read again"), "{told}");
+    assert!(told.contains("INFO") && told.contains("were reloaded"), "{told}");
     let center = |center: &Json| center["id"] == "waw" && center["country"] == "PL";
     let [schema, centers, _] = in_use(rig);
     assert_eq!((schema["version"].as_u64(), &schema["labels"]["standard"]["members"][0]), (Some(2), &"pci".into()));
@@ -160,11 +160,11 @@ pub fn reload(rig: &mut Rig, machine: &Machine) {
     ] {
         write(rig, inventory, schema);
         let told = rig.reload();
-        assert!(told.contains("ERROR") && told.contains("stay as they were") && told.contains(why), "{why}: {told}");
+        assert!(told.contains("ERROR") && told.contains("not reloaded") && told.contains(why), "{why}: {told}");
         assert_eq!(in_use(rig), before, "{why}");
     }
     write(rig, &all, grown);
-    assert!(rig.reload().contains("were read again"), "a bad reload is in the way of a good one");
+    assert!(rig.reload().contains("were reloaded"), "a bad reload is in the way of a good one");
     assert_eq!(in_use(rig)[0]["version"], 3);
     confirm(rig, &all, grown);
 }
@@ -173,7 +173,7 @@ pub fn reload(rig: &mut Rig, machine: &Machine) {
 fn confirm(rig: &mut Rig, inventory: &str, schema: &str) {
     write(rig, &format!("{inventory}[regions]\nEU = [\"DE\", \"FR\", \"NL\"]\n"), schema);
     let told = rig.reload();
-    assert!(told.contains("stay as they were") && told.contains("waw-1 (region_EU)"), "{told}");
+    assert!(told.contains("not reloaded") && told.contains("waw-1 (region_EU)"), "{told}");
     let listed = rig.operate(&["inventory", "reload", "--dry-run"]).unwrap();
     assert_eq!((&listed["taken"], &listed["machines"][0]["id"]), (&false.into(), &"waw-1".into()), "{listed}");
     let command = listed["rotation"].as_str().unwrap();
@@ -190,7 +190,7 @@ fn confirm(rig: &mut Rig, inventory: &str, schema: &str) {
     assert_eq!(taken["taken"], true);
     // The keys have the right attributes again: nothing needs a confirmation.
     write(rig, inventory, schema);
-    assert!(rig.reload().contains("were read again"));
+    assert!(rig.reload().contains("were reloaded"));
 }
 
 fn write(rig: &Rig, inventory: &str, schema: &str) {

@@ -85,7 +85,7 @@ fn processes_renew_their_certificates_and_an_operator_those_that_ended() {
 }
 
 #[test]
-fn a_wrong_ca_is_called_by_its_name() {
+fn a_wrong_ca_is_named_in_the_error() {
     let mut rig = Rig::prepared(Cluster::running(1, 47));
     rig.start();
     let token = rig.folder.join("shop.token");

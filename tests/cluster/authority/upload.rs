@@ -180,7 +180,7 @@ fn nothing_secret_is_left(rig: &Rig, us: &Customer) {
 }
 
 #[test]
-fn mistakes_in_policies_are_shown_as_the_documentation_says() {
+fn mistakes_in_policies_are_shown_as_documented() {
     let rig = Rig::running(62);
     rig.unseal();
     for id in ["fra-1", "ams-1", "cdg-1", "iad-1"] {

@@ -94,7 +94,7 @@ fn blocks(section: &str) -> Vec<Block> {
 }
 
 #[test]
-fn commands_are_told_from_what_they_print() {
+fn commands_are_distinguished_from_their_output() {
     let section =
         "text\n\n    $ one \\\n        --more\n    out  1\n    $ two\n\ntext\n\n    no command\n\n    $ three\n";
     let block = |script: &str, printed: &[&str]| Block {

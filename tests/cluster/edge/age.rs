@@ -76,9 +76,9 @@ fn asker_is_refused(rig: &EdgeRig, why: &str) {
     assert!(rig.visitor().visit(HOST, asker.visitors).unwrap_err().contains("alert"), "{refused:?}");
 }
 
-const AWAY: &str = "the authority is away: its newest head is old";
+const AWAY: &str = "the authority may be down: its newest head is old";
 const CUT_OFF: &str = "this machine is cut off from the store";
-const ENDED: &str = "too long cut off: nothing is signed for others";
+const ENDED: &str = "cut off for too long: nothing is signed for others";
 
 /// Voters and authority are stopped when this begins.
 pub fn of_what_was_said(rig: &mut EdgeRig) {

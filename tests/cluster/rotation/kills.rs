@@ -42,7 +42,7 @@ impl Doomed {
 }
 
 #[test]
-fn a_rotation_goes_on_where_it_was_after_a_crash_before_or_after_any_of_its_steps() {
+fn a_rotation_resumes_after_a_crash_before_or_after_any_of_its_steps() {
     let mut network = Network::start(SIZE, Folder::new());
     let visitors = network.visitors(EVERY);
     network.edge.rig.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();

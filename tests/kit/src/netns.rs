@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_is_cut_alone_and_heals_without_a_loss() {
+    fn a_one_way_cut_heals_without_loss() {
         let Some(net) = pair() else { return };
         let listener = listen(&net, "b");
         let mut caller = dial(&net, "a", listener.local_addr().unwrap(), SOON).unwrap();

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_a_child_that_ended_fails_with_its_last_words() {
+    fn waiting_for_a_child_that_ended_fails_with_its_last_output() {
         let folder = Folder::new();
         let mut child = script(&folder, "echo last words").start();
         let told = last_words(move || drop(child.await_line("never", SOON)));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_an_answer_has_an_end() {
+    fn waiting_for_an_answer_times_out() {
         let folder = Folder::new();
         let mut child = script(&folder, "exec sleep 600").start();
         let told = last_words(move || child.await_that("an answer", Duration::from_millis(50), |_| None));

@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_whole_link_carries_everything_and_the_farewell() {
+    async fn a_healthy_link_carries_all_data_and_the_close() {
         let mesh = echo().await;
         let mut stream = dial(&mesh).await;
         let long: Vec<u8> = (0..3_000_000u32).map(|n| n.to_le_bytes()[1]).collect();
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_under_way_when_a_link_is_cut_is_lost() {
+    async fn data_in_flight_is_lost_when_a_link_is_cut() {
         let mesh = echo().await;
         let mut stream = dial(&mesh).await;
         let late = Flow::delayed(SILENCE * 4, Duration::ZERO);
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_direction_is_cut_alone() {
+    async fn cutting_one_direction_leaves_the_other_open() {
         let mut mesh = echo().await;
         // A node that sends first and counts the bytes that it receives.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_bind_only_whom_they_name() {
+    async fn rules_apply_only_to_the_named_nodes() {
         let mesh = echo().await;
         let mut stream = dial(&mesh).await;
         mesh.set("another", "echo", Link::BLACKHOLE);

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn another_process_is_told_from_the_test() {
+    fn another_process_is_distinguished_from_the_test() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
         let dial = format!("exec 3<>/dev/tcp/127.0.0.1/{}; exec sleep 600", to.port());

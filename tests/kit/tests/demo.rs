@@ -8,7 +8,7 @@ use cinnabar_kit::ports::Folder;
 use cinnabar_kit::process::run;
 
 #[test]
-fn a_folder_of_somebody_else_is_left_alone() {
+fn a_folder_of_somebody_else_is_not_touched() {
     let folder = Folder::new();
     fs::write(folder.join("mine"), "precious").unwrap();
     for verb in ["up", "down"] {

@@ -60,7 +60,7 @@ fn sets_become_labels_and_the_rest_stays() {
 }
 
 #[test]
-fn the_canonical_text_is_one_for_all_that_mean_the_same_and_means_that() {
+fn equivalent_policies_share_one_equivalent_canonical_text() {
     for (texts, expected) in [
         (
             &[
@@ -88,7 +88,7 @@ fn the_canonical_text_is_one_for_all_that_mean_the_same_and_means_that() {
 }
 
 #[test]
-fn what_is_unknown_is_an_error_under_the_word() {
+fn an_error_points_at_the_unknown_word() {
     for (text, expected) in [
         (
             "regoin: EU",
@@ -126,7 +126,7 @@ fn what_is_unknown_is_an_error_under_the_word() {
 }
 
 #[test]
-fn a_policy_that_nobody_meets_says_where_and_why() {
+fn a_policy_that_no_machine_satisfies_is_refused_with_position_and_reason() {
     let why = |text: &str| compiled(text).unwrap().unsatisfied(&machines()).map(|problem| problem.to_string());
     assert_eq!(
         why("(country: US) and (region: EU)").unwrap(),
@@ -184,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn unsatisfied_is_said_exactly_when_no_machine_satisfies(text in texts()) {
+    fn unsatisfied_is_reported_exactly_when_no_machine_satisfies(text in texts()) {
         let compiled = compiled(&text).unwrap();
         let nobody = !machines().iter().any(|machine| compiled.policy.is_satisfied_by(machine));
         prop_assert_eq!(compiled.unsatisfied(&machines()).is_some(), nobody);

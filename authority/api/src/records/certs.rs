@@ -451,7 +451,7 @@ impl Content for Sni {
         }
         let ids: BTreeSet<&CertId> = self.certs.iter().map(|cert| &cert.id).collect();
         if ids.len() < self.certs.len() {
-            return Err("certificates: one is there twice".to_owned());
+            return Err("certificates: duplicate entry".to_owned());
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Issued {
     fn check(&self) -> Result<(), String> {
         bounded("attributes", 1, ATTRIBUTES_MAX, self.attributes.len())?;
         if !self.attributes.windows(2).all(|pair| pair[0].0 < pair[1].0) {
-            return Err("attributes: labels ascend".to_owned());
+            return Err("attributes: labels must ascend".to_owned());
         }
         for (label, value) in &self.attributes {
             bounded("label or value", 1, 2 * WORD_BYTES_MAX + 1, label.len().max(value.len()))?;
@@ -76,7 +76,7 @@ impl Content for Machine {
         bounded("address", 0, ADDRESS_BYTES_MAX, self.address.len())?;
         bounded("issued", 0, LIVE_GENERATIONS_MAX, self.issued.len())?;
         if !self.issued.windows(2).all(|pair| pair[0].generation < pair[1].generation) {
-            return Err("issued: generations ascend".to_owned());
+            return Err("issued: generations must ascend".to_owned());
         }
         self.issued.iter().try_for_each(Issued::check)
     }

@@ -68,7 +68,7 @@ impl Content for Rotation {
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         if self.replaces >= self.generation {
-            return Err("replaces: it is no earlier generation".to_owned());
+            return Err("replaces: not an earlier generation".to_owned());
         }
         if let Because::Machines(machines) = &self.because {
             bounded("because of machines", 1, ROTATION_MACHINES_MAX, machines.len())?;

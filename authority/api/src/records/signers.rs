@@ -166,7 +166,7 @@ impl Content for Signers {
                 bounded("signature of the first key", 0, 0, key.signature.len())?;
             }
             if self.keys[..n].iter().any(|earlier| earlier.key == key.key) {
-                return Err("keys: one stands there twice".to_owned());
+                return Err("keys: duplicate key".to_owned());
             }
             match key.end {
                 End::Open if n + 2 >= self.keys.len() => {}

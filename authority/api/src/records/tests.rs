@@ -225,11 +225,11 @@ fn a_set_in_another_order_is_no_record() {
     body[at..at + 3].copy_from_slice(b"ZZZ");
     let signed = [&body[..], &authority().sign(DOMAIN, &body).unwrap()].concat();
     let refused = verifier().read_any(&key, &signed).unwrap_err();
-    assert_eq!(refused, RecordError::Content("it is not encoded as its value is".to_owned()));
+    assert_eq!(refused, RecordError::Content("it is not canonically encoded".to_owned()));
 }
 
 #[test]
-fn a_record_under_any_other_key_is_moved() {
+fn a_record_under_any_other_key_is_refused_as_moved() {
     let files = golden("records/2");
     for (name, (key, _)) in &files {
         for (other, (_, record)) in files.iter().filter(|(_, (other, _))| other != key) {
@@ -243,7 +243,7 @@ fn a_record_under_any_other_key_is_moved() {
 }
 
 #[test]
-fn another_cluster_and_another_authority_mean_nothing() {
+fn records_of_another_cluster_or_authority_are_refused() {
     let (key, record) = (revoked().key().to_bytes(), sign(revoked(), 0));
     verifier().read::<Revoked>(&key, &record).unwrap();
     let elsewhere = Verifier::new("other".parse().unwrap(), authority().verifying_key());
@@ -283,7 +283,7 @@ fn versions_follow_one_another() {
 }
 
 #[test]
-fn what_no_verifier_takes_is_not_signed() {
+fn a_record_that_verifiers_would_refuse_is_not_signed() {
     let signer = |content: Machine| Signer { cluster: &cluster(), key: &authority() }.sign(content, 0, 0);
     let issued = |generation, attributes: &[(&str, &str)]| Issued {
         generation: crate::Generation(std::num::NonZeroU32::new(generation).unwrap()),
@@ -328,7 +328,7 @@ fn zones_hold_domains_apart() {
 }
 
 #[test]
-fn a_record_claims_the_version_that_it_has_and_bytes_that_are_none_claim_nothing() {
+fn a_record_claims_its_version_and_garbage_claims_none() {
     for previous in [0, 6, u64::MAX - 1] {
         let (cluster, key) = (cluster(), authority());
         let signer = Signer { cluster: &cluster, key: &key };

@@ -221,7 +221,7 @@ impl Content for Accepted {
         bounded("waits", 0, SCHEMA_MEMBERS_MAX, self.waits_ms.len())?;
         self.waits_ms.iter().try_for_each(|(region, _)| bounded("region", 1, WORD_BYTES_MAX, region.len()))?;
         let ascend = self.waits_ms.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        if ascend { Ok(()) } else { Err("waits: regions ascend".to_owned()) }
+        if ascend { Ok(()) } else { Err("waits: regions must ascend".to_owned()) }
     }
 }
 

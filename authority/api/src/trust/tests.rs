@@ -193,7 +193,7 @@ fn changes_follow_one_another() {
 }
 
 #[test]
-fn a_cancelled_change_leaves_the_old_ca_alone() {
+fn a_cancelled_change_leaves_only_the_old_ca_trusted() {
     let world = World::new();
     let (change, _) = world.change(&world.ca, 5);
     assert_eq!(world.follower.believe(&world.answer(&change, &world.records)), Ok(true));

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_machine_had_in_a_destroyed_generation_stays_said_after_a_restore() {
+    fn attributes_of_a_destroyed_generation_stay_recorded_after_a_restore() {
         let mut fixture = Fixture::issued();
         let (moved, lost) = (id("fra-1"), id("fra-2"));
         let [moved_had, lost_had] = [&moved, &lost].map(|id| said(&fixture, id));

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_policies_are_bounded_and_never_told_as_fewer_than_there_were() {
+    fn earlier_policies_are_bounded_and_never_undercounted() {
         let authority = RecordSigningKey::from_bytes(&[7; 32]).verifying_key();
         let directory = Directory::new(Verifier::new("acme".parse().unwrap(), authority));
         let mut all = Vec::new();

@@ -161,8 +161,8 @@ impl NewKey {
     /// `internal` when the cryptography fails.
     pub fn make(policy: &Effective, next: Next, cluster: &ClusterId, rng: &dyn Rng) -> Result<Self, Problem> {
         let broken = |error: &dyn std::fmt::Display| {
-            tracing::error!(%error, policy = %policy.id, "a policy key was not made");
-            Problem::new(Code::Internal, "The policy's key could not be made.")
+            tracing::error!(%error, policy = %policy.id, "cannot create a policy key");
+            Problem::new(Code::Internal, "The policy's key could not be created.")
         };
         let Next { version, generations } = next;
         let mut random = generator(rng).map_err(|error| broken(&error))?;
@@ -260,7 +260,7 @@ fn check_room(directory: &Directory, zone: &Zone, user: &RecordKey) -> Result<()
     if is_exchange || used.len() < policies_max(zone) as usize {
         return Ok(());
     }
-    let detail = format!("Zone {} uses {} different policies, as many as it may.", zone.id, used.len());
+    let detail = format!("Zone {} uses {} different policies, which is its limit.", zone.id, used.len());
     Err(Problem::new(Code::Quota, detail).hint(HINT))
 }
 
@@ -284,7 +284,8 @@ fn budget(
     let compiled = policy.policy.to_string().len() as u64;
     let kept_bytes = kept.saturating_add(ENDED_KEY_BYTES + compiled);
     if kept_bytes > u64::from(most) * ENDED_BYTES_PER_POLICY {
-        let detail = format!("The policies that zone {} ever had take {kept} bytes, as many as they may.", zone.id);
+        let detail =
+            format!("The past and present policies of zone {} take {kept} bytes, which is its limit.", zone.id);
         return Err(Problem::new(Code::Quota, detail).hint(HINT));
     }
     // A clock that was once far ahead must not lock the zone out.
@@ -294,6 +295,7 @@ fn budget(
         return Ok(Some(Minted { zone: zone.id.clone(), free_ms, kept_bytes }));
     }
     let room = rfc3339((free_ms - DAY_MS).div_ceil(1_000));
-    let detail = format!("Zone {} had {most} new policies in a day, as many as it may; the next at {room}.", zone.id);
+    let detail =
+        format!("Zone {} had {most} new policies in a day, its limit; the next is allowed at {room}.", zone.id);
     Err(Problem::new(Code::Quota, detail).hint(HINT))
 }

@@ -41,7 +41,7 @@ impl From<PublishError> for Unwritten {
 
 /// The answer to a change that conflicted with others repeatedly.
 pub(super) fn contended() -> Problem {
-    Problem::new(Code::Conflict, "The policy's key was replaced meanwhile, again and again.").hint("Send it again.")
+    Problem::new(Code::Conflict, "The policy's key kept changing during the request.").hint("Send it again.")
 }
 
 impl Uploads {
@@ -96,7 +96,7 @@ impl Uploads {
 
     /// Reads a certificate's record again, and accepts it if only its wrapping has changed.
     async fn look_again(&self, before: &mut Stored) -> Result<(), Problem> {
-        let changed = || Problem::new(Code::Conflict, "The certificate was changed meanwhile; look at it again.");
+        let changed = || Problem::new(Code::Conflict, "The certificate was changed concurrently; read it again.");
         let (zone, id) = (&before.content.zone, &before.content.id);
         let now = self.cert(zone, id).await.map_err(|problem| match problem.code() {
             Code::NotFound => changed(),

@@ -93,7 +93,7 @@ impl Uploads {
                 let detail = format!("Certificate {id} has some of these names, and this one does not renew it.");
                 Err(Problem::new(Code::MissingField, detail)
                     .at("/policy")
-                    .hint("Say which policy this one has, or replace the other one under its id."))
+                    .hint("Specify a policy for this one, or replace the other one under its id."))
             }
             Found::Others(_) | Found::Nothing => {
                 Ok(Deployed::new(Outcome::Stored, self.create(actor, zone, upload).await?))

@@ -188,8 +188,8 @@ impl<'a> Moment<'a> {
 
 fn nothing() -> Problem {
     Problem::new(Code::NotFound, "There is no certificate to go back to.").hint(
-        "The one before is kept for 7 days, unless it has expired, its key may be known to somebody, or its policy let \
-         in machines that the new one leaves out. Upload it again if you have it.",
+        "The previous one is kept for 7 days, unless it has expired, its key may be compromised, or its policy \
+         allowed machines that the new one excludes. Upload it again if you have it.",
     )
 }
 
@@ -235,7 +235,7 @@ impl Uploads {
             let before = std::mem::take(&mut cert.chain);
             (cert, version) = self.copy(zone, id).await?;
             if cert.chain != before {
-                let detail = "The certificate was replaced meanwhile; look at it again.";
+                let detail = "The certificate was replaced concurrently; read it again.";
                 return Err(Problem::new(Code::Conflict, detail));
             }
         }

@@ -66,8 +66,8 @@ fn check_quota(directory: &Directory, scope: &TokenScope, now_ms: u64) -> Result
         return Ok(());
     }
     let detail = match scope {
-        TokenScope::Zone(zone) => format!("Zone {zone} has {most} tokens, as many as it may."),
-        _ => format!("There are {most} operators' tokens, as many as there may be."),
+        TokenScope::Zone(zone) => format!("Zone {zone} has {most} tokens, which is its limit."),
+        _ => format!("There are {most} operators' tokens, which is the limit."),
     };
     Err(Problem::new(Code::Quota, detail).hint("Revoke those that nobody uses."))
 }

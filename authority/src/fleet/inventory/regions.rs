@@ -30,7 +30,7 @@ impl RegionCountries {
         };
         for (region, countries) in &listed {
             if !known.contains(region) {
-                return Err(format!("regions: `{region}` is no member of `{REGION}` in the schema"));
+                return Err(format!("regions: `{region}` is not a member of `{REGION}` in the schema"));
             }
             if let Some(code) = countries.iter().find(|code| !is_country(code)) {
                 return Err(format!("regions: {region}: country `{code}` is not in ISO 3166-1 (two capitals)"));
@@ -53,7 +53,10 @@ impl RegionCountries {
             match (countries.contains(&facts.country), stated) {
                 (true, false) => drop(facts.sets.entry(REGION.to_owned()).or_default().insert(region.clone())),
                 (false, true) => {
-                    return Err(format!("`{REGION}: {region}`: {} is none of that region's countries", facts.country));
+                    return Err(format!(
+                        "`{REGION}: {region}`: {} is not one of that region's countries",
+                        facts.country
+                    ));
                 }
                 _ => {}
             }
@@ -82,13 +85,13 @@ mod tests {
     }
 
     #[test]
-    fn the_union_follows_from_the_country_as_long_as_nobody_says_otherwise() {
+    fn eu_membership_follows_from_the_country_unless_overridden() {
         assert!(EU_COUNTRIES.iter().all(|code| is_country(code)));
         let usual = RegionCountries::new(BTreeMap::new(), &Schema::default()).unwrap();
         assert_eq!(regions(&usual, "DE", &["WEUR"]).unwrap(), ["EU", "WEUR"]);
         assert_eq!(regions(&usual, "DE", &["EU"]).unwrap(), ["EU"]);
         assert_eq!(regions(&usual, "CH", &["WEUR"]).unwrap(), ["WEUR"]);
-        assert!(regions(&usual, "CH", &["EU"]).unwrap_err().contains("CH is none of"));
+        assert!(regions(&usual, "CH", &["EU"]).unwrap_err().contains("CH is not one of"));
     }
 
     #[test]
@@ -103,7 +106,8 @@ mod tests {
 
     #[test]
     fn unknown_regions_and_countries_are_refused_and_a_schema_without_the_union_has_none() {
-        for (said, problem) in [(lists(&[("EEA", &["DE"])]), "`EEA` is no member"), (lists(&[("EU", &["UK"])]), "`UK`")]
+        for (said, problem) in
+            [(lists(&[("EEA", &["DE"])]), "`EEA` is not a member"), (lists(&[("EU", &["UK"])]), "`UK`")]
         {
             assert!(RegionCountries::new(said, &Schema::default()).unwrap_err().contains(problem));
         }

@@ -126,7 +126,7 @@ impl Sharing {
                 Err(_) => Ok(()),
             };
             if let Err(error) = shared {
-                tracing::debug!(%error, "what machines report is not shared with other processes of the authority");
+                tracing::debug!(%error, "cannot share machines' reports with other processes of the authority");
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -218,7 +218,7 @@ impl Sharing {
         let mut said: HashMap<MachineId, Said> = HashMap::new();
         for name in running {
             let machines = machines_of(name, written).unwrap_or_else(|error| {
-                tracing::warn!(%error, "what another process of the authority hears cannot be read");
+                tracing::warn!(%error, "cannot read the reports shared by another authority process");
                 Vec::new()
             });
             for one in machines {

@@ -29,7 +29,7 @@ pub(super) fn parse(blocks: &[Vec<u8>]) -> Result<Vec<X509Certificate<'_>>, Cert
 fn parse_one(der: &[u8]) -> Result<X509Certificate<'_>, &'static str> {
     let (rest, certificate) = X509Certificate::from_der(der).map_err(|_| "its DER cannot be read")?;
     if !rest.is_empty() {
-        return Err("bytes follow its end");
+        return Err("it has trailing bytes");
     }
     if certificate.tbs_certificate.signature != certificate.signature_algorithm {
         return Err("it names two signature algorithms");

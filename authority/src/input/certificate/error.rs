@@ -70,17 +70,13 @@ pub enum OrderFault {
 impl std::fmt::Display for OrderFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Misplaced { block, place } => write!(f, "block {block} must stand in place {place}"),
+            Self::Misplaced { block, place } => write!(f, "block {block} must be at position {place}"),
             Self::NoIssuer { block } => {
                 write!(f, "block {} did not issue block {block}, and no other block did", block + 1)
             }
-            Self::Repeated { block, first } => write!(f, "block {block} is block {first} again"),
+            Self::Repeated { block, first } => write!(f, "block {block} duplicates block {first}"),
             Self::NotAuthority { block } => {
-                write!(
-                    f,
-                    "block {block} is not an authority's certificate, so it cannot have issued block {}",
-                    block - 1
-                )
+                write!(f, "block {block} is not a CA certificate, so it cannot have issued block {}", block - 1)
             }
         }
     }
@@ -138,7 +134,7 @@ pub enum CertificateError {
     #[error("a chain has at most {CHAIN_CERTIFICATES_MAX} certificates and {CHAIN_BYTES_MAX} bytes of DER")]
     ChainTooLong,
     /// A block is not a valid certificate.
-    #[error("block {block} of `certificate` is no X.509 certificate: {problem}")]
+    #[error("block {block} of `certificate` is not an X.509 certificate: {problem}")]
     Malformed {
         /// The block, from 1.
         block: usize,
@@ -146,7 +142,7 @@ pub enum CertificateError {
         problem: &'static str,
     },
     /// The leaf is a CA certificate.
-    #[error("the first certificate is an authority's, and no certificate of a server is there")]
+    #[error("the first certificate is a CA certificate, and there is no server certificate")]
     LeafIsAuthority,
     /// The certificates are in the wrong order.
     #[error("`certificate` is not in order: {0}")]
@@ -188,7 +184,7 @@ pub enum CertificateError {
     #[error("the first certificate has no DNS name among its subject alternative names")]
     NoHostnames,
     /// The leaf has too many names.
-    #[error("the first certificate is for {actual} hostnames, and at most {HOSTNAMES_MAX} are taken")]
+    #[error("the first certificate is for {actual} hostnames, and at most {HOSTNAMES_MAX} are allowed")]
     TooManyHostnames {
         /// Number of its names.
         actual: usize,
@@ -208,7 +204,7 @@ pub enum CertificateError {
     #[error("the private key cannot be read: {0}")]
     KeyMalformed(&'static str),
     /// The edge does not support this type of key.
-    #[error("{field} is for a key that is not taken: {kind}")]
+    #[error("{field} is for a key that is not supported: {kind}")]
     UnsupportedKey {
         /// The field with the key.
         field: Field,
@@ -291,14 +287,12 @@ impl CertificateError {
             Self::Order(OrderFault::NoIssuer { .. }) => "add the missing certificate, or leave out what follows",
             Self::Order(OrderFault::Repeated { .. }) => "leave the second one out",
             Self::Order(OrderFault::NotAuthority { .. }) | Self::Signature { .. } => {
-                "take the chain as the issuer of the certificate offers it"
+                "use the chain that the certificate's issuer provides"
             }
             Self::SignatureAlgorithm { .. } => "have it issued again with SHA-256",
-            Self::Expired { block: 1, .. } => "have the certificate renewed",
-            Self::Expired { .. } => "take the issuer's present chain, or leave an expired root out",
-            Self::NoHostnames => {
-                "have it issued with its names as subject alternative names; a common name counts for nothing"
-            }
+            Self::Expired { block: 1, .. } => "renew the certificate",
+            Self::Expired { .. } => "use the issuer's current chain, or leave an expired root out",
+            Self::NoHostnames => "have it issued with its names as subject alternative names; a common name is ignored",
             Self::KeyEncrypted => "remove the passphrase: openssl pkey -in encrypted.pem -out key.pem",
             Self::KeyMismatch => "send the key that the request for this certificate was made with",
             Self::UnsupportedKey { .. } => "use ECDSA on P-256 or P-384, or RSA of 2048 to 8192 bits",
@@ -318,7 +312,7 @@ impl CertificateError {
     }
 
     pub(super) fn rsa_too_large(field: Field, bits: usize) -> Self {
-        Self::UnsupportedKey { field, kind: format!("RSA of {bits} bits, and at most {RSA_BITS_MAX} are taken") }
+        Self::UnsupportedKey { field, kind: format!("RSA of {bits} bits, and at most {RSA_BITS_MAX} are supported") }
     }
 
     pub(super) fn rsa_exponent(field: Field) -> Self {

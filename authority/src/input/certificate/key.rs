@@ -42,7 +42,7 @@ pub(super) fn of_certificate(leaf: &X509Certificate<'_>) -> Result<KeyType, Cert
     let Some(curve) = key_type else {
         let (rest, rsa) = RSAPublicKey::from_der(key).map_err(|_| malformed("its RSA key cannot be read"))?;
         if !rest.is_empty() {
-            return Err(malformed("bytes follow its RSA key"));
+            return Err(malformed("its RSA key has trailing bytes"));
         }
         let bits = check_rsa(rsa.modulus, rsa.exponent, field)?;
         return Ok(KeyType::Rsa(u16::try_from(bits).expect("below the bound that was checked")));

@@ -102,7 +102,7 @@ pub(super) fn private_key(text: &str) -> Result<(KeyFormat, Zeroizing<Vec<u8>>),
             return Err(CertificateError::KeyMalformed("more than one private key"));
         }
         if der.len() > PRIVATE_KEY_BYTES_MAX {
-            return Err(CertificateError::KeyMalformed("larger than any key that is taken"));
+            return Err(CertificateError::KeyMalformed("larger than any supported key"));
         }
         key = Some((format, der));
     }
@@ -131,7 +131,7 @@ fn blocks(text: &str, field: Field, max: usize) -> Result<Vec<Block<'_>>, Certif
                 return Err(fault(line, "a block without line breaks", Some(ESCAPED)));
             }
             if border.contains("-----BEGIN") || border.contains("-----END") {
-                return Err(fault(line, "a border of a block that is not a line of its own", Some(ONE_LINE)));
+                return Err(fault(line, "a BEGIN or END marker that is not on its own line", Some(ONE_LINE)));
             }
             continue;
         };

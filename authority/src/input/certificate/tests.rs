@@ -124,7 +124,7 @@ fn taken(certificate: &str, key: &str) -> Checked {
 // === Accepted uploads ===
 
 #[test]
-fn a_chain_with_its_key_is_taken_and_says_what_it_is() {
+fn a_chain_with_its_key_is_accepted_and_described() {
     let world = world();
     let text = format!("# comment\n{}{}\n{}", world.leaf, world.middle.pem, world.root.pem);
     let checked = taken(&text, &world.key);
@@ -254,7 +254,7 @@ fn blocks_in_the_wrong_field_are_refused() {
 }
 
 #[test]
-fn what_is_too_large_is_refused_before_it_is_read() {
+fn oversized_input_is_refused_before_parsing() {
     let world = world();
     let filler = "x\n".repeat(PEM_BYTES_MAX / 2);
     refused(&format!("{filler}{}", world.leaf), &world.key, Code::RequestTooLarge);
@@ -294,7 +294,7 @@ fn der_that_is_no_certificate_is_refused() {
 // === Chains ===
 
 #[test]
-fn a_chain_out_of_order_is_told_which_block_stands_where() {
+fn the_error_for_a_misordered_chain_names_each_block() {
     let World { root, middle, leaf, key } = world();
     let (root, middle) = (root.pem, middle.pem);
     let fault = |blocks: &[&str]| order_fault(&blocks.concat(), &key);
@@ -305,7 +305,7 @@ fn a_chain_out_of_order_is_told_which_block_stands_where() {
     assert_eq!(fault(&[&leaf, &middle, &middle]), OrderFault::Repeated { block: 3, first: 2 });
     assert_eq!(fault(&[&leaf, &leaf]), OrderFault::Repeated { block: 2, first: 1 });
     let error = refused(&format!("{leaf}{root}{middle}"), &key, Code::ChainOrder);
-    assert_eq!(error.to_string(), "`certificate` is not in order: block 3 must stand in place 2");
+    assert_eq!(error.to_string(), "`certificate` is not in order: block 3 must be at position 2");
     let foreign = Authority::new("somebody", None).pem;
     assert_eq!(fault(&[&leaf, &middle, &foreign]), OrderFault::NoIssuer { block: 2 });
 }
@@ -334,7 +334,7 @@ fn a_certificate_that_may_not_issue_cannot_have_issued() {
 }
 
 #[test]
-fn names_alone_do_not_make_a_chain() {
+fn matching_names_are_not_enough_for_a_chain() {
     let world = world();
     // A CA of the same name with another key.
     let impostor = Authority::new("middle", Some(&world.root));
@@ -457,7 +457,7 @@ fn a_key_of_another_certificate_is_refused() {
 }
 
 #[test]
-fn a_private_half_with_the_certificates_public_half_beside_it_is_not_its_key() {
+fn a_foreign_private_key_paired_with_the_certificates_public_key_is_refused() {
     let (certificate, key) = alone(|_| ());
     let mut honest = pem_der(&key);
     let mut other = pem_der(&new_key().serialize_pem());

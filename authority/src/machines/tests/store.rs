@@ -233,7 +233,7 @@ impl Running {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_enrols_its_machine_once_whoever_is_first() {
+async fn a_token_enrols_its_machine_only_once_in_a_race() {
     let running = Running::start().await;
     let grant = running.machines.token(&operator(), &id("fra-1")).await.unwrap();
     let token = EnrolmentToken::parse(grant.text.expose()).unwrap();
@@ -332,7 +332,7 @@ async fn enrolling_again_cuts_off_the_old_key_at_every_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_goes_on_saying_what_a_machine_had_in_a_destroyed_generation() {
+async fn the_store_keeps_a_machines_attributes_of_a_destroyed_generation() {
     let running = Running::start().await;
     running.unseal();
     let Member { caller, .. } = running.enrol("fra-1").await;
@@ -353,7 +353,7 @@ async fn the_store_goes_on_saying_what_a_machine_had_in_a_destroyed_generation()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_without_one_secret_key_issues_the_others_and_says_which_is_missing() {
+async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missing_one() {
     let running = Running::start().await;
     running.unseal();
     let Member { caller, .. } = running.enrol("fra-1").await;
@@ -427,7 +427,8 @@ async fn a_token_of_another_machine_a_guess_and_an_old_one_enrol_nothing() {
     let second = running.secret("fra-1").await;
     let request = NewKey::generate().unwrap().request_der;
     let stranger = mint(&SystemRng, TokenScope::Machine(id("fra-1")), "fra-1", 0).unwrap().0;
-    let tried = [("", "no token"), ("cin_", "no token"), (&first, "was ended"), (stranger.expose(), "is unknown")];
+    let tried =
+        [("", "not a token"), ("cin_", "not a token"), (&first, "was replaced"), (stranger.expose(), "is unknown")];
     for (token, word) in tried {
         let refused = running.machines.enrol(token, &request).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated, "{token}");
@@ -452,7 +453,7 @@ async fn a_machine_that_gives_up_before_its_turn_costs_no_key_and_a_stranger_tak
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_leave_only_unsealed_told_and_written() {
+async fn keys_are_issued_only_when_unsealed_audited_and_recorded() {
     let running = Running::start().await;
     let machine = running.enrol("fra-1").await.caller;
     let before = running.index();
@@ -515,7 +516,7 @@ async fn a_revoked_machine_is_answered_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_holder_is_drained_only_when_it_is_meant() {
+async fn draining_the_last_holder_needs_confirmation() {
     let running = Running::start().await;
     running.unseal();
     for machine in ["zrh-1", "fra-1"] {
@@ -628,7 +629,7 @@ async fn a_machine_calls_for_itself_and_others_call_nothing() {
 }
 
 #[tokio::test]
-async fn a_certificate_says_on_how_many_of_its_holders_it_has_arrived() {
+async fn a_certificate_reports_the_number_of_holders_that_received_it() {
     let running = Running::start().await;
     running.unseal();
     let mut callers = HashMap::new();

@@ -110,7 +110,7 @@ fn pairs() -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_answered_and_stands_in_the_issuers_own_log() {
+async fn every_call_is_answered_and_recorded_in_the_issuers_own_log() {
     let world = World::new(Setup::default());
     let (remote, machine) = (&world.remote, "fra-1".parse().unwrap());
     remote.refresh().await;
@@ -178,7 +178,7 @@ async fn a_caller_that_sends_nothing_or_nonsense_costs_the_others_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_hours_bound_ends_what_a_hostile_caller_can_take() {
+async fn an_hourly_limit_bounds_a_hostile_caller() {
     let limits = IssuerLimits { machine_keys: 2, ..IssuerLimits::default() };
     let world = World::new(Setup { limits, ..Setup::default() });
     let machine = "fra-1".parse().unwrap();
@@ -284,7 +284,7 @@ async fn keys_from_a_backup_do_nothing_until_two_people_have_approved_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_alone_changes_who_approves_and_who_has_left_has_no_say() {
+async fn changing_approvers_needs_two_people_and_removed_ones_do_not_count() {
     let world = World::new(Setup { approvals: 2, ..Setup::default() });
     let now = Env::system().clock.now();
     let refused = world.approvals.check_recipients(&world.custody, now).unwrap_err();
@@ -305,7 +305,7 @@ async fn nobody_alone_changes_who_approves_and_who_has_left_has_no_say() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_alone_replaces_the_clusters_ca() {
+async fn replacing_the_cluster_ca_needs_two_people() {
     let world = World::new(Setup { approvals: 2, ..Setup::default() });
     world.custody.ca(Opener::Operator(&world.operators[0])).unwrap();
     for who in 0..2 {
@@ -395,7 +395,7 @@ async fn a_credential_makes_machines_keys_at_night_up_to_a_bound_and_opens_nothi
     assert_eq!(opened.unwrap_err().code(), Code::Sealed);
     let what = Approval::Destroy(Generation::FIRST);
     let approved = world.approvals.person(&world.custody, what, Opener::Operator(&world.operators[1]));
-    assert!(approved.unwrap_err().contains("no person's"));
+    assert!(approved.unwrap_err().contains("not a person's"));
 
     assert_eq!((ask(first).await, state().await.unattended_alarm), (Ok(()), true));
     let refused = remote.machine_key(&machine, first, &pairs()).await.unwrap_err();

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_lists_what_outlives_every_later_upload() {
+    fn a_name_lists_certificates_that_outlive_every_later_upload() {
         let (ecdsa, rsa) = (KeyKind::Ecdsa, KeyKind::Rsa);
         let renewed = [candidate(ecdsa, 30, 90), candidate(ecdsa, 20, 80), candidate(ecdsa, 10, 70)];
         assert_eq!(uploads(&renewed), [30]);

@@ -117,7 +117,7 @@ impl ClusterCa {
             missing.is_some() && !process.starts_with(Role::Edge.as_str())
         });
         let reason =
-            "still lets the thief in: stop it until it has a new certificate, or for good if you do not know it";
+            "still trusts the stolen CA: stop it until it has a new certificate, or for good if you do not know it";
         left.map(|(process, _)| Wait { process: Some(process), reason: reason.to_owned() }).collect()
     }
 }

@@ -92,7 +92,7 @@ async fn a_certificate_that_ended_renews_nothing_over_a_connection_that_is_still
 }
 
 #[tokio::test]
-async fn an_operator_for_a_day_does_not_stay_one() {
+async fn a_one_day_operator_cannot_extend_access_by_renewal() {
     let world = World::new();
     let (helper, operator) = (world.holder("operator/helper", 0, 1), world.holder("operator/alice", 0, WEEK));
     world.refused(&helper, &helper, "less than 7 days").await;

@@ -74,7 +74,7 @@ fn fields_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn an_empty_or_unknown_word_is_named_with_those_that_would_do() {
+fn an_empty_or_unknown_value_is_refused_with_the_valid_choices() {
     let empty = refused(json!({"geo_restrictions": {"label": ""}}), Code::InvalidField, "/geo_restrictions/label");
     assert_eq!(empty.detail(), "`label` is empty.");
     assert!(empty.advice().unwrap().contains("us, eu, highest_security"));

@@ -65,7 +65,7 @@ const MEANT: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_table_lets_in_whom_it_is_meant_to() {
+fn the_table_admits_the_intended_callers() {
     assert_eq!(ROUTES.len(), MEANT.len());
     for (route, (address, who)) in ROUTES.iter().zip(MEANT) {
         assert_eq!(format!("{} {}", route.method, route.path), *address);
@@ -76,7 +76,7 @@ fn the_table_lets_in_whom_it_is_meant_to() {
 }
 
 #[tokio::test]
-async fn every_cell_of_the_table_is_kept() {
+async fn every_cell_of_the_table_is_enforced() {
     let world = World::new().await;
     for (address, who) in MEANT {
         let (method, path) = address.split_once(' ').unwrap();
@@ -107,7 +107,7 @@ async fn every_cell_of_the_table_is_kept() {
 }
 
 #[tokio::test]
-async fn another_zone_looks_like_none_and_nothing_is_looked_up() {
+async fn another_zone_appears_not_to_exist_and_nothing_is_looked_up() {
     let world = World::new().await;
     let (id, asked) = ("00112233445566778899aabbccddeeff", world.store.touched());
     let rows = MEANT.iter().filter(|(address, who)| address.contains("{zone}") && who.contains('z'));
@@ -155,7 +155,7 @@ async fn tokens_of_every_spelling_but_the_right_one_are_refused() {
 }
 
 #[tokio::test]
-async fn an_operators_token_acts_for_who_made_it_until_it_is_revoked() {
+async fn an_operators_token_acts_for_its_creator_until_it_is_revoked() {
     let world = World::new().await;
     let made = world.call("POST", "/v1/operator_tokens", Who::Operator, r#"{"name":"nightly"}"#).await;
     assert_eq!(made.status, 201, "{made:?}");

@@ -232,7 +232,7 @@ async fn a_certificate_that_came_back_after_an_older_one_had_replaced_it_is_kept
 }
 
 #[tokio::test]
-async fn another_record_of_the_newest_version_does_not_take_the_place_of_a_deleted_one() {
+async fn another_record_of_the_newest_version_does_not_replace_a_deleted_one() {
     let world = World::new().await;
     let publisher = world.api.uploads.publisher.clone();
     let key = RecordKey::Zone("other".parse().unwrap());
@@ -362,7 +362,7 @@ async fn while_the_store_is_another_one_nobody_is_answered_and_nothing_is_writte
 }
 
 #[tokio::test]
-async fn the_audit_log_says_what_a_restore_must_not_undo_and_what_it_loses() {
+async fn the_audit_log_lists_the_changes_a_restore_must_keep_and_those_it_loses() {
     let mut world = World::new().await;
     world.serve_machines();
     // Later than everything in the backup.

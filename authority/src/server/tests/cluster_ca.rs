@@ -187,7 +187,7 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn what_is_forced_is_one_step_and_never_the_next() {
+async fn force_applies_to_one_step_only() {
     let world = World::new().await;
     let process = begin(&world);
     let voter = Node::new("voter/v1", &process, &world);
@@ -309,7 +309,7 @@ async fn a_change_from_the_far_future_stops_no_other() {
 }
 
 #[tokio::test]
-async fn a_stolen_key_takes_the_place_of_no_machine_that_enrolled_with_an_older_release() {
+async fn a_stolen_key_impersonates_no_machine_that_enrolled_with_an_older_release() {
     let mut world = World::new().await;
     world.serve_machines();
     let machines = world.api.machines.clone().unwrap();

@@ -73,7 +73,7 @@ impl Served {
 }
 
 #[tokio::test]
-async fn customers_speak_tls_of_two_versions_and_http_of_two() {
+async fn customers_can_use_two_tls_versions_and_two_http_versions() {
     let served = Served::new().await;
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let mut stream = served.connect(&served.root, version, &[b"http/1.1"]).await.unwrap();
@@ -98,7 +98,7 @@ async fn customers_speak_tls_of_two_versions_and_http_of_two() {
 }
 
 #[tokio::test]
-async fn who_sends_a_whole_body_before_it_reads_sees_why_it_was_refused() {
+async fn a_client_that_sends_its_whole_body_before_reading_gets_the_refusal() {
     let served = Served::new().await;
     let (good, bad) = (served.world.shop.clone(), "nonsense".to_owned());
     // The last body is longer than the part of a refused body that the server still reads, and only its head is sent.
@@ -254,7 +254,7 @@ impl Members {
 }
 
 #[tokio::test]
-async fn operators_come_in_by_their_certificates_and_other_roles_are_nobody() {
+async fn operators_authenticate_by_certificate_and_other_roles_cannot() {
     let members = Members::serve(&World::new().await);
     for (role, status) in [("operator", 200), ("edge", 401), ("voter", 401)] {
         let (mut client, _connection) = members.connect(role).await;

@@ -34,7 +34,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn a_renewal_takes_the_place_of_the_certificate_for_its_names_and_keeps_its_policy() {
+async fn a_renewal_replaces_the_certificate_for_its_names_and_keeps_its_policy() {
     let world = World::new().await;
     let name = "www.shop.example";
     // Only two data centres satisfy this policy: it is refused until its owner has acknowledged that once.
@@ -59,7 +59,7 @@ async fn a_renewal_takes_the_place_of_the_certificate_for_its_names_and_keeps_it
 }
 
 #[tokio::test]
-async fn what_renews_nothing_is_not_stored_everywhere_by_mistake() {
+async fn an_upload_that_renews_nothing_is_not_stored_everywhere_by_mistake() {
     let world = World::new().await;
     let mut stored = upload(&["a.shop.example", "b.shop.example"]);
     stored["policy"] = "region: EU".into();
@@ -117,7 +117,7 @@ async fn certificates_near_their_end_are_listed_and_counted_until_a_later_one_se
     assert_eq!(world.ending(), Ending { near: 1, expired: 1 });
     world.api.watch.get().unwrap().look();
     let alarms = world.call("GET", "/v1/alarms", Who::Operator, "").await.json();
-    assert!(alarms["alarms"].to_string().contains("1 near their end, 1 expired."), "{alarms}");
+    assert!(alarms["alarms"].to_string().contains("1 expiring soon, 1 expired."), "{alarms}");
     // One certificate was renewed under another id, with an additional name.
     let (certificate, key) = certificate(&["a.shop.example", "c.shop.example"], |_| ());
     world.stored(&json!({ "certificate": certificate, "private_key": key })).await;

@@ -23,7 +23,7 @@ async fn keys(world: &World, query: &str) -> (u64, Vec<Value>) {
 }
 
 #[tokio::test]
-async fn keys_that_a_machine_could_open_are_listed_by_what_their_issuers_know() {
+async fn exposed_keys_are_listed_with_identifiers_that_their_issuers_know() {
     let world = World::new().await;
     let german = stored(&world, "de.shop.example", "country: DE").await;
     stored(&world, "us.shop.example", "country: US").await;

@@ -102,7 +102,7 @@ async fn names_list_all_of_their_certificates_once_every_machine_can_choose() {
 }
 
 #[tokio::test]
-async fn what_served_in_the_first_format_serves_after_a_restart() {
+async fn certificates_served_in_the_first_format_still_serve_after_a_restart() {
     let world = World::in_format(1).await;
     let name = "www.shop.example";
     let served_after = async |ahead_ms: u64, id: &str| {

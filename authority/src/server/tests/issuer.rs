@@ -10,7 +10,7 @@ use crate::problem::{Code, Problem};
 use crate::records::publisher::Plan;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_key_is_opened_while_unsealed_once_the_audit_log_knows() {
+async fn a_policy_key_is_opened_while_unsealed_and_after_it_is_audited() {
     let world = World::new().await;
     assert_eq!(world.shop("POST", "certificates", &upload(&["www.shop.example"])).await.status, 201);
     let publisher = &world.api.uploads.publisher;

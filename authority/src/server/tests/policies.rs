@@ -112,7 +112,7 @@ async fn a_zone_that_changes_one_policy_again_and_again_mints_no_more_than_its_s
 }
 
 #[tokio::test]
-async fn a_zone_uses_only_so_many_different_policies() {
+async fn distinct_policies_per_zone_are_bounded() {
     let world = World::new().await;
     world.small().await;
     let mut policies = texts();
@@ -156,7 +156,7 @@ async fn a_zone_at_its_limit_or_above_it_exchanges_one_policy_for_another() {
 }
 
 #[tokio::test]
-async fn the_policies_that_a_zone_ever_had_leave_only_so_much_behind() {
+async fn records_left_by_a_zones_past_policies_are_bounded() {
     let world = World::new().await;
     world.small().await;
     let mut policies = texts();
@@ -169,7 +169,7 @@ async fn the_policies_that_a_zone_ever_had_leave_only_so_much_behind() {
     assert_eq!(world.put("one", &policies.next().unwrap()).await.status, 200);
     world.wait(DAY_MS);
     let refused = world.put("one", &policies.next().unwrap()).await;
-    assert!(refused.code() == "quota" && refused.text.contains("ever had"), "{refused:?}");
+    assert!(refused.code() == "quota" && refused.text.contains("past and present"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn a_clock_that_was_ahead_does_not_lock_a_zone_out() {
 
 /// The previous release takes nothing from an entry with a condition on a kind of record that it does not know.
 #[tokio::test]
-async fn a_zones_budget_is_written_in_an_entry_of_its_own() {
+async fn a_zones_budget_is_written_in_a_separate_entry() {
     let world = World::new().await;
     assert_eq!(world.put("one", "region: EU").await.status, 200);
     let store = world.store.0.lock();
@@ -190,7 +190,7 @@ async fn a_zones_budget_is_written_in_an_entry_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_zone_leaves_only_so_many_names_behind() {
+async fn names_left_behind_by_a_zone_are_bounded() {
     let world = World::new().await;
     let limits = json!({ "limits": { "keys_max": 1 } }).to_string();
     assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);
@@ -207,7 +207,7 @@ async fn a_zone_leaves_only_so_many_names_behind() {
         assert_eq!(world.shop("DELETE", &format!("secrets/s{n}"), &json!({})).await.status, 200);
     }
     let refused = world.put("new", "region: EU").await;
-    assert!(refused.code() == "quota" && refused.text.contains("has ended 100 names"), "{refused:?}");
+    assert!(refused.code() == "quota" && refused.text.contains("has deleted 100 hostnames"), "{refused:?}");
     assert!(refused.text.contains("eplace the certificate under its id"), "{refused:?}");
     let restarted = world.rival_uploads();
     assert_eq!(put_by(&restarted, "new", "region: EU").await.unwrap_err().code(), Code::Quota);

@@ -246,7 +246,7 @@ fn runner(cases: u32) -> TestRunner {
 }
 
 #[test]
-fn no_bytes_and_no_address_make_it_fail() {
+fn no_body_or_path_causes_an_internal_error() {
     let runtime = Runtime::new().unwrap();
     let (mut world, description) = (runtime.block_on(World::new()), Description::read());
     runtime.block_on(async { world.serve_machines() });

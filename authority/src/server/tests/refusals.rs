@@ -211,7 +211,7 @@ async fn a_secret_that_is_refused_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn the_facade_refuses_in_its_own_words() {
+async fn the_facade_refuses_in_its_own_error_format() {
     let world = World::new().await;
     let (before, path) = (world.touched(), "/client/v4/zones/shop/custom_certificates");
     let geo = |label: Value| json!({ "label": label });
@@ -253,7 +253,7 @@ async fn the_facade_refuses_in_its_own_words() {
 }
 
 #[tokio::test]
-async fn failures_of_one_source_are_told_to_wait_and_its_good_tokens_are_not() {
+async fn failed_logins_of_a_source_are_throttled_but_its_valid_tokens_are_not() {
     let world = World::new().await;
     let path = "/v1/zones/shop/certificates";
     let mut last = 401;
@@ -270,7 +270,7 @@ async fn failures_of_one_source_are_told_to_wait_and_its_good_tokens_are_not() {
 }
 
 #[tokio::test]
-async fn an_answer_has_its_head_whatever_it_is() {
+async fn every_response_has_the_standard_headers() {
     let world = World::new().await;
     for (method, path) in
         [("GET", "/v1/openapi.json"), ("GET", "/"), ("POST", "/v1/openapi.json"), ("GET", "/client/v4")]

@@ -129,7 +129,7 @@ async fn a_machine_that_could_open_an_earlier_policy_may_know_the_key() {
 }
 
 #[tokio::test]
-async fn a_key_that_had_as_many_policies_as_it_may_gets_no_other_one() {
+async fn a_key_at_its_policy_limit_gets_no_further_policy() {
     let (world, key) = (World::new().await, new_key());
     let id = world.stored(&with_policy(&key, "country: DE")).await;
     let publisher = &world.api.uploads.publisher;
@@ -153,7 +153,7 @@ async fn a_key_that_had_as_many_policies_as_it_may_gets_no_other_one() {
 }
 
 #[tokio::test]
-async fn a_name_has_only_so_many_certificates() {
+async fn certificates_per_name_are_bounded() {
     let world = World::new().await;
     let names = ["www.shop.example"];
     let id = world.stored(&upload(&names)).await;

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::world::{Who, World};
 
 #[tokio::test]
-async fn a_rotation_is_begun_and_changed_by_what_is_written_out_alone() {
+async fn requests_to_start_or_change_a_rotation_need_complete_and_valid_fields() {
     let world = World::new().await;
     let before = world.touched();
     for (path, body, code) in [

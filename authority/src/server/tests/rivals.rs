@@ -19,7 +19,7 @@ async fn add(zones: &Zones, id: &str, domain: &str) -> Result<ZoneView, Problem>
 }
 
 #[tokio::test]
-async fn overlapping_zones_added_at_once_do_not_both_come_to_be() {
+async fn overlapping_zones_added_at_once_are_not_both_created() {
     let world = World::new().await;
     let (one, two) = (world.rival(), world.rival());
     // Neither process has the other's zone in its directory.
@@ -158,7 +158,7 @@ fn entry(world: &World, key: &RecordKey, conditions: Vec<Condition>) -> (Write, 
 }
 
 #[tokio::test]
-async fn a_record_is_not_lost_when_what_it_rested_on_changed_before_its_entry_arrived() {
+async fn a_record_is_not_lost_when_its_precondition_changed_before_its_entry_arrived() {
     let (world, zone) = (World::new().await, "shop".parse::<ZoneId>().unwrap());
     let here = world.rival();
     let publisher = here.publisher.clone();

@@ -80,7 +80,7 @@ async fn the_facade_stores_shows_edits_and_deletes() {
 }
 
 #[tokio::test]
-async fn the_facade_returns_what_changes_nothing_as_it_was_sent() {
+async fn the_facade_echoes_fields_that_have_no_effect() {
     let world = World::new().await;
     let path = "/client/v4/zones/shop/custom_certificates";
     let call = async |method: &str, path: &str, body: Value| {
@@ -221,7 +221,7 @@ async fn a_token_opens_its_zone_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_zone_changes_as_much_a_minute_as_it_may() {
+async fn changes_per_minute_are_limited_for_each_zone() {
     let world = World::new().await;
     let limit = json!({ "limits": { "changes_per_minute": 2 } });
     ok(&world.call("PATCH", "/v1/zones/shop", Who::Operator, limit.to_string()).await, 200);

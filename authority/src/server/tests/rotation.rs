@@ -197,7 +197,7 @@ async fn add(world: &World, n: u32, policy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_goes_on_where_it_was_wherever_its_process_dies() {
+async fn a_rotation_resumes_after_a_crash_at_any_point() {
     let (world, mut edges) = (World::new().await, Edge::all());
     add(&world, 0, "region: EU").await;
     add(&world, 1, "country: DE or country: IN").await;
@@ -368,7 +368,7 @@ fn copy_folder(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_without_the_new_secret_key_says_so_and_goes_on_with_the_old_one() {
+async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_old_one() {
     let (world, mut edges) = (World::new().await, Edge::all());
     let other_folder = world.custody_folder().with_file_name("other");
     copy_folder(&world.custody_folder(), &other_folder);
@@ -461,7 +461,7 @@ async fn the_only_secret_key_that_is_left_is_not_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_rotations_that_start_at_once_one_comes_to_be() {
+async fn only_one_of_two_concurrent_rotations_starts() {
     let world = World::new().await;
     let folders = ["one", "two"].map(|name| world.custody_folder().with_file_name(name));
     folders.iter().for_each(|folder| copy_folder(&world.custody_folder(), folder));
@@ -493,7 +493,7 @@ async fn of_two_rotations_that_start_at_once_one_comes_to_be() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_is_refused_paused_and_forced_as_operators_say() {
+async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refused() {
     let (world, mut edges) = (World::new().await, Edge::all());
     let process = Process::new(&world);
     let start = |because, dry_run| process.rotations.start("eve", because, dry_run);

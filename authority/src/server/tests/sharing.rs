@@ -49,7 +49,7 @@ async fn pass(ms: u64) {
 }
 
 #[tokio::test]
-async fn what_machines_say_to_one_process_the_others_know_as_long_as_it_runs() {
+async fn a_running_process_shares_machine_reports_with_the_others() {
     let world = World::in_format(1).await;
     let all: Vec<MachineId> = world.api.uploads.publisher.directory().read().machines().keys().cloned().collect();
     let (first, second) = all.split_at(all.len() / 2);

@@ -48,7 +48,7 @@ fn reads_all(world: &World, enrolled: &Verifier) -> bool {
 }
 
 #[tokio::test]
-async fn a_replaced_key_signs_at_once_and_what_the_last_one_signed_stays() {
+async fn a_new_record_key_signs_at_once_and_old_records_stay_valid() {
     let world = World::new().await;
     let (signers, publisher) = (signers(&world), &world.api.uploads.publisher);
     let (enrolled, rival) = (publisher.directory().read().verifier().clone(), world.rival_publisher());
@@ -80,7 +80,7 @@ async fn a_replaced_key_signs_at_once_and_what_the_last_one_signed_stays() {
 }
 
 #[tokio::test]
-async fn a_key_that_somebody_may_know_ends_at_once() {
+async fn a_compromised_key_is_invalid_at_once() {
     let world = World::new().await;
     let (signers, publisher) = (signers(&world), &world.api.uploads.publisher);
     let rival = world.rival_publisher();

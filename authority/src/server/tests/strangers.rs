@@ -133,7 +133,7 @@ async fn answers_that_a_customer_does_not_read_fill_no_memory() {
 }
 
 #[tokio::test]
-async fn what_everybody_may_read_is_in_memory_once() {
+async fn public_responses_share_one_copy_in_memory() {
     let world = World::new().await;
     let read = async || {
         let request = request("GET", "/v1/openapi.json", Who::Nobody, "");
@@ -155,7 +155,7 @@ fn trickle(bytes: usize, per_second: usize) -> Body {
 }
 
 #[tokio::test]
-async fn a_body_has_a_lowest_speed_and_a_slow_network_keeps_it() {
+async fn a_slow_network_meets_the_minimum_body_rate() {
     let world = World::new().await;
     // No body here reaches a handler that uses the store, whose sockets do not follow this clock.
     tokio::time::pause();

@@ -87,7 +87,7 @@ async fn an_open_connection_does_not_outlive_its_certificate() {
 }
 
 #[tokio::test]
-async fn what_a_revoked_certificate_made_opens_nothing() {
+async fn tokens_created_by_a_revoked_certificate_are_refused() {
     let mut world = World::new().await;
     world.serve_machines();
     let (zones, machines) = (world.api.zones.clone(), world.api.machines.clone().unwrap());
@@ -240,7 +240,7 @@ async fn tokens_that_have_expired_take_no_room() {
 }
 
 #[tokio::test]
-async fn the_audit_log_says_all_of_what_was_done() {
+async fn the_audit_log_records_each_action_in_full() {
     let world = World::new().await;
     let told = |act: &str| -> Vec<Value> {
         let log = std::fs::read_to_string(world.audit_file()).unwrap();

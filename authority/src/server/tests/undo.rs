@@ -81,7 +81,7 @@ async fn a_replacement_is_undone_whole_and_once() {
 }
 
 #[tokio::test]
-async fn a_key_that_may_be_known_never_comes_back() {
+async fn a_compromised_key_is_never_restored() {
     let world = World::new().await;
     let id = world.stored(&upload(&[NAME])).await;
     world.replace(&id, &upload(&[NAME])).await;
@@ -139,7 +139,7 @@ async fn a_certificate_that_comes_back_is_under_the_restriction_that_came_meanwh
 }
 
 #[tokio::test]
-async fn nothing_that_the_new_policy_leaves_out_can_open_what_is_left() {
+async fn machines_excluded_by_the_new_policy_can_open_no_remaining_copy() {
     let world = World::new().await;
     let mut wide = upload(&[NAME]);
     wide["policy"] = "region: EU".into();
@@ -155,7 +155,7 @@ async fn nothing_that_the_new_policy_leaves_out_can_open_what_is_left() {
 }
 
 #[tokio::test]
-async fn a_copy_ends_with_its_week_its_validity_and_its_certificate() {
+async fn a_copy_ends_after_a_week_on_expiry_or_with_its_certificate() {
     let world = World::new().await;
     let ids = [world.stored(&upload(&[NAME])).await, world.stored(&upload_until("a.shop.example", 3)).await];
     let wrapped: Cert = world.record(&keys(&ids[0]).0).await.unwrap();
@@ -182,7 +182,7 @@ async fn a_copy_ends_with_its_week_its_validity_and_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_zone_keeps_only_so_many_copies() {
+async fn copies_per_zone_are_bounded() {
     let world = World::new().await;
     let limits = json!({ "limits": { "keys_max": 20 } }).to_string();
     assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);

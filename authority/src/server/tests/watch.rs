@@ -90,7 +90,7 @@ async fn customers_and_operators_see_when_a_policy_loses_its_holders() {
 }
 
 #[tokio::test]
-async fn who_accepted_few_holders_hears_only_of_fewer() {
+async fn a_customer_who_accepted_few_holders_is_warned_only_of_fewer() {
     let watched = Watched::new().await;
     let mut body = upload(&["fr.shop.example"]);
     body["policy"] = "country: FR or country: PL".into();

@@ -269,7 +269,7 @@ async fn uploads_are_under_the_restriction_at_once_and_previews_say_so() {
 }
 
 #[tokio::test]
-async fn a_restriction_says_what_it_costs_and_leaves_no_key_without_a_holder_unasked() {
+async fn a_restriction_reports_its_cost_and_needs_confirmation_to_leave_a_key_without_holders() {
     let world = World::new().await;
     stored(&world, "www.shop.example", "region: EU").await;
     let mut only = upload(&["fr.shop.example"]);
@@ -383,7 +383,7 @@ async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_
 }
 
 #[tokio::test]
-async fn what_a_machine_could_read_is_told_when_that_policy_key_has_ended() {
+async fn exposed_keys_are_still_reported_after_their_policy_key_is_destroyed() {
     let world = World::new().await;
     world.unseal();
     let id = stored(&world, "www.shop.example", "region: EU").await;

@@ -121,7 +121,7 @@ async fn a_change_arrives_once_with_the_secret_and_is_repeated_when_it_is_refuse
 }
 
 #[tokio::test]
-async fn a_receiver_that_is_not_the_one_that_was_meant_gets_nothing() {
+async fn a_receiver_with_the_wrong_identity_gets_nothing() {
     let (mut impostor, meant) = (Receiver::start(&[204]), Receiver::start(&[204]));
     let conf = WebhookConfig { ca: meant.conf().ca, ..impostor.conf() };
     let refused = load(conf).unwrap().send(&notice(1)).await.unwrap_err();
@@ -151,7 +151,7 @@ impl Net for Deaf {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deaf_receiver_costs_bounded_attempts_and_holds_nobody_up() {
+async fn an_unresponsive_receiver_costs_bounded_attempts_and_holds_nobody_up() {
     let receiver = Receiver::start(&[204]);
     let dialled = Arc::new(AtomicUsize::new(0));
     let env = Env { net: Arc::new(Deaf(dialled.clone())), ..Env::system() };
@@ -172,7 +172,7 @@ async fn a_deaf_receiver_costs_bounded_attempts_and_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn what_is_configured_wrongly_is_refused_before_anything_starts() {
+async fn invalid_configuration_is_refused_before_anything_starts() {
     let receiver = Receiver::start(&[204]);
     let conf = || receiver.conf();
     let file = |name: &str, text: &str, mode| Some(receiver.file(name, text, mode));
@@ -203,5 +203,5 @@ fn a_message_has_its_bound_however_much_is_wrong() {
     assert!(body.len() <= WEBHOOK_BYTES_MAX);
     let body: Value = serde_json::from_slice(&body).unwrap();
     let named = body["policies"].as_array().unwrap().len();
-    assert!(named > 0 && body["text"].as_str().unwrap().contains(&format!("{} policies more", 100 - named)));
+    assert!(named > 0 && body["text"].as_str().unwrap().contains(&format!("{} more policies", 100 - named)));
 }

@@ -178,7 +178,7 @@ fn rotate(world: &mut World) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn generations_never_go_back_whatever_the_store_says(history in proptest::collection::vec(events(), 1..40)) {
+    fn generations_never_go_back_whatever_the_store_contains(history in proptest::collection::vec(events(), 1..40)) {
         let (folder, mut world) = (tempfile::tempdir().unwrap(), World::new(Mode::Production));
         world.store.cover();
         let mut directory = world.store.directory(Some(folder.path()));

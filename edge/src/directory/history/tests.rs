@@ -124,7 +124,7 @@ fn a_second_restore_soon_after_the_first_breaks_no_handshake() {
 }
 
 #[test]
-fn without_the_authoritys_word_for_this_store_nothing_older_is_used() {
+fn without_the_authoritys_confirmation_of_this_store_nothing_older_is_used() {
     let Restore { world, mut restored, .. } = restore();
     let directory = world.store.directory(None);
     // As in a backup that was made after an earlier restore.
@@ -147,7 +147,7 @@ fn without_the_authoritys_word_for_this_store_nothing_older_is_used() {
 }
 
 #[test]
-fn what_was_signed_before_a_restore_comes_back_with_it_or_never() {
+fn records_signed_before_a_restore_are_accepted_only_as_part_of_it() {
     let folder = tempfile::tempdir().unwrap();
     let Restore { world, old, lost, mut restored } = restore();
     let directory = world.store.directory(Some(folder.path()));

@@ -28,7 +28,7 @@ fn changed(cert: &Cert, n: u64) -> Cert {
 }
 
 #[test]
-fn both_keys_sign_for_a_while_and_what_the_old_one_signed_stays() {
+fn both_keys_sign_for_a_while_and_old_records_stay_valid() {
     let (mut world, [one, other]) = served();
     let directory = world.store.directory(None);
     replace(&mut world, End::Open);

@@ -146,7 +146,7 @@ async fn no_handshake_fails_in_whatever_order_ciphertexts_keys_and_states_arrive
 }
 
 #[tokio::test]
-async fn a_generation_is_proven_once_every_policy_key_was_opened_through_it_alone() {
+async fn a_generation_is_proven_once_every_policy_key_was_opened_with_only_its_key() {
     let mut node = Node::new();
     let second = Second::of(&node);
     let other = node.world.policy("not country: US");

@@ -28,7 +28,7 @@ fn code<T: fmt::Debug>(answer: Result<T, Refusal>) -> RefusalCode {
 }
 
 #[tokio::test]
-async fn a_local_service_has_both_kinds_signed_by_call_and_by_stream() {
+async fn a_local_service_gets_signatures_of_both_kinds_by_call_and_by_stream() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     let client = node.local();
@@ -116,7 +116,7 @@ async fn a_user_who_is_not_on_the_list_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_has_signatures_and_every_other_caller_is_refused() {
+async fn a_peer_gets_signatures_and_every_other_caller_is_refused() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     node.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
@@ -155,7 +155,7 @@ async fn a_peer_has_signatures_and_every_other_caller_is_refused() {
 }
 
 #[tokio::test]
-async fn served_by_says_which_peers_may_ask() {
+async fn served_by_limits_which_peers_may_ask() {
     let cluster = Cluster::new();
     let mut node = cluster.node("fra-1", "fra");
     node.served_by = Some("country: NL".to_owned());
@@ -175,7 +175,7 @@ async fn served_by_says_which_peers_may_ask() {
 }
 
 #[tokio::test]
-async fn what_a_peer_asks_is_never_passed_on() {
+async fn a_peers_request_is_never_forwarded() {
     let cluster = Cluster::new();
     let holder = cluster.node("iad-1", "iad").start().await;
     let mut middle = cluster.node("fra-1", "fra");
@@ -261,7 +261,7 @@ async fn a_peers_stream_with_too_many_open_requests_refuses_the_next_one_at_once
 }
 
 #[tokio::test]
-async fn probes_are_for_peers_and_say_whether_it_signs() {
+async fn probes_are_for_peers_only_and_report_readiness_to_sign() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     node.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
@@ -365,7 +365,7 @@ fn black_hole() -> (std::net::TcpListener, Holders) {
 }
 
 #[tokio::test]
-async fn a_dead_data_centre_takes_no_place_from_local_keys() {
+async fn a_dead_data_centre_takes_no_slot_from_local_keys() {
     let cluster = Cluster::new();
     let mut node = cluster.node("fra-1", "fra");
     (node.config.deadline, node.config.attempt_timeout) = (PATIENCE, PATIENCE);
@@ -392,7 +392,7 @@ async fn a_dead_data_centre_takes_no_place_from_local_keys() {
 }
 
 #[tokio::test]
-async fn a_caller_that_does_not_read_loses_its_stream_and_its_places() {
+async fn a_caller_that_does_not_read_loses_its_stream_and_its_slots() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     let endpoint = Endpoint::from_shared(format!("unix:{}", node.socket.display())).unwrap();

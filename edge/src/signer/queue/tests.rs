@@ -115,7 +115,7 @@ async fn a_full_lane_refuses_at_once_and_the_other_lane_and_kind_go_on() {
 }
 
 #[tokio::test]
-async fn what_this_machine_asks_goes_before_what_its_peers_ask() {
+async fn local_requests_go_before_those_of_peers() {
     let bench = Bench::new();
     let first = bench.occupied().await;
     let mut forwarded: Vec<_> = (0..3).map(|_| Box::pin(bench.rsa(Lane::Forwarded))).collect();
@@ -131,7 +131,7 @@ async fn what_this_machine_asks_goes_before_what_its_peers_ask() {
 }
 
 #[tokio::test]
-async fn what_is_past_its_deadline_is_not_signed() {
+async fn an_expired_request_is_not_signed() {
     let bench = Bench::new();
     let first = bench.occupied().await;
     let deadline = SystemClock.now() + Duration::from_millis(5);
@@ -147,7 +147,7 @@ async fn what_is_past_its_deadline_is_not_signed() {
 }
 
 #[tokio::test]
-async fn what_nobody_waits_for_costs_no_signature_and_an_end_is_an_answer() {
+async fn an_abandoned_request_is_not_signed_and_shutdown_answers_the_rest() {
     let bench = Bench::new();
     let first = bench.occupied().await;
     let mut left = Box::pin(bench.rsa(Lane::Local));
@@ -174,7 +174,7 @@ async fn what_nobody_waits_for_costs_no_signature_and_an_end_is_an_answer() {
 }
 
 #[tokio::test]
-async fn who_signs_for_a_peer_also_signs_what_waits_and_not_before_it() {
+async fn a_thread_that_signs_for_a_peer_also_signs_queued_requests_without_overtaking_them() {
     let bench = Bench::new();
     let push = |lane| {
         let (answer, answered) = oneshot::channel();

@@ -19,7 +19,7 @@ async fn ends(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn the_silent_and_the_slow_are_cut() {
+async fn silent_and_slow_clients_are_disconnected() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
@@ -48,7 +48,7 @@ async fn the_silent_and_the_slow_are_cut() {
 }
 
 #[tokio::test]
-async fn visitors_do_not_wait_for_the_silent() {
+async fn visitors_do_not_wait_for_silent_clients() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
@@ -66,7 +66,7 @@ async fn visitors_do_not_wait_for_the_silent() {
 }
 
 #[tokio::test]
-async fn newcomers_replace_who_is_silent_after_the_handshake() {
+async fn newcomers_replace_clients_that_are_silent_after_the_handshake() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
@@ -90,7 +90,7 @@ async fn newcomers_replace_who_is_silent_after_the_handshake() {
 }
 
 #[tokio::test]
-async fn who_is_silent_gives_descriptors_back_when_they_run_out() {
+async fn silent_clients_give_descriptors_back_when_they_run_out() {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
     let world = World::new();
@@ -148,7 +148,7 @@ async fn a_source_has_more_open_connections_than_handshakes() {
 }
 
 #[tokio::test]
-async fn suspicious_errors_wait_in_a_bounded_number_of_places() {
+async fn suspicious_errors_wait_in_a_bounded_number_of_slots() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);

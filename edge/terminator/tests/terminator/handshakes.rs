@@ -12,7 +12,7 @@ use crate::edge::Kind;
 use crate::world::{PATIENCE, TLS12, TLS13, Terminator, World, echo};
 
 #[tokio::test]
-async fn both_versions_with_every_kind_of_key() {
+async fn both_tls_versions_work_with_every_kind_of_key() {
     let world = World::new();
     for (n, (name, kind)) in
         [("p256.example", Kind::P256), ("p384.example", Kind::P384), ("rsa.example", Kind::Rsa)].into_iter().enumerate()
@@ -62,7 +62,7 @@ async fn a_key_on_p384_leaves_every_group_and_hash_to_its_name() {
 }
 
 #[tokio::test]
-async fn one_name_with_both_kinds_of_key_serves_what_the_client_can_verify() {
+async fn one_name_with_both_kinds_of_key_serves_the_kind_the_client_can_verify() {
     let world = World::new();
     let held = [Kind::P256, Kind::Rsa].map(|kind| Arc::new(world.ca.issue(kind as u8, 1, kind, &["*.shop.example"])));
     world.edge.serve("both.shop.example", &[&held[0], &held[1]]);
@@ -206,7 +206,7 @@ async fn a_server_name_that_is_an_address_is_an_unknown_name() {
 }
 
 #[tokio::test]
-async fn no_rsa_key_exchange_no_tls_1_1_and_no_name_no_service() {
+async fn rsa_key_exchange_tls_1_1_and_a_missing_name_are_refused() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::Rsa, &["a.example"]));
     world.edge.serve("a.example", &[&held]);

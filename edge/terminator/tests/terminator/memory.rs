@@ -66,7 +66,7 @@ async fn visit_all(world: &World, terminator: &Arc<Terminator>, names: Vec<Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_kept_of_names_is_bounded_in_bytes() {
+async fn the_name_cache_is_bounded_in_bytes() {
     const MIB: u64 = 1024 * 1024;
     const KEPT: u64 = 16 * MIB;
     let world = World::new();

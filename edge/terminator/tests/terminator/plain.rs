@@ -15,7 +15,7 @@ use crate::edge::Kind;
 use crate::world::{PATIENCE, TLS12, TLS13, World, kind};
 
 #[tokio::test]
-async fn the_upstream_learns_who_speaks() {
+async fn the_upstream_learns_the_visitors_address() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
@@ -74,7 +74,7 @@ async fn get(terminator: &crate::world::Terminator, client: &Arc<rustls::ClientC
 }
 
 #[tokio::test]
-async fn the_demo_says_who_signed() {
+async fn the_demo_names_the_signer() {
     let world = World::new();
     world.edge.demo.store(true, Ordering::SeqCst);
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));

@@ -88,7 +88,7 @@ async fn ask(terminator: &Terminator, tls: &Arc<rustls::ClientConfig>) -> (Socke
 }
 
 #[tokio::test]
-async fn servers_that_others_made_read_who_speaks() {
+async fn third_party_servers_read_the_proxy_header() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &[NAME]));
     world.edge.serve(NAME, &[&held]);

@@ -26,7 +26,7 @@ async fn a_ticket_resumes_without_a_signature() {
 }
 
 #[tokio::test]
-async fn what_was_replaced_or_deleted_or_is_anothers_never_resumes() {
+async fn tickets_of_replaced_deleted_or_other_certificates_never_resume() {
     let world = World::new();
     let terminator = world.terminate(&echo().await).await;
     for version in [TLS12, TLS13] {
@@ -59,7 +59,7 @@ async fn what_was_replaced_or_deleted_or_is_anothers_never_resumes() {
 }
 
 #[tokio::test]
-async fn random_names_under_a_wildcard_take_no_site_its_tickets() {
+async fn random_names_under_a_wildcard_evict_no_sites_tickets() {
     let world = World::new();
     let site = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     let wildcard = Arc::new(world.ca.issue(2, 1, Kind::P256, &["*.shop.example"]));

@@ -120,7 +120,7 @@ async fn only_a_voter_acknowledges_a_write() {
 }
 
 #[tokio::test]
-async fn what_voters_say_is_told_and_not_that_other_nodes_are_none() {
+async fn a_voters_error_is_preferred_over_not_a_voter_errors() {
     let cluster = Cluster::new();
     let (voter, edge) = (cluster.serve(Role::Voter, LEADERLESS), cluster.serve(Role::Edge, 666));
     // A context names all nodes of a system.
@@ -130,7 +130,7 @@ async fn what_voters_say_is_told_and_not_that_other_nodes_are_none() {
 }
 
 #[tokio::test]
-async fn a_copy_is_read_where_the_target_allows_it_and_never_for_what_only_voters_know() {
+async fn a_copy_is_read_where_the_target_allows_it_and_never_for_voter_only_calls() {
     let cluster = Cluster::new();
     let replica = cluster.serve(Role::Replica, 3);
     let request = |linearizable| GetRequest { linearizable, ..Client::get_request("a") };
@@ -143,7 +143,7 @@ async fn a_copy_is_read_where_the_target_allows_it_and_never_for_what_only_voter
 }
 
 #[tokio::test]
-async fn a_revoked_caller_is_told_so_once_every_node_refuses_it() {
+async fn a_revoked_caller_gets_that_error_once_every_node_refuses_it() {
     let cluster = Cluster::new();
     let refusing = || {
         let tls = cluster.tls(Role::Voter);

@@ -77,7 +77,7 @@ fn a_flag_beats_the_environment_and_that_beats_the_file() {
 }
 
 #[test]
-fn a_value_from_outside_is_what_its_field_wants() {
+fn an_override_is_parsed_as_the_type_of_its_field() {
     let environment = [
         ("CINNABAR_NAME", "123"),
         ("CINNABAR_CLUSTER", "42"),
@@ -141,7 +141,7 @@ fn no_key_is_ignored_wherever_it_stands() {
 }
 
 #[test]
-fn an_error_names_the_place_the_field_and_the_fault() {
+fn an_error_names_the_position_the_field_and_the_fault() {
     let refused = |text: &str, environment: &[_]| load_text(text, environment, &[]).unwrap_err();
     let cases = [
         ("listen = \n", "FILE:1:10: "),

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_displayed_parses_to_the_same() {
+    fn displayed_values_parse_back() {
         for bytes in [0, 1, 1023, 1024, 1536, 512 << 20, 3 << 40, u64::MAX] {
             assert_eq!(Bytes(bytes).to_string().parse(), Ok(Bytes(bytes)));
         }

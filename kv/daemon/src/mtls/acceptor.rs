@@ -248,10 +248,10 @@ impl Handshaker {
         let handshake = timeout(self.timeout, self.in_turns(&permit, self.handshake(socket)));
         let done = tokio::select! {
             done = handshake => done,
-            () = permit.revoked() => return Err(("evicted", "a newer connection took its place".to_owned())),
+            () = permit.revoked() => return Err(("evicted", "evicted by a newer connection".to_owned())),
         };
         drop(permit);
-        let stream = done.map_err(|_| ("timeout", "no complete handshake in time".to_owned()))?;
+        let stream = done.map_err(|_| ("timeout", "handshake timed out".to_owned()))?;
         let stream = stream.map_err(|error| (handshake_result(&error), reason(&error)))?;
         let peer = peer_of(stream.get_ref().1).map_err(|error| (error.reason(), error.to_string()))?;
         let (identity, certificate) = (peer.0, Arc::from(peer.1));

@@ -44,7 +44,7 @@ pub enum TlsError {
     },
     /// The trust file holds a certificate that is not one of an authority of this cluster. Whoever has its key could
     /// issue any identity.
-    #[error("{}, certificate {number}: {source}; take it out if this is the right file: only this cluster's authorities belong into it", path.display())]
+    #[error("{}, certificate {number}: {source}; remove it if this is the right file: only this cluster's authorities belong in it", path.display())]
     Authority {
         /// The trust file.
         path: PathBuf,

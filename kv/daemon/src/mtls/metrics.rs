@@ -44,8 +44,8 @@ pub(super) fn describe() {
     describe_counter!(HANDSHAKES, Unit::Count, "Incoming TLS handshakes by result");
     describe_gauge!(CONNECTIONS_OPEN, Unit::Count, "Authenticated incoming connections that are open");
     describe_counter!(ACCEPT_ERRORS, Unit::Count, "Failed accept calls");
-    describe_gauge!(CERTIFICATE_END, Unit::Seconds, "Time at which our own certificate ends");
-    describe_gauge!(CA_END, Unit::Seconds, "Time at which the last CA ends that we trust");
+    describe_gauge!(CERTIFICATE_END, Unit::Seconds, "Expiry time of our own certificate");
+    describe_gauge!(CA_END, Unit::Seconds, "Latest expiry time of the trusted CAs");
     describe_counter!(RELOADS, Unit::Count, "Attempts to load new certificates by result");
     for result in RESULTS {
         counter!(HANDSHAKES, "result" => *result).increment(0);

@@ -66,13 +66,13 @@ pub fn server_refusal(error: &io::Error, address: &str, trusted: &str) -> Option
     Some(match (fault, VerifyError::of_handshake(error)) {
         // A signature that does not hold: the CA's name is the same, its key is another.
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => {
-            format!("{address} has a certificate of no authority in {trusted}: is it the right CA?")
+            format!("{address} has a certificate not issued by a CA in {trusted}: is it the right CA?")
         }
         (_, Some(fault)) => format!("{address}: {}", text(&fault)),
         // The library's own name of the fault, which it gives in no other way.
         (CertificateError::Other(fault), None) if format!("{fault:?}").contains("CaUsedAsEndEntity") => format!(
-            "{address} has the certificate of an authority, where a server's belongs: make another one; \
-             `openssl req -x509` needs `-addext basicConstraints=critical,CA:FALSE`"
+            "{address} has a CA certificate instead of a server certificate: make another one; `openssl req -x509` \
+             needs `-addext basicConstraints=critical,CA:FALSE`"
         ),
         (fault, None) => format!("{address}: {fault}"),
     })
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_serves_an_authoritys_certificate_learns_how_to_make_another() {
+    fn the_error_for_serving_a_ca_certificate_explains_the_fix() {
         let fault = CertificateError::Other(OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity)));
         let error = io::Error::new(io::ErrorKind::InvalidData, rustls::Error::InvalidCertificate(fault));
         let refusal = server_refusal(&error, "keys.example:443", "web.pem").unwrap();

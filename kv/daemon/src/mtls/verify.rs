@@ -49,7 +49,7 @@ pub enum VerifyError {
     #[error("malformed certificate: {0}")]
     Malformed(&'static str),
     /// The chain ends at no authority we trust.
-    #[error("the certificate was issued by no authority we trust")]
+    #[error("the certificate was not issued by a trusted CA")]
     UnknownIssuer,
     /// The certificate or one above it is past its end. Where a correct certificate was expected: clocks differ.
     #[error("the certificate has expired: valid until {}, checked at {}", rfc3339(*not_after_s), rfc3339(*at_s))]
@@ -262,7 +262,7 @@ impl Roots {
         now: UnixTime,
     ) -> Result<Identity, VerifyError> {
         if leaf.len() > CERTIFICATE_BYTES_MAX || intermediates.len() > INTERMEDIATES_MAX {
-            return Err(VerifyError::Malformed("too long a certificate or chain"));
+            return Err(VerifyError::Malformed("certificate or chain too long"));
         }
         let parsed = EndEntityCert::try_from(leaf).map_err(VerifyError::from_webpki)?;
         let usage = KeyUsage::required(match purpose {

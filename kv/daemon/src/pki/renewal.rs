@@ -31,7 +31,7 @@ impl CertificateAuthority {
         now_unix_ms: u64,
         rng: &dyn Rng,
     ) -> Result<String, PkiError> {
-        let (_, old) = X509Certificate::from_der(old).map_err(|_| PkiError::Request("no certificate is renewed"))?;
+        let (_, old) = X509Certificate::from_der(old).map_err(|_| PkiError::Request("malformed old certificate"))?;
         if old.public_key().raw != request.public_key_der() {
             return Err(PkiError::Request("it is for another key than the certificate"));
         }

@@ -64,7 +64,7 @@ impl CertificateRequest {
             return Err(PkiError::Request("it is not signed with ECDSA and SHA-256"));
         }
         // The key is put on its curve by this too.
-        request.verify_signature().map_err(|_| PkiError::Request("its signature does not hold"))?;
+        request.verify_signature().map_err(|_| PkiError::Request("its signature is invalid"))?;
         Ok(Self { key })
     }
 
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_request_asks_for_is_ignored_and_its_key_is_used() {
+    fn only_the_key_of_a_request_is_used() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let read = CertificateRequest::from_bytes(&demanding(&key)).unwrap();
         assert_eq!(read.public_key_der(), key.subject_public_key_info());
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_asks_again_for_itself() {
+    fn an_existing_key_can_sign_a_new_request() {
         let first = NewKey::generate().unwrap();
         let again = NewKey::request_again(&first.key_pem).unwrap();
         let key = |der: &[u8]| CertificateRequest::from_bytes(der).unwrap().public_key_der();
@@ -207,7 +207,7 @@ mod tests {
         }
         let mut flipped = good.clone();
         flipped[last] ^= 1;
-        assert_eq!(refusal(&flipped), "its signature does not hold");
+        assert_eq!(refusal(&flipped), "its signature is invalid");
         assert_eq!(refusal(&[&good[..], &[0]].concat()), "bytes are left over");
     }
 

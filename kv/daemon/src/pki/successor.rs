@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_its_issuers() {
+    fn a_certificate_is_matched_to_its_issuer() {
         let (ca, other) = (authority("prod"), authority("prod"));
         let leaf = ca.issue(&"spiffe://prod/voter/v1".parse().unwrap(), &[], Validity::days(7, NOW), &SystemRng);
         let leaf = der(&leaf.unwrap().certificate_pem);

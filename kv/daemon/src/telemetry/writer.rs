@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn who_logs_does_not_wait_for_a_log_that_nobody_reads() {
+    fn logging_does_not_wait_for_a_log_that_nobody_reads() {
         const LINES: usize = 100_000;
         let (let_go, go_on) = mpsc::channel();
         let written = Arc::new(Mutex::new(Vec::new()));

@@ -33,7 +33,7 @@ fn entries_that_wait_for_a_truncation_are_read_as_they_will_be() {
 }
 
 #[test]
-fn a_read_goes_on_from_the_files_into_what_waits_to_be_written() {
+fn a_read_continues_from_the_files_into_queued_entries() {
     // If a read ended there, the rest would seem too much for its limits, and a replica would take a snapshot.
     let dir = tempfile::tempdir().unwrap();
     append(&open(dir.path()), 1..=10, 1);
@@ -89,7 +89,7 @@ fn read_beside_the_writer(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
 }
 
 #[test]
-fn readers_beside_truncations_and_purges_never_see_a_wrong_entry() {
+fn readers_during_truncations_and_purges_never_see_a_wrong_entry() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     let (floor, stop) = (Floor::default(), AtomicBool::new(false));

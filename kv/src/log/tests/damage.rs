@@ -150,7 +150,7 @@ fn a_record_of_another_log_does_not_follow() {
 }
 
 #[test]
-fn damage_up_to_what_is_known_to_be_durable_is_never_a_torn_tail() {
+fn damage_up_to_the_durable_index_is_never_a_torn_tail() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path(), options()).unwrap();
     append(&log, 1..=4, 1);

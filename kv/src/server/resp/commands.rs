@@ -96,7 +96,7 @@ pub const ADVICE: &[(&str, &str)] = &[
     ("keys", "use SCAN with MATCH"),
     ("multi", "there is nothing to write; use a pipeline without a transaction"),
     ("exec", "there is nothing to write; use a pipeline without a transaction"),
-    ("watch", "use CINNABAR.GET, which tells the index of the last write"),
+    ("watch", "use CINNABAR.GET, which returns the index of the last write"),
     ("subscribe", "use the Watch call of the gRPC service"),
     ("psubscribe", "use the Watch call of the gRPC service"),
     ("monitor", "clients do not see each other's commands here"),

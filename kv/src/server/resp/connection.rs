@@ -190,6 +190,6 @@ async fn drain(stream: &UnixStream, reply: &mut Reply, left: usize) -> io::Resul
 }
 
 async fn within_bound<T>(ready: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the client does not take its answers");
+    let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the client is not reading its replies");
     tokio::time::timeout(Duration::from_millis(STALL_MS_MAX), ready).await.map_err(stalled)?
 }

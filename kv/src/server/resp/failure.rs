@@ -37,7 +37,7 @@ pub enum Failure {
     #[error("ERR DB index is out of range")]
     Database,
     /// The cursor is not a number, or has expired.
-    #[error("ERR invalid cursor: not one that was given here in the last minutes; begin again with 0")]
+    #[error("ERR invalid cursor: unknown or expired; begin again with 0")]
     Cursor,
     /// The pattern is longer than any key needs.
     #[error("ERR a pattern has at most {PATTERN_BYTES_MAX} bytes")]

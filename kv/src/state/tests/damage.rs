@@ -114,7 +114,7 @@ fn a_value_that_lost_a_part_is_never_served() {
 }
 
 #[test]
-fn a_state_that_misses_anything_does_not_agree_with_itself() {
+fn an_incomplete_state_fails_verification() {
     let (engine, ..) = filled();
     let checked =
         || State::open(engine.clone(), SMALL_CACHE).and_then(|(_, writer)| Dump::open(&writer).unwrap().check());

@@ -430,7 +430,7 @@ fn once_the_engine_has_failed_nothing_is_applied_or_called_durable() {
 }
 
 #[test]
-fn a_dropped_state_leaves_its_engine_alone() {
+fn a_dropped_state_no_longer_uses_its_engine() {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..20 {
         // The folder stays locked while any thread uses the engine.

@@ -12,7 +12,7 @@ fn is_newer<T>(result: Result<T, StoreError>) -> bool {
 }
 
 #[test]
-fn an_entry_that_this_version_does_not_read_is_not_applied_nor_what_comes_with_it() {
+fn an_unreadable_entry_is_not_applied_nor_is_the_rest_of_its_range() {
     let newer = [
         Command::AllocateNode.to_payload_in(COMMAND_FORMAT + 1),
         Bytes::from_static(&[Entry::COMMAND, 0xff, 1, 2, 3]),
@@ -67,7 +67,7 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
 }
 
 #[test]
-fn what_older_versions_do_not_read_is_known_from_a_snapshot_and_after_a_restart() {
+fn use_of_a_newer_format_is_known_from_a_snapshot_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let options = || LocalOptions { dir: Some(dir.path().join("state")), ..LocalOptions::default() };
     let opened = |options| {

@@ -130,7 +130,7 @@ proptest! {
 }
 
 #[test]
-fn scans_beside_a_writer_in_another_thread_are_whole() {
+fn scans_are_consistent_while_another_thread_writes() {
     let dir = tempfile::tempdir().unwrap();
     for engine in [memory(), sled(dir.path())] {
         let (state, mut writer, mut tape) = named(&engine);
@@ -200,7 +200,7 @@ fn scans_are_counted_by_caller_and_an_idle_one_makes_room() {
 }
 
 #[test]
-fn no_number_of_scans_keeps_the_core_this_process_or_a_snapshot_from_one() {
+fn client_scans_never_starve_the_core_this_process_or_a_snapshot() {
     let (state, writer, _) = named(&memory());
     let mut machines = (0..).map(|n| member(&format!("edge/e{n}")));
     while state.open_scan_for(machines.next().unwrap(), 0).is_ok() {}
@@ -223,7 +223,7 @@ fn a_scan_ends_when_it_was_idle_for_too_long() {
 }
 
 #[test]
-fn a_place_that_a_scan_has_passed_is_not_shown_again() {
+fn a_position_that_a_scan_has_passed_is_not_shown_again() {
     let (state, mut writer, mut tape) = named(&memory());
     writer.apply_range(&[tape.entry(write(1, vec![put("a", "1"), put("b", "1"), put("c", "1")]))]).unwrap();
     let id = state.open_scan(0).unwrap();
@@ -247,7 +247,7 @@ fn overwrite(writer: &mut StateWriter, tape: &mut Tape) {
 }
 
 #[test]
-fn too_much_put_aside_ends_the_oldest_scan_and_only_that() {
+fn too_many_retained_records_end_only_the_oldest_scan() {
     let (state, mut writer, mut tape) = named(&memory());
     overwrite(&mut writer, &mut tape);
     let old = state.open_scan(0).unwrap();
@@ -290,7 +290,7 @@ fn a_snapshot_in_the_making_outlives_client_scans() {
 }
 
 #[test]
-fn a_snapshot_that_never_comes_forward_is_ended_too() {
+fn a_snapshot_that_makes_no_progress_is_ended_too() {
     let (state, mut writer, mut tape) = named(&memory());
     let (dump, _, _) = writer.open_dump().unwrap();
     let id = dump;

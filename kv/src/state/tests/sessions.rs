@@ -116,7 +116,7 @@ fn a_session_belongs_to_an_identity_and_a_client() {
 }
 
 #[test]
-fn what_the_version_before_remembered_answers_retries_until_nobody_writes_so_any_more() {
+fn sessions_of_the_previous_version_answer_retries_while_its_format_is_written() {
     let engine = memory();
     let (state, mut writer, mut tape) = named(&engine);
     let first = one(&mut writer, &mut tape, write_as(0, 1, 0, vec![put("a", "1")]));

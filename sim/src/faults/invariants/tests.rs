@@ -65,7 +65,7 @@ fn two_leaders_of_one_term_are_found_also_one_after_the_other() {
 }
 
 #[test]
-fn two_logs_are_found() {
+fn diverging_logs_are_found() {
     let (ours, theirs) = (applied(voter(0, 1, false), at(5, 1, b"a")), applied(voter(1, 1, false), at(5, 1, b"b")));
     breaks("log-matching", &[vec![ours.clone(), theirs.clone()]]);
     breaks("one-state", &[vec![ours], vec![theirs]]);
@@ -80,7 +80,7 @@ fn two_states_after_one_log_are_found() {
 }
 
 #[test]
-fn a_leader_without_what_was_committed_is_found() {
+fn a_leader_without_committed_entries_is_found() {
     let (before, after) = (applied(voter(0, 1, true), at(5, 1, b"a")), applied(voter(1, 2, true), at(4, 1, b"a")));
     breaks("acknowledged", &[vec![before], vec![after]]);
 }
@@ -112,7 +112,7 @@ fn keeping(kept: Kept) -> Vec<Seen> {
 }
 
 #[test]
-fn more_than_a_bound_is_found() {
+fn an_exceeded_bound_is_found() {
     for much in [
         Kept { change_bytes: 1 << 20, ..LITTLE },
         Kept { frame_bytes: 1 << 20, ..LITTLE },
@@ -209,7 +209,7 @@ fn an_open_key_and_one_that_an_attack_opens_are_found() {
 }
 
 #[test]
-fn signatures_by_whom_they_must_not_come_from_are_found() {
+fn signatures_by_forbidden_signers_are_found() {
     let sound = Signed {
         asked: "fra-1".to_owned(),
         by: "fra-1".to_owned(),
@@ -231,7 +231,7 @@ fn signatures_by_whom_they_must_not_come_from_are_found() {
 }
 
 #[test]
-fn an_act_without_its_line_is_found() {
+fn an_action_without_an_audit_line_is_found() {
     let line = Line {
         acts: &["store certificate"],
         subject: Some("cert/shop/a".to_owned()),

@@ -52,7 +52,7 @@ async fn a_cut_link_delivers_after_it_healed_and_not_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_that_lost_its_power_resets_what_it_forgot() {
+async fn a_host_that_lost_its_power_resets_its_old_connections() {
     let (network, mut dialled, accepted) = connected().await;
     network.set_dark(1, true);
     drop(accepted);

@@ -124,7 +124,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
             ),
             format!(
                 "In order: a request begins when the one before it has its answer. A task each: {PROCESSORS} \
-                 processors sign, and nobody waits for what is under way."
+                 processors sign, and nobody waits for requests in flight."
             ),
             format!("Visitors give up after {}, and cost nothing from then on.", time(ROUTE_DEADLINE.as_secs_f64())),
         ],
@@ -137,12 +137,12 @@ pub fn run(args: &Args, seed: u64) -> Report {
             time(each.times.at(0.99)),
         )],
         tables: vec![Table::new(
-            "What visitors wait whose key is here",
+            "Wait of visitors with a local key",
             &["far requests a second", "in order: half", "99 %", "gave up", "a task each: half", "99 %", "gave up"],
             rows,
         )],
         charts: vec![Chart::Lines {
-            title: "Wait for a signature by a key that is here".to_owned(),
+            title: "Wait for a signature with a local key".to_owned(),
             x: "far requests a second".to_owned(),
             y: "ms".to_owned(),
             x_is_log: true,
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_in_order_is_full_after_six_far_requests_a_second_and_tasks_never_wait() {
+    fn an_ordered_connection_saturates_at_six_far_requests_a_second_and_tasks_never_wait() {
         let args = Args { per_second: 5_000.0, remote_per_second: 200.0, remote_ms: 175.0 };
         let one = |rate, way| run_one(&args, rate, way, 1);
         let in_order = one(200.0, Way::InOrder);

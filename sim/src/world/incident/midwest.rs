@@ -168,7 +168,7 @@ fn ways(gone: usize) -> Vec<(String, Way)> {
     let each = Way { gone, workers: usize::MAX, ejects: false };
     let tasks = [
         ("a task each".to_owned(), each),
-        ("a task each, machines that fail left alone".to_owned(), Way { ejects: true, ..each }),
+        ("a task each, failing machines are ejected".to_owned(), Way { ejects: true, ..each }),
     ];
     pools.into_iter().chain(tasks).collect()
 }
@@ -199,8 +199,8 @@ pub fn run(args: &Args, seed: u64) -> Report {
                 number(args.rate())
             ),
             format!(
-                "A worker connects to a machine of a list of {LISTED} by chance. Machines of the list that no \
-                 longer exist: {gone}. A connection to one times out after {}, and the worker tries another.",
+                "A worker connects to a machine of a list of {LISTED} at random. Machines of the list that no longer \
+                 exist: {gone}. A connection to one times out after {}, and the worker tries another.",
                 time(args.connect_timeout_ms / 1e3)
             ),
             format!("Callers who wait for a worker give up after {}.", time(patience_s())),
@@ -214,8 +214,8 @@ pub fn run(args: &Args, seed: u64) -> Report {
                 time(args.mean_s(gone))
             ),
             format!(
-                "The slowest in a hundred requests take {} with {} workers, {} with {}, and {} once machines that \
-                 fail are left alone. What has to be replaced is the list.",
+                "The slowest in a hundred requests take {} with {} workers, {} with {}, and {} once failing machines \
+                 are ejected. The fix is to replace the list.",
                 most(0),
                 count(POOLS[0]),
                 most(3),
@@ -229,7 +229,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         ],
         charts: vec![Chart::Lines {
             title: "The slowest in a hundred requests, by the state of the list".to_owned(),
-            x: "machines of the list that are gone, %".to_owned(),
+            x: "stale machines in the list, %".to_owned(),
             y: "s".to_owned(),
             x_is_log: false,
             y_is_log: true,
@@ -251,7 +251,7 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
     let mut lines = vec![
         Line::named(&format!("{} workers", count(POOLS[0]))),
         Line::named(&format!("{} workers", count(POOLS[3]))),
-        Line::named("machines that fail left alone"),
+        Line::named("failing machines are ejected"),
     ];
     let mut rows = Vec::new();
     for gone in GONE {
@@ -272,7 +272,7 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
         "200 workers: 99 % within",
         "gave up",
         "200,000 workers: 99 %",
-        "machines that fail left alone: 99 %",
+        "failing machines are ejected: 99 %",
     ];
     (Table::new("Lists that are more or less out of date", &columns, rows), lines)
 }
@@ -284,7 +284,7 @@ mod tests {
     const ARGS: Args = Args { per_second: 80_000.0, pod: 32, remote_ms: 50.0, connect_timeout_ms: 1_000.0, gone: 1 };
 
     #[test]
-    fn a_thousand_times_the_workers_leave_the_slowest_as_slow_and_leaving_machines_alone_does_not() {
+    fn ejection_cuts_tail_latency_and_more_workers_do_not() {
         let seen: Vec<Seen> = ways(1).into_iter().map(|(_, way)| run_one(&ARGS, way, 1)).collect();
         let slow = |n: usize| seen[n].times.at(0.99);
         assert!(slow(0) > 1.0 && slow(3) > 1.0 && (slow(0) - slow(3)).abs() < 0.05, "{} {}", slow(0), slow(3));

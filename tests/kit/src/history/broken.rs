@@ -296,7 +296,7 @@ fn an_absence_must_fit_between_entries_that_are_not_its_neighbours_too() {
 }
 
 #[test]
-fn a_deleted_key_may_be_written_anew() {
+fn a_deleted_key_may_be_written_again() {
     let lines = [
         (1, 1, 2, put_if(0, "a"), at(5)),
         (1, 3, 4, DELETE, at(6)),
@@ -321,7 +321,7 @@ fn the_shortest_part_without_an_order_is_shown() {
 
 #[test]
 #[should_panic(expected = "one value, two writes")]
-fn a_test_that_writes_a_value_twice_is_told_so() {
+fn a_test_that_writes_a_value_twice_is_rejected() {
     let _ = history(&[(1, 1, 2, put("a"), at(5)), (1, 3, 4, put("a"), at(6))]).check();
 }
 

@@ -178,7 +178,7 @@ fn the_search_agrees_with_trying_every_order() {
 }
 
 #[test]
-fn the_judge_by_the_log_raises_no_false_alarm_and_misses_nothing_that_it_can_tell() {
+fn the_log_checker_raises_no_false_alarm_and_misses_nothing_detectable() {
     let (mut refused, mut told) = (0, 0);
     for seed in 0..HISTORIES {
         let history = tiny(seed);

@@ -303,7 +303,7 @@ const WOUNDS: [(&str, Wound); 8] = [
 ];
 
 #[test]
-fn one_wound_anywhere_is_found_by_both_judges() {
+fn one_corruption_anywhere_is_found_by_both_checkers() {
     for (name, wound) in WOUNDS {
         let mut wounded = 0;
         for seed in 0..60 {
@@ -323,7 +323,7 @@ fn one_wound_anywhere_is_found_by_both_judges() {
 }
 
 #[test]
-fn one_wound_in_a_hundred_thousand_operations_is_found() {
+fn one_corruption_in_a_hundred_thousand_operations_is_found() {
     let shape = Shape { clients: 16, keys: 20, operations: 100_000, lost: 1, copies: 3 };
     let sound = simulate(shape, 2);
     for (name, wound) in WOUNDS {

@@ -78,7 +78,7 @@ fn a_watch_resumes_where_it_was_or_earlier() {
 
 #[test]
 #[should_panic(expected = "resumed after 5")]
-fn a_watcher_that_skips_by_itself_is_told_so() {
+fn a_watcher_that_skips_by_itself_is_rejected() {
     accepted(&[open(0), entry(3), open(5), entry(6), entry(8)]);
 }
 
@@ -168,7 +168,7 @@ fn an_unknown_write_that_one_watcher_saw_is_owed_to_all() {
 }
 
 #[test]
-fn a_ledger_of_a_history_owes_what_surely_changed_something() {
+fn a_ledger_expects_every_write_that_certainly_changed_something() {
     let value = |text: &str| Some(Value::of(text.as_bytes()));
     let write = |value| Action::Write { expected: None, value };
     let recorder = Recorder::new();

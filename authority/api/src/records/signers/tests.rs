@@ -50,7 +50,7 @@ fn counts(verifier: &Verifier, seed: u8, index: u64) -> bool {
 }
 
 #[test]
-fn both_keys_count_for_a_while_and_then_the_old_one_only_for_what_stood_before() {
+fn both_keys_are_valid_during_the_overlap_then_the_old_one_only_for_earlier_records() {
     let mut list = signers(&[1, 2]);
     let both = pinned(1).learn(&sign(2, list.clone())).unwrap();
     assert!(counts(&both, 1, u64::MAX) && counts(&both, 2, u64::MAX) && !counts(&both, 3, 1));
@@ -61,7 +61,7 @@ fn both_keys_count_for_a_while_and_then_the_old_one_only_for_what_stood_before()
 }
 
 #[test]
-fn who_was_offline_for_several_replacements_finds_the_newest_key() {
+fn a_node_that_was_offline_for_several_replacements_finds_the_newest_key() {
     let record = sign(4, signers(&[1, 2, 3, 4]));
     for seed in 1..=4 {
         let verifier = pinned(seed).learn(&record).unwrap();
@@ -72,7 +72,7 @@ fn who_was_offline_for_several_replacements_finds_the_newest_key() {
 }
 
 #[test]
-fn who_has_an_old_key_names_no_other_successor_and_gets_no_time_back() {
+fn an_old_key_cannot_name_another_successor_or_extend_its_validity() {
     let mut list = signers(&[1, 2]);
     let open = sign(2, list.clone());
     list.keys[0].end = after(50);
@@ -94,7 +94,7 @@ fn who_has_an_old_key_names_no_other_successor_and_gets_no_time_back() {
 }
 
 #[test]
-fn a_list_that_says_too_much_is_not_signed() {
+fn an_invalid_signer_list_is_not_signed() {
     let refused = |change: fn(&mut Signers)| {
         let mut list = signers(&[1, 2, 3]);
         assert!(list.check(&cluster()).is_ok());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_sends_its_peers_nowhere_but_to_itself() {
+async fn a_machine_can_advertise_only_its_own_address() {
     let running = Running::start().await;
     let at = |address: &str| {
         let report = machine_proto::ReportRequest { address: address.to_owned(), ..Default::default() };

@@ -59,7 +59,7 @@ fn found(states: &[State], has_ended: &[bool]) -> Directory {
 }
 
 #[test]
-fn an_old_state_of_a_generation_is_corrected_by_what_the_others_say() {
+fn an_old_state_of_a_generation_is_corrected_by_the_other_generations() {
     use State::{Active, Destroyed, Prepared, Retiring};
     // The states in the store, whether the rotations have ended, and the correct states.
     let cases: [(&[State], &[bool], &[State]); 9] = [
@@ -90,7 +90,7 @@ fn an_old_state_of_a_generation_is_corrected_by_what_the_others_say() {
 }
 
 #[test]
-fn states_of_an_honest_rotation_are_left_alone() {
+fn states_of_an_honest_rotation_are_not_corrected() {
     use State::{Active, Destroyed, Prepared, Retiring};
     let cases: [(&[State], &[bool]); 9] = [
         (&[Active], &[]),

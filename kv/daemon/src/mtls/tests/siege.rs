@@ -52,7 +52,7 @@ async fn a_peer_that_stops_in_the_middle_of_a_handshake_holds_no_turn() {
 
 /// All members reconnect at once, after a restart: none is cut because this process is slow.
 #[tokio::test]
-async fn who_waits_for_our_processor_is_not_evicted() {
+async fn a_handshake_waiting_for_our_cpu_is_not_evicted() {
     let pki = Pki::new();
     let tls = pki.tls("spiffe://prod/voter/v1");
     let connections = MemberLimits { others_max: 1024, core_max: 1, per_caller_max: 1024 };
@@ -81,7 +81,7 @@ async fn who_waits_for_our_processor_is_not_evicted() {
 }
 
 #[tokio::test]
-async fn who_finishes_the_handshake_and_says_nothing_is_cut() {
+async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
     let pki = Pki::new();
     let tls = pki.tls("spiffe://prod/voter/v1");
     let limits = |handshake_timeout| AcceptorLimits { handshake_timeout, ..AcceptorLimits::default() };
@@ -100,7 +100,7 @@ async fn who_finishes_the_handshake_and_says_nothing_is_cut() {
 }
 
 #[tokio::test]
-async fn one_identity_has_its_share_and_edges_leave_the_core_its_places() {
+async fn one_identity_has_its_share_and_edges_leave_the_core_its_slots() {
     let pki = Pki::new();
     let connections = MemberLimits { others_max: 3, core_max: 2, per_caller_max: 2 };
     let server = Server::start(&pki.tls("spiffe://prod/voter/v1"), AcceptorLimits { connections, ..limits(64) });

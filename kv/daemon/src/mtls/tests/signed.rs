@@ -79,7 +79,7 @@ fn a_changed_message_or_signature_is_refused() {
 }
 
 #[test]
-fn the_key_alone_without_our_context_signs_nothing() {
+fn a_signature_without_our_context_is_refused() {
     let mut signed = signed();
     let loaded = signed.signer.current.load();
     let signer = loaded.certified.key.choose_scheme(super::super::signed::SCHEMES).unwrap();

@@ -11,7 +11,7 @@ fn replaced(pki: &Pki, identity: &str) -> (CertificateAuthority, Arc<Tls>) {
 }
 
 #[test]
-fn who_trusts_a_replaced_ca_accepts_the_next_one_by_its_link_alone() {
+fn trust_in_a_replaced_ca_extends_to_the_next_through_its_link() {
     let pki = Pki::new();
     let (next, link) = pki.authority.successor(Validity::days(30, now()), &SystemRng).unwrap();
     let us = "spiffe://prod/voter/v1".parse().unwrap();
@@ -32,7 +32,7 @@ fn who_trusts_a_replaced_ca_accepts_the_next_one_by_its_link_alone() {
 }
 
 #[test]
-fn what_the_next_ca_issues_may_outlast_the_old_one() {
+fn certificates_of_the_next_ca_may_outlast_the_old_one() {
     let mut pki = Pki::new();
     let cluster = "prod".parse().unwrap();
     pki.authority = CertificateAuthority::create(&cluster, Validity::days(2, now()), &SystemRng).unwrap();
@@ -51,7 +51,7 @@ fn what_the_next_ca_issues_may_outlast_the_old_one() {
 }
 
 #[test]
-fn of_a_replaced_ca_edge_machines_return_and_nobody_else() {
+fn only_edge_machines_may_return_with_certificates_of_a_replaced_ca() {
     let (old, new) = (Pki::new(), Pki::new());
     let tls = new.tls("spiffe://prod/authority/a1");
     let leaf = |identity: &str| {
@@ -75,7 +75,7 @@ fn of_a_replaced_ca_edge_machines_return_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn what_an_authority_opened_ends_with_it_where_its_key_was_stolen() {
+async fn connections_under_a_stolen_ca_close_when_trust_in_it_ends() {
     let pki = Pki::new();
     let (next, tls) = replaced(&pki, "spiffe://prod/voter/v1");
     let server = Server::start(&tls, AcceptorLimits::default());
@@ -112,7 +112,7 @@ async fn a_handshake_that_outlasts_the_trust_in_its_authority_opens_nothing() {
 }
 
 #[test]
-fn a_wanted_certificate_is_wanted_until_there_is_another() {
+fn a_renewal_request_stays_pending_until_the_certificate_changes() {
     let pki = Pki::new();
     let (next, tls) = replaced(&pki, "spiffe://prod/voter/v1");
     tls.renew_soon();

@@ -37,7 +37,7 @@ async fn reads_answer_as_redis_does() {
 }
 
 #[tokio::test]
-async fn a_record_tells_when_it_was_written_and_when_it_was_read() {
+async fn a_record_reports_its_write_index_and_read_index() {
     same("CINNABAR.GET b", "*3\r\n$3\r\ntwo\r\n:2\r\n:5\r\n").await;
     same("cinnabar.get b atleast 5", "*3\r\n$3\r\ntwo\r\n:2\r\n:5\r\n").await;
     assert_eq!(both("CINNABAR.GET none").await, ("*3\r\n$-1\r\n:0\r\n:5\r\n".into(), "*3\r\n_\r\n:0\r\n:5\r\n".into()));
@@ -50,7 +50,7 @@ async fn a_record_tells_when_it_was_written_and_when_it_was_read() {
 }
 
 #[tokio::test]
-async fn an_index_that_does_not_come_is_behind() {
+async fn waiting_for_an_index_that_never_arrives_fails_as_behind() {
     assert_eq!(say(&source(), "CINNABAR.GET a ATLEAST 6").await, "-BEHIND applied 5 needed 6\r\n");
 }
 
@@ -84,7 +84,7 @@ async fn scans_go_through_all_keys_and_only_matching_ones() {
 }
 
 #[tokio::test]
-async fn greetings_answer_what_libraries_ask() {
+async fn handshake_commands_of_client_libraries_are_answered() {
     same("PING\r\nPING hey\r\nECHO x", "+PONG\r\n$3\r\nhey\r\n$1\r\nx\r\n").await;
     same("SELECT 0\r\nSELECT 1", "+OK\r\n-ERR DB index is out of range\r\n").await;
     same("QUIT\r\nPING", "+OK\r\n").await;

@@ -77,7 +77,7 @@ async fn an_empty_node_is_loading_and_a_written_one_answers() {
         info.contains("applied_index:2\r\n") && info.contains("behind_ms:-1\r\n") && info.contains("records:1\r\n")
     );
     node.source.local.found_wrong();
-    assert!(say(&node.source, "GET a").await.starts_with("-LOADING this node's state does not agree"));
+    assert!(say(&node.source, "GET a").await.starts_with("-LOADING this node's state does not match"));
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ fn a_key_that_stays_is_given_once_whatever_is_written_meanwhile() {
 }
 
 #[test]
-fn a_place_before_the_prefix_or_behind_it_is_no_hole() {
+fn a_cursor_outside_the_prefix_skips_no_keys() {
     let mut node = Written::new();
     node.begin();
     for key in ["a", "m/1", "m/2", "z"] {

@@ -97,7 +97,7 @@ fn the_bounds_are_reached_and_not_passed() {
 }
 
 #[test]
-fn a_command_that_comes_byte_by_byte_is_looked_at_once() {
+fn a_command_that_comes_byte_by_byte_is_scanned_once() {
     // A megabyte in single bytes: reading all of it each time would take half a trillion steps.
     let key = vec![b'k'; ARG_BYTES_MAX - 1];
     let bytes = encode(&vec![&key[..]; 15]);
@@ -140,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn what_a_client_encodes_comes_back(
+    fn encoded_commands_parse_back(
             commands in vec(vec(vec(any::<u8>(), 0..40), 1..6), 0..6),
             cut in any::<prop::sample::Index>(),
         ) {

@@ -111,7 +111,7 @@ async fn a_client_that_takes_no_answers_is_not_read_from() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_followed_is_answered_and_ends_the_connection() {
+async fn a_protocol_error_is_answered_and_ends_the_connection() {
     let served = Served::new(MapSource::new([("a", "one")]));
     let mut stream = served.connect().await;
     stream.write_all(b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1000000000\r\n").await.unwrap();
@@ -157,7 +157,7 @@ async fn a_scan_goes_on_over_another_connection_and_ends() {
 }
 
 #[tokio::test]
-async fn one_client_too_many_is_told_so_and_room_is_used_again() {
+async fn a_client_over_the_limit_gets_an_error_and_slots_are_reused() {
     let served = Served::new(MapSource::default());
     let mut clients = Vec::new();
     for _ in 0..CONNECTIONS_MAX {

@@ -100,7 +100,7 @@ pub fn restrict(world: &World, visitors: &Visitors) -> Fallible<()> {
     say("\n8  A crisis: from now on no key may be used in one country, whatever the customers' policies say")?;
     shown(world, &["restrict", RESTRICTION, "--acknowledge", "few-holders"])?;
     say(format!(
-        "   ✔ {:.1} s later {OTHER} signs for the visitors of {WITHOUT}; no site went dark",
+        "   ✔ {:.1} s later {OTHER} signs for the visitors of {WITHOUT}; no site went offline",
         signs(world, OTHER)?
     ))?;
     shown(world, &["restrict", "--lift"])?;

@@ -95,7 +95,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     start_apart();
     let begun = Stopwatch::start();
     let since = |from: Stopwatch| format!("{:.1} s", from.elapsed().as_secs_f64());
-    say("cinnabar demo: everything on 127.0.0.1, each process with a folder of its own")?;
+    say("cinnabar demo: everything on 127.0.0.1, each process with its own folder")?;
     say(
         "distances between cities are SIMULATED: a round trip takes 13.4 ms + 0.01726 ms/km, below 1000 km 0.3 ms + 0.0157 ms/km\n",
     )?;
@@ -125,7 +125,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
         world.hints(&visitor, true)?;
         return say(format!("\ndone in {}; everything was as it should be", since(begun)));
     }
-    say(format!("\ndone in {}; everything goes on running. To try:", since(begun)))?;
+    say(format!("\ndone in {}; everything keeps running. To try:", since(begun)))?;
     world.hints(&visitor, false)?;
     world.leave();
     Ok(())

@@ -75,5 +75,5 @@ pub fn cannot_open(world: &World) -> Fallible<()> {
         "   {} the same attack with the key of {CONTROL}, which satisfies: {control} of {tried} ways open it\n",
         mark(control > 0)
     ))?;
-    if opened == 0 && control > 0 { Ok(()) } else { Err("the attack did not end as it must".into()) }
+    if opened == 0 && control > 0 { Ok(()) } else { Err("the attack did not end as expected".into()) }
 }

@@ -59,13 +59,13 @@ pub fn upload(world: &World, visitor: &Visitor, curl: bool) -> Fallible<()> {
         SITES.len(),
         begun.elapsed().as_secs_f64()
     ))?;
-    say(format!("     the key can be opened in {} alone\n", names.join(", ")))?;
+    say(format!("     the key can be opened only in {}\n", names.join(", ")))?;
     let mut expected = HOLDERS.to_vec();
     let mut names = names;
     expected.sort_unstable();
     names.sort_unstable();
     if names != expected {
-        return Err(format!("the preview says {names:?}, expected {expected:?}").into());
+        return Err(format!("the preview shows {names:?}, expected {expected:?}").into());
     }
     Ok(())
 }
@@ -208,7 +208,7 @@ fn signers(world: &World, visitor: &Visitor, without: &str) -> Fallible<Vec<Aske
 
 /// Step 6: revokes a machine.
 pub fn revoke(world: &World, visitor: &Visitor) -> Fallible<()> {
-    say(format!("6  A machine is revoked: {REVOKED}-1 may ask nobody for a signature any more"))?;
+    say(format!("6  A machine is revoked: {REVOKED}-1 may no longer request signatures"))?;
     say(format!("   $ cinnabar machine revoke {REVOKED}-1 --reason 'left the network'"))?;
     visit(visitor, world.at(REVOKED)).map_err(|problem| format!("{REVOKED} before: {problem}"))?;
     let begun = Stopwatch::start();
@@ -216,11 +216,11 @@ pub fn revoke(world: &World, visitor: &Visitor) -> Fallible<()> {
     let refused = loop {
         match visit(visitor, world.at(REVOKED)) {
             Err(problem) => break problem,
-            Ok(_) if begun.elapsed() > REFUSED_MAX => return Err(format!("{REVOKED} is served still").into()),
+            Ok(_) if begun.elapsed() > REFUSED_MAX => return Err(format!("{REVOKED} is still served").into()),
             Ok(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     };
     say(format!("   ✔ refused {:.1} s later: {refused}", begun.elapsed().as_secs_f64()))?;
     visit(visitor, world.at("iad")).map_err(|problem| format!("iad: {problem}"))?;
-    say("   ✔ the others go on")
+    say("   ✔ the others keep serving")
 }

@@ -52,7 +52,7 @@ pub fn folder(dir: &Path) -> Fallible<PathBuf> {
     }
     let mark = dir.join(MARK);
     if !mark.exists() && dir.exists() && fs::read_dir(dir)?.next().is_some() {
-        let problem = "not empty, and not of a demonstration: name another folder with --dir";
+        let problem = "not empty, and not a demo folder: name another folder with --dir";
         return Err(format!("{}: {problem}", dir.display()).into());
     }
     if dir.exists() {
@@ -138,7 +138,7 @@ impl World {
         // This command stores the names of all nodes, so that they are known when nodes do not answer later.
         ours(&["status"])?;
         let program = PathBuf::from(&BINARY);
-        let program = program.parent().ok_or("the program lies in no folder")?;
+        let program = program.parent().ok_or("the program's path has no parent folder")?;
         let environment = format!(
             "# For a shell: the program, and contexts for the operator and the customer of this demonstration.\n\
              export PATH={}:\"$PATH\"\nexport CINNABAR_HOME={}\n\
