@@ -387,7 +387,7 @@ impl Node {
         if log.last().index >= applied.index {
             return Ok(log);
         }
-        tracing::warn!(log = log.last().index, state = applied.index, "the log ends before the state: resetting it");
+        tracing::warn!(log = log.last().index, state = applied.index, "log ends before the state: resetting the log");
         let (done, purged) = tokio::sync::oneshot::channel();
         log.purge(applied, Box::new(move |result| drop(done.send(result))));
         let folder = |error| NodeError::Folder { path: dir.to_owned(), error };

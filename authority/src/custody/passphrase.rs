@@ -114,7 +114,7 @@ impl Source {
 fn read_new_at(terminal: &File, what: &str) -> Result<SecretBytes, PassphraseError> {
     // A bad passphrase is refused before the second prompt.
     let first = checked(prompt(terminal, &format!("New passphrase for {what}: "))?)?;
-    let second = prompt(terminal, "Repeat passphrase: ")?;
+    let second = prompt(terminal, "Enter it again: ")?;
     if first == second { Ok(first) } else { Err(PassphraseError::Differs) }
 }
 

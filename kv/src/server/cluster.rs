@@ -220,7 +220,7 @@ impl Cluster for ClusterService {
         }
         let store_id = StoreId::try_from(&request.store_id[..]).map_err(|error| invalid(&error))?;
         self.node.assign(Assignment { cluster, store_id, node_id: request.node_id }).await?;
-        tracing::info!(node_id = request.node_id, %store_id, "already has a node id");
+        tracing::info!(node_id = request.node_id, %store_id, "node id assigned");
         Ok(Response::new(proto::AssignResponse { name: self.node.name().to_string() }))
     }
 
