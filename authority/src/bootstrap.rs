@@ -228,7 +228,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     }
     let voters: Vec<String> = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter)).collect();
     text += &format!(
-        "2. Create the cluster, as operator {first}.\n     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n"
+        "2. Create the cluster as operator {first}.\n     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n"
     );
     text += &format!("     cinnabar cluster init {}\n     cinnabar status\n", voters.join(" "));
     let host = plan.authority_host();

@@ -196,11 +196,7 @@ async fn bootstrap(
 /// The issuer's process, if the configuration names one. Then its keys must not be in this process's folder.
 fn issuer_of(conf: &AuthorityConfig, custody: &Custody) -> Result<Option<Arc<Remote>>, ProcessError> {
     if *custody.cluster() != conf.cluster {
-        return Err(config(format!(
-            "cluster: is {}, the keys in data_dir belong to {}",
-            conf.cluster,
-            custody.cluster()
-        )));
+        return Err(config(format!("cluster: is {}, the keys in data_dir are of {}", conf.cluster, custody.cluster())));
     }
     let has_its_keys = custody.has(Secret::Ca) || !custody.generations().map_err(config)?.is_empty();
     match &conf.issuer {

@@ -363,8 +363,8 @@ fn consequence(rotation: &RotationView) -> Option<String> {
              other machines sign for it. Those without a key of it are waited for in any case."
         ),
         _ => format!(
-            "Force gives no machine its new key. `cinnabar rotate exclude {first}` continues without one: other machines \
-             sign for it until it has fetched its key."
+            "Force gives no machine its new key. `cinnabar rotate exclude {first}` continues without one: other \
+             machines sign for it until it has fetched its key."
         ),
     })
 }

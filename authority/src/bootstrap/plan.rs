@@ -270,7 +270,7 @@ impl Plan {
             for folder in [Folder::Config, Folder::State, Folder::Run] {
                 let path = self.path(host, folder);
                 if !path.is_absolute() {
-                    return fault(&host.name, format!("paths: {}: must be an absolute path", path.display()));
+                    return fault(&host.name, format!("paths: {}: must be absolute", path.display()));
                 }
                 if !folders.insert((address, path.clone())) {
                     let problem = format!("host.paths: {} is used twice at {address}; set another one", path.display());
@@ -442,11 +442,7 @@ mod tests {
             ("[\"voter\", \"authority\"]", "[\"voter\"]", "give one host the role `authority`"),
             ("[\"voter\", \"authority\"]", "[\"voters\"]", ":14:10: unknown variant `voters`, expected one of `voter`"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\ndata_center = \"fra\"", "host.data_center: leave it out"),
-            (
-                "roles = [\"voter\"]",
-                "roles = [\"voter\"]\npaths = { state = \"x\" }",
-                "paths: x: must be an absolute path",
-            ),
+            ("roles = [\"voter\"]", "roles = [\"voter\"]\npaths = { state = \"x\" }", "paths: x: must be absolute"),
             ("country = \"DE\"", "country = \"XX\"", "data centre `fra`: "),
             ("data_center = \"fra\"\n", "data_center = \"ams\"\n", "machine `fra-1`: there is no data centre `ams`"),
         ] {

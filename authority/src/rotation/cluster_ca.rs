@@ -155,7 +155,7 @@ impl ClusterCa {
         let change = self.under_way()?;
         if step.is_some_and(|step| step != change.step()) {
             let detail = "The change of the CA is not at the step that is to end.";
-            return Err(Problem::new(Code::Conflict, detail).hint("`cinnabar rotate ca status` shows the progress."));
+            return Err(Problem::new(Code::Conflict, detail).hint("`cinnabar rotate ca status` has details."));
         }
         Ok(change)
     }
@@ -272,8 +272,7 @@ impl ClusterCa {
         let (follower, change) = (self.parts.follower.clone(), change.clone());
         let followed = blocking(move || follower.follow(&change)).await;
         let followed = followed.map_err(|error| internal("the trusted CAs", &error))?;
-        followed
-            .map_err(|problem| Problem::new(Code::Conflict, format!("This authority's trust is unchanged: {problem}.")))
+        followed.map_err(|problem| Problem::new(Code::Conflict, format!("Trusted CAs are unchanged: {problem}.")))
     }
 
     /// Signs the record with the newest key if the key that signed it has ended: processes read the record without its
@@ -333,9 +332,7 @@ impl ClusterCa {
         }
         if known.as_ref().is_some_and(|change| change.hurried || !hurried) {
             let detail = "The cluster's CA is being replaced already.";
-            return Err(
-                Problem::new(Code::RotationUnderWay, detail).hint("`cinnabar rotate ca status` shows the progress.")
-            );
+            return Err(Problem::new(Code::RotationUnderWay, detail).hint("`cinnabar rotate ca status` has details."));
         }
         if stolen {
             self.check_keys()?;

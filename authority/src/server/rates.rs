@@ -139,11 +139,7 @@ impl Rates {
         }
         let source = if self.failures.len() >= SOURCES_MAX { Source::from(OTHERS) } else { source };
         self.failures.check_key(&source).map_err(|until| {
-            refused(
-                "failures",
-                "Too many requests from this address had no valid credentials.",
-                wait(&until, &self.seam),
-            )
+            refused("failures", "Too many unauthenticated requests from this address.", wait(&until, &self.seam))
         })
     }
 

@@ -243,7 +243,7 @@ pub fn run_inventory(command: Inventory, at: &At, format: Format) -> Result<(), 
 
 fn reloaded(answer: &Value) -> String {
     let machines = answer["machines"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let state = if answer["taken"] == true { "inventory and schema were reloaded\n" } else { "" };
+    let state = if answer["taken"] == true { "inventory and schema reloaded\n" } else { "" };
     if machines.is_empty() {
         return format!("{state}No machine's keys differ from the files.\n");
     }
@@ -348,7 +348,7 @@ mod tests {
                     MACHINE  LABEL                KEYS  INVENTORY\n\
                     lon-1    region_EU            1     0\n\
                     lon-2    not listed any more  -     -\n\
-                    Once machines have keys that say the same as the files:\n\
+                    Once machines have keys that match the files:\n\
                     Data centres that hold the keys of 1 policy:\n\
                     BEFORE  AFTER  LEAST  KEYS  ZONES  POLICY\n\
                     3       2      3      1     shop   region: EU\n  \
@@ -357,9 +357,6 @@ mod tests {
                     Afterwards run `cinnabar rotate start --because-of lon-1`.\n";
         assert_eq!(reloaded(&answer), text);
         let nothing = json!({ "taken": true, "confirm": null, "machines": [] });
-        assert_eq!(
-            reloaded(&nothing),
-            "inventory and schema were reloaded\nNo machine's keys differ from the files.\n"
-        );
+        assert_eq!(reloaded(&nothing), "inventory and schema reloaded\nNo machine's keys differ from the files.\n");
     }
 }

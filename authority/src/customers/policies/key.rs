@@ -284,8 +284,7 @@ fn budget(
     let compiled = policy.policy.to_string().len() as u64;
     let kept_bytes = kept.saturating_add(ENDED_KEY_BYTES + compiled);
     if kept_bytes > u64::from(most) * ENDED_BYTES_PER_POLICY {
-        let detail =
-            format!("The past and present policies of zone {} take {kept} bytes, which is its limit.", zone.id);
+        let detail = format!("The past and present policies of zone {} take {kept} bytes, its limit.", zone.id);
         return Err(Problem::new(Code::Quota, detail).hint(HINT));
     }
     // A clock that was once far ahead must not lock the zone out.
@@ -295,7 +294,6 @@ fn budget(
         return Ok(Some(Minted { zone: zone.id.clone(), free_ms, kept_bytes }));
     }
     let room = rfc3339((free_ms - DAY_MS).div_ceil(1_000));
-    let detail =
-        format!("Zone {} had {most} new policies in a day, its limit; the next is allowed at {room}.", zone.id);
+    let detail = format!("Zone {} had {most} new policies in a day, its limit; the next at {room}.", zone.id);
     Err(Problem::new(Code::Quota, detail).hint(HINT))
 }
