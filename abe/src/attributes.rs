@@ -15,7 +15,7 @@ use crate::policy::{Policy, is_word};
 /// The label that the Boneh-Katz transform adds to every key and every policy. Reserved.
 pub(crate) const BONEH_KATZ_LABEL: &[u8] = b"internal-boneh-katz-transform-attribute";
 
-/// The value of an attribute as a key knows it.
+/// The value of an attribute inside a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Value {
     /// Every value of the label.
@@ -32,7 +32,7 @@ pub struct Attributes {
 
 impl Attributes {
     /// Takes (label, value) pairs. Both are words of the policy language: letters, digits and `_`, and not `and`, `or`
-    /// or `not`; what is not a word could never be named by a policy.
+    /// or `not`; a policy could not name anything else.
     ///
     /// # Errors
     /// [`Error::Attribute`] for a label or value that is not a word, a label given twice, or the reserved label.

@@ -144,7 +144,7 @@ pub struct Circuit {
     pub wires: Vec<(String, String, [u8; 32], bool)>,
     /// Class (0 and, 1 or), first input, second input, output of every gate.
     pub gates: Vec<[u16; 4]>,
-    /// The policy as it stands in a ciphertext's header.
+    /// The policy as encoded in a ciphertext's header.
     pub encoded: Vec<u8>,
 }
 

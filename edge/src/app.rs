@@ -285,7 +285,7 @@ fn load_distances(conf: &EdgeConfig) -> Result<Option<Arc<Distances>>, ProcessEr
     Ok(Some(Arc::new(read)))
 }
 
-/// Every user who can reach the socket's folder may connect: the services check the user's number.
+/// Every user who can reach the socket's folder may connect: the services check the user id.
 fn bind_local(path: &Path) -> Result<LocalListener, ProcessError> {
     bind(path, Some(0o666)).map_err(|error| config(format!("local.socket: {}: {error}", path.display())))
 }

@@ -240,7 +240,7 @@ impl Router {
         let result = attempted.answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         self.metrics.attempt(result);
         let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
-        // The time until a failed connection was noticed is no distance, nor is a short time limit that a visitor left.
+        // Neither a failed connection nor a visitor's short time limit measures the distance.
         if matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
             self.latency.requested(&target.data_center, attempted.took, self.env.clock.now());
         }

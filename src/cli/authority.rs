@@ -30,7 +30,7 @@ use super::error::CliError;
 use super::people;
 use super::report::{Format, print, print_error, print_text};
 
-/// Most calls to enrol at a busy authority.
+/// Limit on enrolment attempts while busy.
 const ENROL_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two of them: half a minute in all.
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ pub async fn alarms(at: &At, within: Duration) -> Result<Vec<String>, CliError> 
 }
 
 /// Sends a machine's token and request for a certificate, and returns the answer. Repeats the call while the authority
-/// is busy, and tells people so.
+/// is busy, and prints a notice.
 pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: Format) -> Result<Value, CliError> {
     let (at, call) = (At::openly(url, ca), rest::Call::send(hyper::Method::POST, "/v1/enrol", body));
     let again = |refusal: &Refusal, attempt| {
@@ -158,7 +158,7 @@ pub fn len(list: &Value) -> u64 {
     list.as_array().map_or(0, Vec::len) as u64
 }
 
-/// Rows with a head. A column that no row fills is left out.
+/// Rows with a header. Empty columns are left out.
 pub fn table(rows: &[Value], columns: &[&str]) -> String {
     let cell = |row: &Value, column: &str| {
         let name = column.rsplit('/').next().unwrap_or(column);

@@ -1,7 +1,7 @@
 //! Contexts: a system's addresses and the caller's credentials, saved under a name, so that commands need no options.
 //!
 //! Invariant: addresses and credentials come from one source and two are never mixed: the context that `--context`
-//! names, else the environment if it names an address, else the current context. Flags go over each of them.
+//! names, else the environment if it names an address, else the current context. Flags override all three.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -69,7 +69,7 @@ struct Saved {
     contexts: BTreeMap<String, Fields>,
 }
 
-/// The folder of contexts; none where no user has a home.
+/// The folder of contexts; none without a home folder.
 pub fn home() -> Option<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));

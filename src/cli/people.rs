@@ -1,15 +1,15 @@
-//! Values as people read them: dates with their distance, durations, counts with their noun, tables.
+//! Human-readable values: dates with relative times, durations, counts with their noun, tables.
 //!
-//! Invariant: nothing is left out. A value that no rule here knows is shown as it is; only characters that would steer a
+//! Invariant: nothing is left out. A value that no rule here knows is shown as it is; only control characters of a
 //! terminal are escaped, since names and texts come from customers.
 
 use cinnabar_daemon::Env;
 use cinnabar_daemon::timestamp::{rfc3339, unix_seconds};
 use serde_json::Value;
 
-/// From here on a number of milliseconds is a time since 1970, in 2001; below it a duration.
+/// Milliseconds from this value (in 2001) are timestamps; smaller ones are durations.
 const TIME_MS_MIN: u64 = 1_000_000_000_000;
-/// Units of time with their seconds. A unit is used from two of it on.
+/// Units of time with their seconds. Each is used from a count of 2.
 const UNITS: [(&str, u64); 5] = [("year", 31_556_952), ("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1)];
 
 /// A value of a field. The name says what a number means: `_ms`, `_us`, and the seconds of certificates.
@@ -56,12 +56,12 @@ pub fn title(name: &str) -> String {
     }
 }
 
-/// Text without characters that would steer a terminal.
+/// Text without terminal control characters.
 pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
-/// A line as several that are this wide at most, broken between words. Those after the first have its indentation and
+/// Wraps a line between words to at most this width. Lines after the first have its indentation and
 /// two spaces more.
 pub fn broken(line: &str, columns: usize) -> Vec<String> {
     let mut rest: Vec<char> = line.chars().collect();

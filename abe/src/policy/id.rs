@@ -68,7 +68,7 @@ impl Node {
         Self::Leaf(hash(b"leaf", &[sign, wire.label.as_bytes(), wire.value.as_bytes()]))
     }
 
-    /// Joins two nodes under a gate: members of the gate's own class come up, two equal children become one.
+    /// Joins two nodes under a gate: members of the gate's own class move up, and equal children merge.
     fn join(class: GateClass, left: Self, right: Self) -> Self {
         match (left.members_of(class), right.members_of(class)) {
             (Ok(left), Ok(right)) => {

@@ -1,4 +1,4 @@
-//! Operators' keys: X25519 pairs that sealed files are closed to, kept by people away from the authority.
+//! Operators' keys: X25519 pairs that files are sealed to, kept by people away from the authority.
 //!
 //! Invariant: one spelling per key. A text is a prefix that says which half it is, the 32 bytes in lower-case
 //! hexadecimal and four bytes of checksum; nothing shorter, longer or in another case is read. Layout:
@@ -200,7 +200,7 @@ pub(super) fn read_text<const LEN: usize>(
     Ok(key)
 }
 
-/// The digit of a value below 16, without a table or a branch that would tell it.
+/// The digit of a value below 16, without a table or a branch that would leak it.
 fn digit(value: u8) -> u8 {
     // All ones when the value is above nine.
     let letter = 9_u8.wrapping_sub(value) >> 7;

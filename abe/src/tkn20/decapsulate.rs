@@ -97,7 +97,7 @@ pub fn term<'k>(key: &'k AttributeKey, ciphertext: &Ciphertext, wire: usize, id:
 
 /// K, from the given terms, whether they satisfy the policy or not.
 ///
-/// Returns [`Error::Malformed`] for points that are not what they must be, all of it before the first pairing.
+/// Returns [`Error::Malformed`] for invalid points, always before the first pairing.
 pub fn decapsulate(
     key: &AttributeKey,
     ciphertext: &Ciphertext,
@@ -116,7 +116,7 @@ pub fn decapsulate(
     let mut pairs = Zeroizing::new(Vec::with_capacity(4 * ciphertext.repetitions() + 7));
     for index in 0..ciphertext.repetitions() {
         let c2 = read_g2_column("c2", |row| ciphertext.c2(index, row))?;
-        // An index that no used wire has pairs with nothing; its points were checked all the same.
+        // An index without a used wire is not paired; its points were checked all the same.
         if terms.iter().any(|term| term.index == index) {
             pairs.extend(sum_key_parts(key, terms, index).into_iter().zip(c2));
         }

@@ -28,7 +28,7 @@
 //! | `head` | [`crate::records::Head`] |
 //! | `history` | [`crate::records::History`] |
 //!
-//! Numbers are ten decimal digits, so that they stand in their order; policy ids 64 hexadecimal ones. Invariant: a key
+//! Numbers are ten decimal digits, so that they sort numerically; policy ids 64 hexadecimal ones. Invariant: a key
 //! has one spelling; what [`RecordKey::parse`] takes, [`RecordKey::to_bytes`] writes again, byte by byte.
 
 use std::fmt;
@@ -161,7 +161,7 @@ impl Kind {
         Self::History,
     ];
 
-    /// The word of metrics, logs and the start of the key.
+    /// Name in metrics, logs and the key's prefix.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Signers => "signers",

@@ -11,7 +11,7 @@
 //! - [`compile`]: the compiler from a customer's policy text to the policy that keys are encrypted under.
 //! - [`place`]: places on the globe, and the round trip between them.
 //!
-//! Invariant: bytes become values only through [`verify::Verifier`]; names are correct from the moment they exist.
+//! Invariant: bytes become values only through [`verify::Verifier`]; names are validated on construction.
 #![forbid(unsafe_code)]
 
 pub mod client;

@@ -3,8 +3,8 @@
 //! The scheme of `abe` gives each label one value. Users want sets: a data centre lies in several regions and meets
 //! several standards. So a set `region` with known members becomes one label for each member, `region_EU`, that says
 //! `1` or `0`, and every machine carries all of them, so that `not region: EU` works too. Names of sets hold no `_`, so
-//! no two compiled labels meet by accident; where they do meet, the schema is refused.
-//! Invariant: a schema only grows by itself. What issued keys carry changes when an operator confirms it, and by a
+//! no two compiled labels collide by accident; if they do, the schema is refused.
+//! Invariant: a schema only grows by itself. Issued attributes change only when an operator confirms it, and by a
 //! rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ pub enum Label {
     Country,
     /// A data centre of the inventory.
     DataCenter,
-    /// One of these values; machines of which nothing is said have the default.
+    /// One of these values; machines that set none have the default.
     Listed {
         /// The values.
         values: BTreeSet<String>,

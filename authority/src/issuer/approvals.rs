@@ -272,7 +272,7 @@ impl Approvals {
     }
 }
 
-/// Refuses to seal the system secret keys to other recipients if that needs approvals and no issuer runs over their
+/// Refuses to seal the system secret keys to other recipients if that needs approvals and no issuer runs on their
 /// folder: only a running issuer takes approvals.
 ///
 /// # Errors

@@ -48,7 +48,7 @@ pub enum Target {
         /// This client's certificate and the CAs that it trusts.
         tls: Arc<Tls>,
         /// Roles of the nodes whose copies are read. Writes and linearizable reads are answered by voters, whatever
-        /// stands here: another node could acknowledge a write that it does not pass on.
+        /// is set here: another node could acknowledge a write that it does not pass on.
         roles: &'static [Role],
     },
     /// A node on this machine. Reads only.
@@ -123,7 +123,7 @@ pub struct Client {
 struct Inner {
     /// For reads of their copies.
     copies: Arc<Nodes>,
-    /// For what only voters can answer; the same nodes when only voters are read.
+    /// For calls that need a voter; the same nodes when only voters are read.
     voters: Arc<Nodes>,
     id: ClientId,
     window: Window,
@@ -396,7 +396,7 @@ struct Window {
     left: Notify,
 }
 
-/// A write's place in the window. Dropped with the answer, or when the caller cancels the write.
+/// A write's slot in the window. Dropped with the answer, or when the caller cancels the write.
 struct Place<'a> {
     window: &'a Window,
     sequence: u64,

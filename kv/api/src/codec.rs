@@ -20,7 +20,7 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(
         CodecError::UnknownFormat { what, expected, actual } => Error::UnknownFormat { what, expected, actual },
         CodecError::LeftOver { what, bytes } => Error::LeftOver { what, bytes },
         CodecError::Malformed { what, problem } => Error::Malformed { what, problem },
-        // The error may grow; what is new is malformed too.
+        // Future error variants count as malformed too.
         error => Error::Malformed { what, problem: error.to_string() },
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! Flow: the authority signs a [`History`] after a restore and stores it in the new store (`Cluster/PublishHistory`,
 //! the key [`KEY`]). A node whose upstream refuses it because of another store id asks for it (`Replication/History`),
-//! and leaves its old store only if the number is higher than any that it has believed.
+//! and leaves its old store only if the number is higher than any that it has accepted.
 //! Invariant: numbers only rise, so that nothing older moves a node back.
 
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const DOMAIN: &[u8] = b"cinnabar kv history v1\0";
 pub struct History {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Rises with each restore: the seconds since 1970, or the last number and one if that is more.
+    /// Rises with each restore: the seconds since 1970, or the last number plus one if higher.
     pub number: u64,
     /// The store that the cluster had before.
     pub replaced: StoreId,
@@ -92,7 +92,7 @@ pub struct SignedHistory {
 /// The store's key of the newest history.
 ///
 /// # Panics
-/// Never: it is shorter than keys may be.
+/// Never: it is within the key limit.
 pub fn key() -> Key {
     Key::new(KEY.as_bytes()).expect("a key")
 }
@@ -105,7 +105,7 @@ pub fn of_store(encoded: Bytes, store_id: Option<StoreId>) -> Bytes {
 }
 
 impl SignedHistory {
-    /// Signs with this process's certificate, which must be an authority's to be believed.
+    /// Signs with this process's certificate, which must be an authority's to be accepted.
     ///
     /// # Errors
     /// If the key cannot sign.
@@ -123,7 +123,7 @@ impl SignedHistory {
     /// that no later restore reaches.
     ///
     /// # Errors
-    /// [`HistoryError`]; nothing of the body may then be believed.
+    /// [`HistoryError`]; nothing of the body may then be trusted.
     pub fn verify(&self, tls: &Tls, now_ms: u64) -> Result<History, HistoryError> {
         let history = self.decode_body()?;
         let ours = &tls.identity().cluster;

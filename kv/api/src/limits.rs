@@ -10,7 +10,7 @@ pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 pub const BATCH_OPS_MAX: usize = 1024;
 /// Conditions of one write.
 pub const BATCH_CONDITIONS_MAX: usize = 1024;
-/// Bytes of one encoded command: a full batch, its conditions and what frames them.
+/// Bytes of one encoded command: a full batch, its conditions and their framing.
 pub const COMMAND_BYTES_MAX: usize = BATCH_BYTES_MAX + (BATCH_OPS_MAX + BATCH_CONDITIONS_MAX) * 64 + 1024 * 1024 / 2;
 /// Bytes of one log entry's payload: a command, or a membership of a few nodes.
 pub const PAYLOAD_BYTES_MAX: usize = COMMAND_BYTES_MAX + 1;

@@ -13,7 +13,7 @@ pub struct Seam<'a>(&'a dyn Rng);
 /// The generator behind `rng`, tried once.
 ///
 /// # Errors
-/// [`RngError`] when no bytes come.
+/// [`RngError`] if it fails.
 pub fn generator(rng: &dyn Rng) -> Result<UnwrapErr<Seam<'_>>, RngError> {
     rng.fill(&mut [0; 8])?;
     Ok(UnwrapErr(Seam(rng)))

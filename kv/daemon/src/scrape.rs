@@ -1,9 +1,9 @@
-//! Metrics and probes for other hosts: what [`health::router`](crate::health::router) answers, over TLS, to certificates of
+//! Metrics and probes for other hosts: [`health::router`](crate::health::router), served over TLS, to certificates of
 //! role `scraper`.
 //!
 //! Flow: a process binds `metrics_listen` and spawns `serve`. A terminator has no certificate: the edge node next to it
 //! answers for it, under `/terminator`, with the answers of its loopback listener ([`with_terminator`]).
-//! Invariant: a scraper can read these pages and nothing else, and neither a slow nor a greedy one costs others anything:
+//! Invariant: a scraper can read these pages and nothing else, and a slow or greedy one costs others nothing:
 //! connections and their lives are bounded, and each scraper's requests are paced.
 
 use std::collections::HashMap;
@@ -36,11 +36,11 @@ use crate::mtls::{Acceptor, AcceptorLimits, Tls};
 pub const CONNECTIONS_MAX: usize = 64;
 /// Connections of one scraper.
 pub const CONNECTIONS_PER_SCRAPER_MAX: usize = 8;
-/// Time between two requests of one scraper; what comes sooner waits.
+/// Time between two requests of one scraper; an earlier one waits.
 pub const PACE: Duration = Duration::from_millis(100);
 /// Longest such wait.
 const WAIT_MAX: Duration = PACE.saturating_mul(CONNECTIONS_PER_SCRAPER_MAX as u32);
-/// Longest that the terminator may take for an answer, and the largest one in bytes.
+/// Limits on the terminator's answer: time, and size in bytes.
 const TERMINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 const TERMINATOR_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -100,11 +100,11 @@ impl Pace {
     }
 }
 
-/// Adds a terminator's pages, `/terminator/metrics`, `/terminator/livez` and `/terminator/readyz`, as its `admin_listen` on
+/// Adds `/terminator/metrics`, `/terminator/livez` and `/terminator/readyz`, as a terminator's `admin_listen` on
 /// this machine answers them.
 ///
 /// # Errors
-/// [`AdminError::NotLoopback`]: what travels there is neither encrypted nor authenticated.
+/// [`AdminError::NotLoopback`]: that traffic is neither encrypted nor authenticated.
 pub fn with_terminator(router: Router, address: SocketAddr, net: Arc<dyn Net>) -> Result<Router, AdminError> {
     if !address.ip().is_loopback() {
         return Err(AdminError::NotLoopback { address });
@@ -132,7 +132,7 @@ pub fn with_terminator(router: Router, address: SocketAddr, net: Arc<dyn Net>) -
 async fn fetch(net: &dyn Net, address: SocketAddr, path: &str) -> io::Result<Response> {
     let socket = net.dial(&address.to_string()).await?;
     let (mut client, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    // Its faults are seen by the request.
+    // The request reports its errors.
     let _driven = AbortOnDropHandle::new(tokio::spawn(connection));
     let request = hyper::Request::get(path).header(header::HOST, address.to_string()).body(Body::empty());
     let answer = client.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;

@@ -113,7 +113,7 @@ pub fn init_log(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     LOG.set(writer).map_err(|_| TelemetryError::LogTwice)
 }
 
-/// Writes what is queued, for at most a second. Call it when the process is about to end: later lines are written before
+/// Flushes the queue for at most a second. Call it when the process is about to end: later lines are written before
 /// their callers go on.
 pub fn end_log() {
     if let Some(writer) = LOG.get() {
@@ -122,7 +122,7 @@ pub fn end_log() {
 }
 
 /// Installs the process's metrics recorder and keeps it up until the shutdown. Call it inside a tokio runtime and
-/// before anything takes metric handles: what was taken earlier counts into nothing.
+/// before anything takes metric handles: earlier handles record nothing.
 ///
 /// # Errors
 /// [`TelemetryError::Metrics`].

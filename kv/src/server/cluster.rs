@@ -27,7 +27,7 @@ use crate::state::Outcome;
 /// Longest wait for a new leader after a transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(5);
 
-/// Possible numbers of first voters: one more voter, to an even number, does not tolerate more failures.
+/// Allowed numbers of initial voters: an even number tolerates no additional failure.
 const FIRST_VOTERS: [usize; 3] = [1, 3, 5];
 /// Highest id of the first voters. They are numbered; the ids of all others are log indexes.
 const FIRST_ID_MAX: NodeId = 5;

@@ -1,4 +1,4 @@
-//! Lines over axes as SVG. Colours come from the page, so that a chart follows its light and dark style.
+//! Line charts as SVG. Colours come from the page, so that a chart follows its light and dark style.
 
 use std::fmt::Write as _;
 

@@ -87,7 +87,7 @@ pub enum Inventory {
     /// Reload inventory and schema. Where they differ from machines' keys, the changes are listed and must be
     /// confirmed.
     Reload {
-        /// Accept the files that an earlier reload listed: the word that it printed.
+        /// Accept the files that an earlier reload listed: the code that it printed.
         #[arg(long, value_name = "WORD")]
         confirm: Option<String>,
         /// Only list what would change.
@@ -150,7 +150,7 @@ fn revoked(answer: &Value, dry_run: bool) -> String {
     if [&policies, &certificates, &replaced, &secrets].iter().all(|list| list.is_empty()) {
         return out + "They could open no stored key.\n";
     }
-    // Keys of policies that have ended since were open, too.
+    // Keys of policies that have ended were exposed too.
     if !policies.is_empty() {
         out += &format!("They could open keys under {}:\n", people::count(policies.len() as u64, "policy"));
     }

@@ -1,4 +1,4 @@
-//! Random numbers that a seed repeats: a failing test prints its seed, and the seed is enough to repeat the failure.
+//! Seeded random numbers: a failing test prints its seed, and the seed is enough to repeat the failure.
 //!
 //! Source: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014). Good enough for
 //! varied choices; no secret comes from here.

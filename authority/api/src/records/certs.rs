@@ -99,7 +99,7 @@ pub struct Sent {
     pub policy_by_label: bool,
 }
 
-/// Way to complete a chain, at the service whose interface the facade has; here it changes nothing.
+/// Chain bundling method of the API that the facade imitates; it has no effect here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BundleMethod {
@@ -164,7 +164,7 @@ fn first_version(policy: PolicyRef) -> Vec<PolicyRef> {
     if policy == first { Vec::new() } else { vec![first] }
 }
 
-/// A certificate as format 1 has it.
+/// A certificate in format 1.
 #[derive(Serialize, Deserialize)]
 pub struct FirstCert {
     zone: ZoneId,
@@ -218,7 +218,7 @@ impl First<Cert> for FirstCert {
     }
 }
 
-/// A key pair that waits for its certificate: what its issuer is sent, and the private key under a policy.
+/// A key pair that waits for its certificate: the signing request, and the private key under a policy.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertRequest {
     /// The zone that owns its names.
@@ -327,7 +327,7 @@ fn check_key(
     WrappedSecret::from_bytes(wrapped_key).map(drop).map_err(|error| format!("wrapped key: {error}"))
 }
 
-/// A secret that is no certificate's key, under a policy.
+/// A secret other than a TLS key, under a policy.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     /// The zone that owns it.
@@ -383,7 +383,7 @@ impl Content for Secret {
     }
 }
 
-/// A secret as format 1 has it.
+/// A secret in format 1.
 #[derive(Serialize, Deserialize)]
 pub struct FirstSecret {
     zone: ZoneId,
@@ -457,7 +457,7 @@ impl Content for Sni {
     }
 }
 
-/// The same as format 1 has it: one certificate of each kind of key.
+/// The same in format 1: one certificate of each kind of key.
 #[derive(Serialize, Deserialize)]
 pub struct FirstSni(Sni);
 

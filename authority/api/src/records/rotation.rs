@@ -1,7 +1,7 @@
 //! Operators' intents for keys: the rotation to a new generation, and a temporary restriction of all policies.
 //!
-//! Both are intents. What has to be done follows from the other records, at every moment again: so a process that dies
-//! in the middle leaves nothing to be remembered.
+//! Both are intents. The remaining work is always derived from the other records, so a process that dies
+//! in the middle loses no state.
 
 use cinnabar_daemon::id::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub enum Because {
     Compromised,
 }
 
-/// A rotation: one generation of the system key pair takes the place of another.
+/// A rotation: one generation of the system key pair replaces another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
     /// The new generation.
@@ -83,7 +83,7 @@ impl Content for Rotation {
 pub struct Restriction {
     /// The operator's text.
     pub text: String,
-    /// The same in its one form.
+    /// Its canonical form.
     pub canonical: String,
     /// The same compiled.
     pub compiled: CompiledPolicy,
@@ -105,7 +105,7 @@ impl Content for Restriction {
     }
 }
 
-/// The policy that a restriction narrowed: what a policy goes back to when the restriction is lifted.
+/// The policy that a restriction narrowed; it applies again when the restriction is lifted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Narrowed {
     /// The narrower policy.
@@ -114,7 +114,7 @@ pub struct Narrowed {
     pub by: PolicyIdField,
     /// The customer's text; empty for "everywhere".
     pub text: String,
-    /// The same in its one form.
+    /// Its canonical form.
     pub canonical: String,
     /// The same compiled, without the restriction.
     pub compiled: CompiledPolicy,

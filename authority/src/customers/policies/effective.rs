@@ -17,7 +17,7 @@ use cinnabar_daemon::ClusterId;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 
-/// Digits of the own policy's id in the condition that names it: enough that nobody can find two policies with the same
+/// Digits of the customer's policy id in that condition: enough that nobody can find two policies with the same
 /// ones.
 const NAMED_DIGITS: usize = 32;
 

@@ -60,7 +60,7 @@ impl Tls {
         }))
     }
 
-    /// One connection to `host:port`, as [`Tls::channel`] makes them. In TLS 1.3 the server judges our certificate
+    /// One connection to `host:port`, as [`Tls::channel`] makes them. In TLS 1.3 the server checks our certificate
     /// after this returns: its refusal is the first read's error.
     ///
     /// # Errors

@@ -53,7 +53,7 @@ pub enum TlsError {
         /// The problem.
         source: AuthorityError,
     },
-    /// The trust file holds an authority that this process does not believe: see [`AuthoritiesCheck`](super::AuthoritiesCheck).
+    /// The trust file holds an authority that this process rejects: see [`AuthoritiesCheck`](super::AuthoritiesCheck).
     #[error("{}: {problem}", path.display())]
     NotBelieved {
         /// The trust file.
@@ -72,7 +72,7 @@ pub enum TlsError {
         /// The trust file.
         ca: PathBuf,
     },
-    /// Our own certificate has ended, or is not valid yet.
+    /// Our own certificate has expired or isn't valid yet.
     #[error("{}: {}. If this clock is wrong, set it; if not, {mend}", path.display(), text(source))]
     Untimely {
         /// The file.
@@ -98,7 +98,7 @@ pub enum TlsError {
         /// The identity in the new certificate.
         actual: Identity,
     },
-    /// rustls refused a configuration or a signature. We are broken.
+    /// rustls refused a configuration or a signature. A bug of ours.
     #[error("TLS library: {0}")]
     Library(#[from] rustls::Error),
 }

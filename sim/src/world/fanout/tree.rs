@@ -1,7 +1,7 @@
 //! Changes on their way through relays: each node sends frames by the store's own rule, to one downstream after the
 //! other.
 //!
-//! Machines are no separate nodes here: those that follow the same relay from the same place differ only by their turn.
+//! Machines are not separate nodes: those that follow the same relay from the same place differ only by their turn.
 //! Invariant: every machine gets every measured change once, and in the order of the log.
 
 use cinnabar_kv::limits::{
