@@ -16,16 +16,16 @@ TARGET ?= policy public_key system_secret_key attribute_key ciphertext changed_c
 CUTS ?= 200
 SEED ?=
 
-# Least kills, kills of the leader and judged operations of `make storm`, and how often each break of the network and each
+# Minimum kills, leader kills and checked operations of `make storm`, and how often each partition and each
 # rolling restart is made there; SEED repeats a run.
 KILLS ?= 100
 LEADER_KILLS ?= 20
 OPERATIONS ?= 100000
 ROUNDS ?= 5
 ROLLS ?= 3
-# Certificates that it renews by a newer authority, beside an edge node of the version before.
+# Certificates that it renews with a newer authority and an edge node of the previous version.
 RENEWALS ?= 5000
-# Seconds of each attack of `make siege`, and of the quiet time before it; ATTACK=TEXT runs only those whose names hold it.
+# Seconds of each attack of `make siege`, and of the quiet time before it; ATTACK=TEXT selects attacks by name.
 SECONDS_EACH ?= 20
 STORM = $(if $(SEED),SEED=$(SEED)) KILLS=$(KILLS) LEADER_KILLS=$(LEADER_KILLS) OPERATIONS=$(OPERATIONS) ROUNDS=$(ROUNDS) ROLLS=$(ROLLS)
 # One after the other, so that each has the machine for itself.
@@ -33,7 +33,7 @@ STORM_ARGS = --nocapture --test-threads 1
 # Always the whole workspace, as in `make test`: with fewer packages cargo picks other features and builds all again.
 CLUSTER = $(CARGO) test --workspace --locked --test cluster --
 
-# Histories of `make sim`, or its seconds; SEED is its first seed, BIN the simulator that is there already.
+# Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim) faults
@@ -43,18 +43,18 @@ SIM = $(or $(BIN),target/debug/cinnabar-sim) faults
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
 
-setup: ## install what is missing, without root; safe to repeat
+setup: ## install missing tools, without root; safe to repeat
 	@scripts/setup $(SETUP_ARGS)
 
 # The demonstrations need a compiler only, and the tests no tool that setup may have to compile.
 demo demo-abe: SETUP_ARGS := --build
 test: SETUP_ARGS := --quick
 
-demo: $(if $(BIN),,setup) ## the main job, live, on loopback; CHECK=1 ends it again and fails if anything was not as it should be; BIN=FILE with this binary
+demo: $(if $(BIN),,setup) ## run the whole system on loopback; CHECK=1 checks and stops it; BIN=FILE to run
 	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority --package cinnabar-kit)
 	@$(or $(BIN),target/release/cinnabar) demo up $(if $(CHECK),--check)
 
-demo-down: ## end the demonstration, by the process ids that it wrote down; BIN=FILE as for demo
+demo-down: ## stop the demo by its recorded process ids; BIN=FILE as for demo
 	@$(or $(BIN),target/release/cinnabar) demo down
 
 demo-abe: setup ## only the encryption: a policy, a machine that may open and one that may not
@@ -64,7 +64,7 @@ demo-abe: setup ## only the encryption: a policy, a machine that may open and on
 test: setup ## all tests
 	$(CARGO) test --workspace --locked
 
-test-planted: ## plant each known defect and see that the attack tests turn red
+test-planted: ## plant each known defect and check that the attack tests fail
 	@scripts/test-planted
 
 constant-time: ## count instructions with different secrets, and find branches on them (needs valgrind)
@@ -75,7 +75,7 @@ e2e: ## only the tests that run the real binary
 
 verify: fmt-check lint docs deny tidy ## formatting, lints, docs, dependencies, tidiness; never writes to the tree
 
-fmt-check: ## is the formatting right?
+fmt-check: ## check the formatting
 	$(CARGO) fmt --all --check
 
 lint: ## clippy, a warning is an error
@@ -84,11 +84,11 @@ lint: ## clippy, a warning is an error
 docs: ## build the documentation; a warning is an error
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --locked
 
-deny: ## licences, sources and who may use what
+deny: ## licences, sources and banned dependencies
 	@command -v cargo-deny >/dev/null || { echo "cargo-deny is missing: run make setup"; exit 1; }
 	$(CARGO) deny --offline --locked check bans licenses sources
 
-tidy: ## what compilers and linters do not check
+tidy: ## project rules that compilers and linters do not check
 	$(CARGO) test --workspace --locked --test tidy
 
 advisories: ## compare the lock file with the public advisory database (needs the network)
@@ -98,20 +98,20 @@ fix: ## apply lints' suggestions and format
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
-bench: ## figures with processor and commit, then criterion's
+bench: ## benchmark the encryption: a summary, then criterion
 	$(CARGO) run --release --locked -- abe bench
 	$(CARGO) bench --locked -p cinnabar-abe
 
-bench-kv: ## the store beside its peers; make bench-kv ARGS="--quick --parts puts"
+bench-kv: ## compare the store with etcd and Redis; make bench-kv ARGS="--quick --parts puts"
 	@scripts/bench-kv $(ARGS)
 
-bench-authority: ## the authority as full as a large network's; make bench-authority ARGS="--quick"
+bench-authority: ## the authority with a large network's data; make bench-authority ARGS="--quick"
 	@scripts/bench-authority $(ARGS)
 
 bench-edge: ## signatures and handshakes of the edge node; make bench-edge ARGS="--quick --parts sign,stream"
 	@scripts/bench-edge $(ARGS)
 
-bench-rotate: ## the keys of a network are replaced while visitors come; make bench-rotate ARGS="--quick"
+bench-rotate: ## key rotation under visitor load; make bench-rotate ARGS="--quick"
 	@scripts/bench-rotate $(ARGS)
 
 fuzz: setup ## fuzz every decoder: make fuzz SECS=30 TARGET="policy ciphertext"
@@ -120,7 +120,7 @@ fuzz: setup ## fuzz every decoder: make fuzz SECS=30 TARGET="policy ciphertext"
 powercut: ## cut the power of a whole store, again and again: make powercut CUTS=200 (needs root)
 	@scripts/powercut $(CUTS) $(SEED)
 
-storm: ## kills, partitions, snapshots and full disks under judged load: make storm KILLS=100 (wants root)
+storm: ## kills, partitions, snapshots and full disks under checked load: make storm KILLS=100 (best as root)
 	$(CARGO) test --workspace --locked --no-run
 	$(STORM) $(CLUSTER) $(STORM_ARGS) disk_full partition rolling snapshot storm
 	$(STORM) WIRING=mesh $(CLUSTER) $(STORM_ARGS) partition
@@ -136,7 +136,7 @@ sim-planted: ## plant defects under the simulator and see that it finds each aga
 	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
 	$(SIM) --every-defect --seconds 300
 
-siege: ## honest users while one attacker after the other tries to stop them: make siege ATTACK=silent (a quiet machine)
+siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent (a quiet machine)
 	$(CARGO) test --workspace --locked --no-run
 	SIEGE=$(SECONDS_EACH) ATTACK="$(ATTACK)" $(CLUSTER) $(STORM_ARGS) siege
 

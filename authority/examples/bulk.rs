@@ -43,7 +43,7 @@ const POLICIES_PER_WRITE: usize = 100;
 const WRITES: usize = 4;
 /// Longest that one write may take.
 const WRITE_MAX: Duration = Duration::from_secs(60);
-/// Data centres that further policies name beside the first one.
+/// Data centres that further policies name after the first one.
 const DIGITS_MAX: usize = 10;
 /// The first policies that certificates are under, in turn. Further ones name data centres.
 const POLICIES: [&str; 5] =
@@ -60,7 +60,7 @@ struct Args {
     /// Data centres and machines.
     #[arg(long)]
     inventory: PathBuf,
-    /// Path of the authority's certificate and key without their endings; `ca.pem` lies beside them.
+    /// Path of the authority's certificate and key without their endings; `ca.pem` is next to them.
     #[arg(long)]
     tls: PathBuf,
     /// The store.

@@ -1,5 +1,5 @@
 //! Restart of an edge node with many certificates and policies in its store: the time until it is ready, and the time
-//! from then until the first handshake with one of its own keys.
+//! from then until the first handshake with a key that it holds.
 
 use std::sync::Arc;
 use std::time::Duration;

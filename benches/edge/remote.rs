@@ -215,7 +215,7 @@ async fn mixed(plan: &Plan, material: &Material, near: &Node) -> Fallible<Vec<Va
         [("P-256", "local-p256.example", "far-p256.example"), ("RSA-2048", "local-rsa.example", "far-rsa.example")]
     {
         let (local, far) = (customer(material, local)?, customer(material, far)?);
-        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        let (mut alone, mut with_remote) = (Vec::new(), Vec::new());
         for _ in 0..plan.repeats {
             // The same number of requests: all of them local, or half of them far.
             let all = steady(&client, local, MIXED_PER_SECOND * 2.0, plan.length).await?;
@@ -230,10 +230,10 @@ async fn mixed(plan: &Plan, material: &Material, near: &Node) -> Fallible<Vec<Va
             alone.push(row("local, all local", &all));
             let mut mixed = row("local, half 175 ms away", &half);
             mixed["ratio"] = (number(&mixed["p99_ms"]) / ms(&all.times, 0.99)).into();
-            beside.push(mixed);
+            with_remote.push(mixed);
         }
         rows.push(median_of(&alone));
-        let mut row = median_of(&beside);
+        let mut row = median_of(&with_remote);
         row["ratio"] = hundredths(number(&row["ratio"])).into();
         require(&mut row, "ratio", SLOWDOWN);
         rows.push(row);

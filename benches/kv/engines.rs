@@ -181,16 +181,16 @@ pub fn measure(plan: &Plan) -> Fallible<Rows> {
     }
     let mut reads = vec![store.read_for(keys, 1, length, &what("none"))?];
     let stop = AtomicBool::new(false);
-    let (beside, written) = std::thread::scope(|scope| {
+    let (under_writes, written) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| store.write_steadily(keys, per_second, &stop));
-        let beside = store.read_for(keys, 2, length, &what(&format!("{per_second} writes/s")));
+        let under_writes = store.read_for(keys, 2, length, &what(&format!("{per_second} writes/s")));
         stop.store(true, Ordering::Relaxed);
-        (beside, writer.join())
+        (under_writes, writer.join())
     });
-    let mut beside = beside?;
+    let mut under_writes = under_writes?;
     let written = written.map_err(|_| "the writer ended")??;
-    beside["writes_per_second"] = (written as f64 / length.as_secs_f64()).round().into();
-    reads.push(beside);
+    under_writes["writes_per_second"] = (written as f64 / length.as_secs_f64()).round().into();
+    reads.push(under_writes);
     drop(store);
     let start = Instant::now();
     let store = Store::open(kind, folder, cache_bytes)?;

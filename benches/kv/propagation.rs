@@ -62,14 +62,14 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
         chain.push(name);
     }
     let other = cluster.names_of(true).into_iter().find(|name| *name != leader).ok_or("one voter")?;
-    cluster.add_replica("beside", &[&other]);
+    cluster.add_replica("sibling", &[&other]);
     let index = write(&client, put(1)?).await?;
     for name in cluster.names_of(false) {
         cluster.reach(&name, index, FOLLOW_MAX).await;
     }
     let mut watched: Vec<(String, &str)> =
         (1..=LEVELS).map(|level| (format!("{level} below the leader"), chain[level].as_str())).collect();
-    watched.push(("1 below a follower".to_owned(), "beside"));
+    watched.push(("1 below a follower".to_owned(), "sibling"));
     let disk = folder.join("disk");
     let mut rows = vec![tokio::task::spawn_blocking(move || disk_alone(&disk)).await??];
     rows.extend(round(plan, &cluster, &client, &watched, 1).await?);

@@ -48,7 +48,7 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
             let question = json!({ "do": "reads", "keys": world.keys, "seed": rate + 1, "ms": ms, "what": what });
             let reads = helper.ask(question);
             let mut row =
-                if rate > 0 { beside(plan, world, &writers, reads, helper.id()).await? } else { reads.await? };
+                if rate > 0 { under_writes(plan, world, &writers, reads, helper.id()).await? } else { reads.await? };
             if rate == 0 && bytes == CACHE_BYTES_DEFAULT {
                 require(&mut row, "p50_us", P50_US_MAX);
             } else if rate > 0 {
@@ -65,7 +65,7 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
 }
 
 /// Reads while the cluster receives writes.
-async fn beside(
+async fn under_writes(
     plan: &Plan,
     world: &World,
     writers: &[Client],

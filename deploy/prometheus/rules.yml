@@ -50,7 +50,7 @@ groups:
           action: Make room under `data_dir`. It goes on by itself.
 
       - alert: CinnabarDiskFilling
-        # Of the store's own growth alone: a node exporter knows the disk, and its alert belongs beside this one.
+        # Covers only the store's growth: add a node exporter's alert for the whole disk.
         expr: >
           predict_linear(cinnabar_store_size_bytes[6h], 4 * 86400) > 2 * cinnabar_store_size_bytes
           and cinnabar_store_size_bytes > 1e9

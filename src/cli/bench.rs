@@ -1,6 +1,6 @@
 //! `cinnabar kv bench`: speed of a running cluster, measured by its own clients.
 //!
-//! The comparison with other systems, which starts processes of its own, is `make bench-kv` (`benches/kv`).
+//! The comparison with other systems, which starts other processes, is `make bench-kv` (`benches/kv`).
 
 mod load;
 

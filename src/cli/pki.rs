@@ -125,8 +125,8 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
             }
             issued.write(&certificate, &key, force).map_err(failed)?;
             // A folder with everything that a process needs can be handed over as it is.
-            let beside = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
-            if let Some(path) = beside {
+            let ca_file = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
+            if let Some(path) = ca_file {
                 file::write_synced(&path, authority.certificate_pem().as_bytes(), file::PUBLIC, false)
                     .map_err(|error| CliError::file(&path, error))?;
             }

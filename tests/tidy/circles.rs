@@ -89,7 +89,7 @@ fn read(folder: &str) -> BTreeMap<Module, Names> {
     files
 }
 
-/// Which part of a folder uses which others, by the folder.
+/// Dependencies between the parts of each folder.
 fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> {
     let mut arrows: BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for (from, names) in files {

@@ -208,7 +208,7 @@ impl Healer {
     /// New record for a machine whose record is lost.
     fn newcomer(&self, directory: &Directory, id: &MachineId) -> Option<Machine> {
         let (cluster, inventory) = (directory.verifier().cluster(), self.inventory.load());
-        World { cluster, directory, inventory: &inventory }.enrolled_anew(id)
+        World { cluster, directory, inventory: &inventory }.enrolled_again(id)
     }
 
     /// Plans the replacement of a missing record; returns true if its content is restored.

@@ -142,7 +142,7 @@ impl<'a> World<'a> {
 
     /// New record for an enrolled machine whose record is lost: it contains the attributes of the inventory as the
     /// issued ones. None for a revoked or unknown machine.
-    pub fn enrolled_anew(self, id: &MachineId) -> Option<Machine> {
+    pub fn enrolled_again(self, id: &MachineId) -> Option<Machine> {
         let mut record = self.newcomer(id).ok()?;
         if let (true, Ok(attributes)) = (record.issued.is_empty(), self.pairs(id)) {
             let in_use = self.directory.systems().values().filter(|system| system.state != State::Destroyed);

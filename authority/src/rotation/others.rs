@@ -111,8 +111,8 @@ impl Others {
         is_deciding: bool,
         now: Instant,
     ) -> Result<(), ClientError> {
-        let is_told = |(told, at, _): &(Tally, Instant, u64)| *told == own && now.duration_since(*at) < TOLD_EVERY;
-        let told = self.state.lock().told.filter(|told| !is_deciding && is_told(told));
+        let is_published = |(told, at, _): &(Tally, Instant, u64)| *told == own && now.duration_since(*at) < TOLD_EVERY;
+        let told = self.state.lock().told.filter(|told| !is_deciding && is_published(told));
         let told = match told {
             Some(told) => told,
             None => {

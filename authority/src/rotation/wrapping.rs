@@ -34,7 +34,7 @@ use self::records::{Exchange, Rewrapped};
 use crate::audit::acts::tell;
 use crate::customers::policies::effective::{Effective, Own};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
-use crate::customers::policies::key::{NewKey, Next, rest_on_laws};
+use crate::customers::policies::key::{NewKey, Next, rest_on_rules};
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -258,7 +258,7 @@ impl Wrapping {
                 key.put(&mut plan);
             }
             if !plan.is_empty() {
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -354,7 +354,7 @@ impl Wrapping {
             }
             if !plan.is_empty() {
                 plan.rest_on(to.key());
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });

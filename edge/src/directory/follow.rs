@@ -149,7 +149,8 @@ impl Directory {
                     // These may be changes of another copy that has just replaced this one.
                     After::Changes { .. } if !Arc::ptr_eq(&self.shared.local.state(), &current) => {}
                     After::Changes { changes, .. }
-                        if changes.iter().any(|entry| history::is_told(entry)) && self.begun(&current).is_some() =>
+                        if changes.iter().any(|entry| history::records_restore(entry))
+                            && self.begun(&current).is_some() =>
                     {
                         place.read = false;
                     }

@@ -65,7 +65,7 @@ pub(super) fn check(history: Option<KeptHistory>, time_ms: u64, mod_index: u64) 
 }
 
 /// Does an entry write the record of a restore?
-pub(super) fn is_told(entry: &Changes) -> bool {
+pub(super) fn records_restore(entry: &Changes) -> bool {
     entry.changes.iter().any(|change| change.key == Kind::History.prefix())
 }
 

@@ -1,6 +1,6 @@
 //! Requests for signatures, from this machine's services and from peers.
 //!
-//! Flow: [`SignService`] identifies the caller by the connection. Each request of a stream is a task of its own and
+//! Flow: [`SignService`] identifies the caller by the connection. Each request of a stream is a separate task and
 //! answers when it is finished. A request of a local service goes to the signer or, if this machine does not hold the
 //! key, to the router. A peer's request goes to the signer or is refused. Order of the checks for a peer: its identity,
 //! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the rates of zone

@@ -4,7 +4,7 @@
 //! Flow: [`S2n`] builds a connection that has only the client-hello callback ([`crate::resolver`]). This callback sets
 //! the configuration for the server name, whose private-key callback ([`crate::private_key`]) requests the signature.
 //! Invariant: a handshake has one deadline, and a permit that newer handshakes can revoke. A suspicious connection
-//! stays open for the library's delay, under a limit of its own that is separate from the handshakes, or is closed at
+//! stays open for the library's delay, under a limit that is separate from the handshakes, or is closed at
 //! once.
 //!
 //! The library has no call to send our own alert. Decisions that depend only on the client hello are made before the

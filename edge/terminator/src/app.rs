@@ -36,7 +36,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
     let env = Env::system();
     let mut listeners = Vec::new();
     {
-        // This runtime has no thread of its own and is dropped before the change of the user.
+        // This runtime starts no thread and is dropped before the change of the user.
         let early = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let _inside = early.enter();
         for listener in listen(&conf)? {

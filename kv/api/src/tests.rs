@@ -202,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn a_signed_checkpoint_round_trips_and_its_mutations_do_not(signed in any_signed(), at: prop::sample::Index, byte: u8) {
+    fn a_checkpoint_round_trips_and_its_mutations_do_not(signed in any_signed(), at: prop::sample::Index, byte: u8) {
         prop_assert_eq!(&SignedCheckpoint::decode(&signed.encode()).unwrap(), &signed);
         attack(&signed.encode(), at, byte, SignedCheckpoint::decode, SignedCheckpoint::encode);
         let body = |bytes: &[u8]| SignedCheckpoint { body: bytes.to_vec().into(), ..signed.clone() }.decode_body();

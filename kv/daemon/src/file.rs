@@ -92,7 +92,7 @@ pub fn read_secret(mut file: File, bytes_max: usize) -> io::Result<Zeroizing<Vec
 /// [`io::ErrorKind::AlreadyExists`] when the file exists and `force` is not set; otherwise the operating system's
 /// error. After an error the old content is still in place.
 pub fn write_synced(path: &Path, bytes: &[u8], mode: u32, force: bool) -> io::Result<()> {
-    let temporary = temporary_beside(path)?;
+    let temporary = temporary_sibling(path)?;
     // A file that a crashed run left behind: no other process writes under our process id.
     remove_if_there(&temporary)?;
     let written = write_and_place(&temporary, path, bytes, mode, force);
@@ -136,7 +136,7 @@ fn write_and_place(temporary: &Path, path: &Path, bytes: &[u8], mode: u32, force
     if force { fs::rename(temporary, path) } else { fs::hard_link(temporary, path) }
 }
 
-fn temporary_beside(path: &Path) -> io::Result<PathBuf> {
+fn temporary_sibling(path: &Path) -> io::Result<PathBuf> {
     let name = path.file_name().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file name"))?;
     Ok(folder(path).join(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id())))
 }

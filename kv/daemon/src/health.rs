@@ -209,7 +209,7 @@ impl Report {
     }
 }
 
-/// `/livez`, `/readyz`, `/readyz/<name>`, `/metrics`; a process may merge routes of its own.
+/// `/livez`, `/readyz`, `/readyz/<name>`, `/metrics`; a process may merge further routes.
 pub fn router(health: Health, metrics: PrometheusHandle) -> Router {
     let page = move || async move {
         // Rendering walks every metric: not on a thread that carries requests.

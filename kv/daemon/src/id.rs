@@ -30,7 +30,7 @@ pub enum IdError {
     /// Empty or too long.
     #[error("{what} is {actual} bytes long, allowed are 1 to {max}")]
     Length {
-        /// Which part.
+        /// The part.
         what: &'static str,
         /// Its length in bytes.
         actual: usize,
@@ -40,7 +40,7 @@ pub enum IdError {
     /// A character outside the alphabet, or a separator where none may stand.
     #[error("{what} at byte {at}: {problem}")]
     Character {
-        /// Which part.
+        /// The part.
         what: &'static str,
         /// Offset in bytes from the start of that part.
         at: usize,

@@ -228,7 +228,7 @@ impl CertificateAuthority {
         &self.cluster
     }
 
-    /// Last second of its own certificate, in seconds since 1970: no leaf can outlast it.
+    /// Last second of the CA certificate, in seconds since 1970: no leaf can outlast it.
     #[must_use]
     pub fn not_after_s(&self) -> u64 {
         self.not_after_s

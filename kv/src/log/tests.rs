@@ -1,6 +1,6 @@
 //! Attacks on the log: torn tails, flipped bytes, crashes between steps, failing syncs, concurrent readers.
 
-mod beside;
+mod concurrent;
 mod damage;
 
 use std::fs;

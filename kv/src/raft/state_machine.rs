@@ -142,7 +142,7 @@ impl StateMachine {
     fn chained(&self, entries: &[openraft::alias::EntryOf<Types>]) -> io::Result<Vec<LogEntry>> {
         #[cfg(test)]
         if self.holes {
-            return Ok(self.chained_anew(entries));
+            return Ok(self.rechained(entries));
         }
         let first = entries.first().map_or(0, |entry| to_index(entry.log_id.index));
         let mut chained = Vec::with_capacity(entries.len());
@@ -162,7 +162,7 @@ impl StateMachine {
 
     /// Chains entries that are in no log.
     #[cfg(test)]
-    fn chained_anew(&self, entries: &[openraft::alias::EntryOf<Types>]) -> Vec<LogEntry> {
+    fn rechained(&self, entries: &[openraft::alias::EntryOf<Types>]) -> Vec<LogEntry> {
         let mut before = self.local.point().applied;
         let mut chained = Vec::new();
         for entry in entries {

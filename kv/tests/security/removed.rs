@@ -113,7 +113,7 @@ async fn a_removed_voter_writes_nothing_and_changes_no_member() {
     let votes = RaftClient::new(outsider::channel(&leader.address, Some(&certificate)));
     let vote = addressed(Body::default(), voter_of(leader).id(), &leader.store_id());
     assert_eq!(votes.clone().vote(vote).await.unwrap_err().code(), Code::InvalidArgument);
-    // A client that asks the removed voter is told to ask another one.
+    // The removed voter refers clients to another one.
     let lost =
         pki.kv(Role::Authority, &removed.address).write(WriteRequest::from(deletion(3, "sni/a"))).await.unwrap_err();
     assert_eq!(lost.code(), Code::Unavailable, "{lost:?}");

@@ -117,7 +117,7 @@ struct Size {
 /// Free bytes of a disk that fills up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Free {
-    /// When the disk began to fill up.
+    /// Time at which the disk began to fill up.
     pub first: u64,
     /// Now.
     pub now: u64,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Digits of a measured time that are kept.
 const DIGITS: u8 = 3;
-/// Longest time that is told apart from a longer one, in nanoseconds: ten minutes.
+/// Longest time that the histogram resolves, in nanoseconds: ten minutes.
 const NANOSECONDS_MAX: u64 = 600_000_000_000;
 
 /// An empty histogram of nanoseconds.

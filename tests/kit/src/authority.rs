@@ -123,7 +123,7 @@ impl Rig {
 
     /// Creates the authority's keys and its configuration; starts nothing.
     pub fn prepared_with(cluster: Cluster, setup: &Setup<'_>) -> Self {
-        let folder = cluster.folder().beside();
+        let folder = cluster.folder().sibling();
         let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
         write("passphrase", PASSPHRASE);
         fs::set_permissions(folder.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -340,7 +340,7 @@ impl Rig {
         http::get(self.admin, path).unwrap()
     }
 
-    /// Runs one of its own commands over its folder; returns the JSON output.
+    /// Runs one of its commands on its folder; returns the JSON output.
     pub fn command(&self, args: &[&str]) -> Result<Json, Failed> {
         let mut command = Command::new(built("cinnabar-authority"));
         command.args(args).arg("--dir").arg(self.folder.join("data")).args(["-o", "json"]);

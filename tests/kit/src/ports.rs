@@ -90,7 +90,7 @@ impl Folder {
     }
 
     /// A folder for another part of the same system: next to this one, or this one if it always stays.
-    pub fn beside(&self) -> Self {
+    pub fn sibling(&self) -> Self {
         match &self.temporary {
             Some(_) => Self::within(self.path.parent().expect("it was made in a folder")),
             None => Self::at(&self.path),

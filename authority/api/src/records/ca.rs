@@ -75,7 +75,7 @@ impl CaChange {
     pub fn check_follows(&self, before: &Self) -> Result<(), String> {
         let authorities = |change: &Self| (change.next.clone(), change.last.clone(), change.link.clone());
         let (step, step_before) = (self.step(), before.step());
-        // Which CA is valid is for the processes to judge: after a restore, the store may not know of the last change.
+        // The processes decide which CA is valid: after a restore, the store may not know of the last change.
         let problem = match self.started_ms.cmp(&before.started_ms) {
             // No honest authority writes a change from the future, and no process follows it.
             Ordering::Less if before.started_ms - self.started_ms > CHANGE_AHEAD_MS_MAX => return Ok(()),

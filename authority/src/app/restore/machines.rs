@@ -39,7 +39,7 @@ pub fn missing(world: World<'_>, acts: &Acts) -> Missing {
         let had: Vec<Issued> =
             had.into_iter().map(|(generation, attributes)| Issued { generation, attributes }).collect();
         // A machine that was revoked or has left the inventory gets no new record: the old one stays as it is.
-        let mut record = world.enrolled_anew(id);
+        let mut record = world.enrolled_again(id);
         if let Some(record) = record.as_mut().filter(|_| acts.issued.contains_key(id)) {
             record.issued = had.iter().filter(|issued| is_in_use(&issued.generation)).cloned().collect();
         }

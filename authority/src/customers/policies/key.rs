@@ -101,13 +101,13 @@ impl PolicyKey {
             new.put(plan);
             &new.record
         };
-        rest_on_laws(directory, plan);
+        rest_on_rules(directory, plan);
         Ok(Some(record.clone()))
     }
 }
 
 /// Adds the conditions that the restriction and the set of generations are still those of the directory.
-pub fn rest_on_laws(directory: &Directory, plan: &mut Plan) {
+pub fn rest_on_rules(directory: &Directory, plan: &mut Plan) {
     plan.rest_on(RecordKey::Restriction);
     for system in directory.encrypting_generations() {
         plan.rest_on(RecordKey::System(system.generation));

@@ -182,8 +182,8 @@ impl Sharing {
         let pages = machines.chunks(MACHINES_PER_PAGE).enumerate();
         let pages: Written =
             pages.map(|(n, page)| (format!("{}/{n}", self.name), (0, codec::encode(FORMAT, &page).into()))).collect();
-        let is_told = |name: &str, value: &Bytes| written.get(name).is_some_and(|(_, told)| told == value);
-        let changed = pages.iter().filter(|(name, (_, value))| !is_told(name, value));
+        let is_written = |name: &str, value: &Bytes| written.get(name).is_some_and(|(_, told)| told == value);
+        let changed = pages.iter().filter(|(name, (_, value))| !is_written(name, value));
         let mut ops: Vec<Op> =
             changed.map(|(name, (_, value))| Op::Put { key: key(name), value: value.clone() }).collect();
         let is_left = |name: &&String| name.split_once('/').is_some_and(|(process, _)| process == self.name);

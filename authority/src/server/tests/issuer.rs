@@ -19,12 +19,12 @@ async fn a_policy_key_is_opened_while_unsealed_and_after_it_is_audited() {
         let policy = *directory.uses().policies().next().unwrap();
         (policy, directory.policy(&policy).unwrap().record.clone())
     };
-    let is_told = || std::fs::read_to_string(world.audit_file()).unwrap().contains("open policy key");
+    let is_audited = || std::fs::read_to_string(world.audit_file()).unwrap().contains("open policy key");
     assert_eq!(world.issuer.policy_key(&policy, "a test").await.unwrap_err().code(), Code::Sealed);
-    assert!(!is_told());
+    assert!(!is_audited());
     world.unseal();
     let opened = world.issuer.policy_key(&policy, "a test").await.unwrap();
-    assert!(*opened.public_key().as_bytes() == record.public_key && is_told());
+    assert!(*opened.public_key().as_bytes() == record.public_key && is_audited());
 
     // Signed by mistake: the private half of another key, under the same policy and version.
     let random = &mut generator(&SystemRng).unwrap();

@@ -68,7 +68,7 @@ impl SignService {
         }
     }
 
-    /// Reads a stream's requests; each is a task of its own. If the answers fill the queue because the caller does not
+    /// Reads a stream's requests; each is a separate task. If the answers fill the queue because the caller does not
     /// read them, no more requests are read. `unread` is notified when an answer has waited too long.
     async fn read(
         self: Arc<Self>,

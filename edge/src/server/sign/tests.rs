@@ -188,7 +188,7 @@ async fn a_peers_request_is_never_forwarded() {
     }
     middle.records.set_holders(&[&holder]);
     let request = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
-    // A request of its own service is forwarded to the holder; a peer's request is not.
+    // A request of a local service is forwarded to the holder; a peer's request is not.
     let signature = middle.local().sign(request.clone()).await.unwrap();
     assert!(signature.remote && signature.machine == "iad-1" && signature.data_center == "iad");
     verify_ec(&cluster, &signature);

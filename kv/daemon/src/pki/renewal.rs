@@ -44,7 +44,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Names beside those that every certificate of the role has.
+/// Names beyond those that every certificate of the role has.
 fn names(certificate: &X509Certificate<'_>, identity: &Identity) -> Vec<San> {
     let Ok(Some(found)) = certificate.subject_alternative_name() else { return Vec::new() };
     let of_the_role = identity.server_name();

@@ -151,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes when it is told to.
+    /// Writes only on a signal.
     struct Stalling {
         go_on: mpsc::Receiver<()>,
         written: Arc<Mutex<Vec<u8>>>,

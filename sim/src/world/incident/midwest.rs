@@ -176,7 +176,7 @@ fn ways(gone: usize) -> Vec<(String, Way)> {
 /// Computes every pool, then the effect of the list.
 pub fn run(args: &Args, seed: u64) -> Report {
     let gone = usize::from(args.gone);
-    let by_law = args.rate() * args.mean_s(gone);
+    let predicted = args.rate() * args.mean_s(gone);
     let runs: Vec<(String, Seen)> =
         ways(gone).into_iter().map(|(name, way)| (name, run_one(args, way, seed))).collect();
     let row = |(name, seen): &(String, Seen)| {
@@ -209,7 +209,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         answer: vec![
             format!(
                 "By Little's law {} workers are busy: {} a second x {}. More workers than that wait for nothing.",
-                number(by_law),
+                number(predicted),
                 number(args.rate()),
                 time(args.mean_s(gone))
             ),
@@ -260,10 +260,18 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
         for (line, seen) in lines.iter_mut().zip(&seen) {
             line.points.push((100.0 * gone as f64 / LISTED as f64, seen.times.at(0.99)));
         }
-        let by_law = number(args.rate() * args.mean_s(gone));
+        let predicted = number(args.rate() * args.mean_s(gone));
         let gave_up = percent(seen[0].gave_up);
         let [few, many, left_alone] = seen.map(|seen| time(seen.times.at(0.99)));
-        rows.push(vec![format!("{gone} of {LISTED}"), time(args.mean_s(gone)), by_law, few, gave_up, many, left_alone]);
+        rows.push(vec![
+            format!("{gone} of {LISTED}"),
+            time(args.mean_s(gone)),
+            predicted,
+            few,
+            gave_up,
+            many,
+            left_alone,
+        ]);
     }
     let columns = [
         "gone",
@@ -295,8 +303,8 @@ mod tests {
     fn littles_law_counts_the_busy_workers() {
         for gone in [0, 1, 10] {
             let busy = run_one(&ARGS, Way { gone, workers: usize::MAX, ejects: false }, 1).busy;
-            let by_law = ARGS.rate() * ARGS.mean_s(gone);
-            assert!((busy / by_law - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {by_law} by the law");
+            let predicted = ARGS.rate() * ARGS.mean_s(gone);
+            assert!((busy / predicted - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {predicted} by the law");
         }
     }
 }

@@ -57,7 +57,7 @@ fn a_read_continues_from_the_files_into_queued_entries() {
 #[derive(Default)]
 struct Floor(StdMutex<(u64, u64)>);
 
-fn read_beside_the_writer(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
+fn read_during_writes(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
     let mut reads = 0;
     let mut at = 1;
     while !stop.load(Ordering::SeqCst) {
@@ -95,7 +95,7 @@ fn readers_during_truncations_and_purges_never_see_a_wrong_entry() {
     let (floor, stop) = (Floor::default(), AtomicBool::new(false));
     append(&log, 1..=60, 1);
     std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..3).map(|_| scope.spawn(|| read_beside_the_writer(&log, &floor, &stop))).collect();
+        let readers: Vec<_> = (0..3).map(|_| scope.spawn(|| read_during_writes(&log, &floor, &stop))).collect();
         for term in 2..400 {
             let last = log.last().index;
             let after = last - term * 13 % 35;

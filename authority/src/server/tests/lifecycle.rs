@@ -182,7 +182,7 @@ async fn zones_do_not_overlap_and_end_only_when_empty() {
     assert_eq!(zones("PATCH", "/shop", json!({ "domains": ["b.example"] })).await.code(), "zone-in-use");
     ok(&zones("PATCH", "/shop", json!({ "domains": ["www.shop.example", "b.example"] })).await, 200);
     // The new domain would cover the zone's own domain, but also one of another zone.
-    ok(&zones("POST", "", json!({ "id": "beside", "domains": ["zz.shop.example"] })).await, 201);
+    ok(&zones("POST", "", json!({ "id": "nearby", "domains": ["zz.shop.example"] })).await, 201);
     assert_eq!(zones("PATCH", "/shop", json!({ "domains": ["shop.example"] })).await.code(), "zone-overlap");
     let limited = ok(&zones("PATCH", "/shop", json!({ "limits": { "keys_max": 1 } })).await, 200);
     assert_eq!((&limited["limits"]["keys_max"], &limited["keys"]), (&json!(1), &json!(1)));
