@@ -111,11 +111,11 @@ impl<'a> Laws<'a> {
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
 pub fn pending(directory: &Directory) -> Pending {
-    let laws = Laws::new(directory);
+    let rules = Laws::new(directory);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
-    for (policy, count) in laws.broken() {
+    for (policy, count) in rules.broken() {
         customer_keys += count;
-        if laws.right(&policy).is_none() {
+        if rules.right(&policy).is_none() {
             without_key.insert(directory.rotations().own(&policy.id.0));
         }
     }
@@ -203,9 +203,9 @@ impl Wrapping {
     async fn renew(&self) -> Result<(), Problem> {
         let wanted: Vec<Own> = {
             let directory = self.publisher().directory().read();
-            let laws = Laws::new(&directory);
+            let rules = Laws::new(&directory);
             let mut known = HashSet::new();
-            let without = laws.to_do().filter(|(policy, _)| laws.right(policy).is_none());
+            let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
             without.filter_map(|(policy, _)| Own::of(&directory, &policy)).collect()
         };

@@ -208,7 +208,7 @@ pub enum Law {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// The promise.
-    pub law: Law,
+    pub rule: Law,
     /// The key; empty if the promise is about the whole log.
     pub key: String,
     /// The operations, in the order in which they were sent.
@@ -219,7 +219,7 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{:?} on key {:?}: {}", self.law, self.key, self.because)?;
+        writeln!(f, "{:?} on key {:?}: {}", self.rule, self.key, self.because)?;
         let hidden = self.operations.len().saturating_sub(PRINTED_MAX);
         if hidden > 0 {
             writeln!(f, "  ({hidden} earlier operations)")?;
@@ -295,7 +295,7 @@ impl History {
 
     pub(crate) fn violation(
         &self,
-        law: Law,
+        rule: Law,
         key: Option<u32>,
         operations: impl IntoIterator<Item = Operation>,
         because: impl Into<String>,
@@ -304,7 +304,7 @@ impl History {
         let mut operations: Vec<Operation> = operations.into_iter().collect();
         operations.sort_by_key(|operation| (operation.invoked, operation.returned));
         operations.dedup();
-        Box::new(Violation { law, key, operations, because: because.into() })
+        Box::new(Violation { rule, key, operations, because: because.into() })
     }
 }
 

@@ -82,7 +82,7 @@ pub enum StreamLaw {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamFault {
     /// The promise.
-    pub law: StreamLaw,
+    pub rule: StreamLaw,
     /// The stream's name.
     pub stream: String,
     /// Position of the faulty message; the number of messages if the end is at fault.
@@ -93,7 +93,7 @@ pub struct StreamFault {
 
 impl fmt::Display for StreamFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} in stream {}, message {}: {}", self.law, self.stream, self.item, self.because)
+        write!(f, "{:?} in stream {}, message {}: {}", self.rule, self.stream, self.item, self.because)
     }
 }
 
@@ -240,8 +240,8 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    fn fault(&self, law: StreamLaw, item: usize, because: String) -> StreamFault {
-        StreamFault { law, stream: self.watch.name.clone(), item, because }
+    fn fault(&self, rule: StreamLaw, item: usize, because: String) -> StreamFault {
+        StreamFault { rule, stream: self.watch.name.clone(), item, because }
     }
 
     fn open(&mut self, after: u64) {
@@ -267,8 +267,8 @@ impl<'a> Walk<'a> {
     fn changes(&mut self, at: usize, index: u64, events: &[Event]) -> Result<(), StreamFault> {
         if index <= self.last_event {
             let again = index == self.last_event || self.met_before(at, index);
-            let law = if again { StreamLaw::Repeated } else { StreamLaw::OutOfOrder };
-            return Err(self.fault(law, at, format!("{index} after {}", self.last_event)));
+            let rule = if again { StreamLaw::Repeated } else { StreamLaw::OutOfOrder };
+            return Err(self.fault(rule, at, format!("{index} after {}", self.last_event)));
         }
         if index <= self.last_progress {
             let because = format!("{index} after progress {}", self.last_progress);
@@ -351,7 +351,7 @@ pub fn check_tails(tails: &[Tail], until: u64) -> Result<(), StreamFault> {
     let mut log: HashMap<u64, (Value, &str)> = HashMap::new();
     for tail in tails {
         let (mut position, mut signed, mut opened) = (0, 0, false);
-        let fault = |law, item, because| Err(StreamFault { law, stream: tail.name.clone(), item, because });
+        let fault = |rule, item, because| Err(StreamFault { rule, stream: tail.name.clone(), item, because });
         for (at, item) in tail.items.iter().enumerate() {
             assert!(opened || matches!(item, TailItem::Opened { .. }), "{}: not opened", tail.name);
             match *item {

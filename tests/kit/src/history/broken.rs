@@ -46,21 +46,21 @@ fn history(lines: &[Line]) -> History {
     History { keys: vec!["k".to_owned()], operations }
 }
 
-/// Both judges refuse it, the first one with this law, and the second one finds the faulty answer.
-fn refused_by_both(lines: &[Line], law: Law) {
-    refused_by_log(lines, law);
+/// Both judges refuse it, the first one with this rule, and the second one finds the faulty answer.
+fn refused_by_both(lines: &[Line], rule: Law) {
+    refused_by_log(lines, rule);
     let history = history(lines);
     let violation = search::check(&history).expect_err("no register could answer so");
-    assert_eq!(violation.law, Law::NotLinearizable, "{violation}");
+    assert_eq!(violation.rule, Law::NotLinearizable, "{violation}");
     assert!(violation.operations.len() <= history.operations.len() && !violation.operations.is_empty(), "{violation}");
 }
 
-/// The judge that uses log indexes refuses it with this law; the values alone are no contradiction.
-fn refused_by_log(lines: &[Line], law: Law) {
+/// The judge that uses log indexes refuses it with this rule; the values alone are no contradiction.
+fn refused_by_log(lines: &[Line], rule: Law) {
     let history = history(lines);
     let violation = index_order::check(&history).expect_err("the log's order is broken");
-    assert_eq!(violation.law, law, "{violation}");
-    assert_eq!(history.check().expect_err("one judge refuses").law, law);
+    assert_eq!(violation.rule, rule, "{violation}");
+    assert_eq!(history.check().expect_err("one judge refuses").rule, rule);
 }
 
 fn accepted(lines: &[Line]) {
@@ -169,7 +169,7 @@ fn a_log_that_contradicts_real_time_is_refused() {
     let mut two_keys = history(&[(1, 1, 2, put("a"), at(7)), (2, 3, 4, put("b"), at(5))]);
     two_keys.keys.push("l".to_owned());
     two_keys.operations[1].key = 1;
-    assert_eq!(two_keys.check().unwrap_err().law, Law::EffectOutOfTime);
+    assert_eq!(two_keys.check().unwrap_err().rule, Law::EffectOutOfTime);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn an_unknown_delete_explains_one_absence_and_not_two() {
     accepted(&lines);
     lines.extend([(1, 8, 9, put_if(0, "b"), at(8)), (3, 10, 11, GET, SAW_NOTHING)]);
     let violation = history(&lines).check().unwrap_err();
-    assert_eq!(violation.law, Law::NotLinearizable, "{violation}");
+    assert_eq!(violation.rule, Law::NotLinearizable, "{violation}");
     lines.push((4, 9, NEVER, DELETE, Outcome::Unknown));
     accepted(&lines);
 }

@@ -166,9 +166,9 @@ impl<'a> KeyLog<'a> {
         Self { history, key, operations, entries: BTreeMap::new(), traced: HashMap::new(), removed_from }
     }
 
-    fn broken(&self, law: Law, shown_by: impl IntoIterator<Item = usize>, because: String) -> Box<Violation> {
+    fn broken(&self, rule: Law, shown_by: impl IntoIterator<Item = usize>, because: String) -> Box<Violation> {
         let operations: Vec<Operation> = shown_by.into_iter().map(|position| self.operations[position]).collect();
-        self.history.violation(law, Some(self.key), operations, because)
+        self.history.violation(rule, Some(self.key), operations, because)
     }
 
     fn take_known_entries(&mut self) -> Verdict {
@@ -271,8 +271,8 @@ impl<'a> KeyLog<'a> {
             let witness = &self.operations[position];
             if sent.partition_point(|tick| *tick < witness.returned) <= needed {
                 let refused = matches!(witness.outcome, Outcome::Refused { .. });
-                let law = if refused { Law::IndexNeverWritten } else { Law::ConditionOnWrongIndex };
-                return Err(self.broken(law, [position], format!("no write can be entry {index}")));
+                let rule = if refused { Law::IndexNeverWritten } else { Law::ConditionOnWrongIndex };
+                return Err(self.broken(rule, [position], format!("no write can be entry {index}")));
             }
         }
         for index in named.into_keys() {
@@ -298,10 +298,10 @@ impl<'a> KeyLog<'a> {
                 let before = stands.map_or(0, |(index, _)| index);
                 let rival = held.get(&met).copied().filter(|_| met > 0 && entry.change != Change::Nothing);
                 if met != before && !(met == 0 && self.removed_from < self.operations[position].returned) {
-                    let law = rival.map_or(Law::ConditionOnWrongIndex, |_| Law::ConditionHeldTwice);
+                    let rule = rival.map_or(Law::ConditionOnWrongIndex, |_| Law::ConditionHeldTwice);
                     let shown_by = [Some(position), rival, stands.and_then(|(_, writer)| writer)];
                     let because = format!("entry {index} met {met}, but before it stands {before}");
-                    return Err(self.broken(law, shown_by.into_iter().flatten(), because));
+                    return Err(self.broken(rule, shown_by.into_iter().flatten(), because));
                 }
                 if entry.change != Change::Nothing {
                     held.insert(met, position);
@@ -404,7 +404,7 @@ impl<'a> KeyLog<'a> {
         Ok(())
     }
 
-    /// The law that an operation broke if it saw entry `saw` (0: absent) after a newer one was known.
+    /// The rule that an operation broke if it saw entry `saw` (0: absent) after a newer one was known.
     fn too_old(&self, line: &Timeline, late: usize, saw: u64) -> Box<Violation> {
         let began = self.operations[late].invoked;
         let certain = line.known.partition_point(|known| known.tick < began);
@@ -414,7 +414,7 @@ impl<'a> KeyLog<'a> {
         let writer = self.entries[&index].writer;
         let answered = writer.is_some_and(|writer| self.operations[writer].returned < began);
         let unknown = writer.is_none_or(|writer| self.operations[writer].outcome == Outcome::Unknown);
-        let law = match () {
+        let rule = match () {
             () if line.changes[position] == Change::Removed && saw > 0 => Law::Resurrected,
             () if unknown => Law::UnknownSeenThenUnseen,
             () if !answered => Law::ReadWentBack,
@@ -423,7 +423,7 @@ impl<'a> KeyLog<'a> {
         };
         let old = self.entries.get(&saw).and_then(|entry| entry.writer);
         let because = format!("saw {saw} after {index} was known");
-        self.broken(law, [old, writer, known.shown_by, Some(late)].into_iter().flatten(), because)
+        self.broken(rule, [old, writer, known.shown_by, Some(late)].into_iter().flatten(), because)
     }
 
     /// Checks that every operation that found no record fits before the first entry or after one that removed the

@@ -315,7 +315,7 @@ fn one_corruption_anywhere_is_found_by_both_checkers() {
             }
             wounded += 1;
             assert!(index_order::check(&history).is_err(), "{name}, seed {seed}: the log's judge accepts");
-            let found = search::check(&history).map_err(|violation| violation.law);
+            let found = search::check(&history).map_err(|violation| violation.rule);
             assert_eq!(found, Err(Law::NotLinearizable), "{name}, seed {seed}");
         }
         assert!(wounded >= 20, "{name}: only {wounded} histories had a place for it");
@@ -331,7 +331,7 @@ fn one_corruption_in_a_hundred_thousand_operations_is_found() {
         wound(&mut history, &mut Random::from_seed(3))
             .unwrap_or_else(|| panic!("{name}: no place in so long a history"));
         assert!(history.check().is_err(), "{name} is accepted");
-        let found = search::check(&history).map_err(|violation| violation.law);
+        let found = search::check(&history).map_err(|violation| violation.rule);
         assert_eq!(found, Err(Law::NotLinearizable), "{name}");
     }
 }

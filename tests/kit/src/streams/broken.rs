@@ -40,10 +40,10 @@ fn accepted(items: &[WatchItem]) {
     ledger().check_watches(&[watch(items)], 9).unwrap_or_else(|fault| panic!("{fault}"));
 }
 
-/// Refused with this law, at this message.
-fn refused(items: &[WatchItem], law: StreamLaw, item: usize) {
+/// Refused with this rule, at this message.
+fn refused(items: &[WatchItem], rule: StreamLaw, item: usize) {
     let fault = ledger().check_watches(&[watch(items)], 9).expect_err("the stream is broken");
-    assert_eq!((fault.law, fault.item), (law, item), "{fault}");
+    assert_eq!((fault.rule, fault.item), (rule, item), "{fault}");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn an_entry_that_nobody_wrote_is_refused() {
     let mut other = ledger();
     other.entries.remove(&4);
     let fault = other.check_watches(&[watch(&[open(0), entry(3), phantom])], 9).unwrap_err();
-    assert_eq!((fault.law, fault.item), (StreamLaw::Phantom, 2), "{fault}");
+    assert_eq!((fault.rule, fault.item), (StreamLaw::Phantom, 2), "{fault}");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn progress_ahead_of_a_missing_event_is_refused() {
     let late = WatchItem::Changes { index: 7, events: vec![event("a/9", "u")] };
     let items = [open(6), progress(7), late, entry(8)];
     let fault = other.check_watches(&[watch(&items)], 9).unwrap_err();
-    assert_eq!((fault.law, fault.item), (StreamLaw::ProgressAhead, 1), "{fault}");
+    assert_eq!((fault.rule, fault.item), (StreamLaw::ProgressAhead, 1), "{fault}");
 }
 
 #[test]
@@ -160,11 +160,11 @@ fn an_unknown_write_that_one_watcher_saw_is_owed_to_all() {
     let without = watch(&[open(5), entry(6), entry(8)]);
     ledger.clone().check_watches(&[with.clone(), with.clone()], 9).unwrap_or_else(|fault| panic!("{fault}"));
     ledger.clone().check_watches(&[without.clone(), without.clone()], 9).unwrap_or_else(|fault| panic!("{fault}"));
-    assert_eq!(ledger.clone().check_watches(&[without, with], 9).unwrap_err().law, StreamLaw::Gap);
+    assert_eq!(ledger.clone().check_watches(&[without, with], 9).unwrap_err().rule, StreamLaw::Gap);
     // It took effect once: a second index has no write.
     let again = WatchItem::Changes { index: 9, events: vec![event("a/9", "u")] };
     let twice = watch(&[open(5), entry(6), seen, entry(8), again]);
-    assert_eq!(ledger.check_watches(&[twice], 9).unwrap_err().law, StreamLaw::Phantom);
+    assert_eq!(ledger.check_watches(&[twice], 9).unwrap_err().rule, StreamLaw::Phantom);
 }
 
 #[test]
@@ -184,8 +184,8 @@ fn a_ledger_expects_every_write_that_certainly_changed_something() {
     // The first one may not be missing.
     ledger.clone().check_watches(&[watch(&all[..3])], 5).unwrap_or_else(|fault| panic!("{fault}"));
     let late = [open(0), changes(3, value("x")), changes(4, None), progress(5), changes(5, None)];
-    assert_eq!(ledger.clone().check_watches(&[watch(&late)], 5).unwrap_err().law, StreamLaw::ProgressAhead);
-    assert_eq!(ledger.check_watches(&[watch(&all[..2])], 5).unwrap_err().law, StreamLaw::Unfinished);
+    assert_eq!(ledger.clone().check_watches(&[watch(&late)], 5).unwrap_err().rule, StreamLaw::ProgressAhead);
+    assert_eq!(ledger.check_watches(&[watch(&all[..2])], 5).unwrap_err().rule, StreamLaw::Unfinished);
 }
 
 fn tail(name: &str, items: &[TailItem]) -> Tail {
@@ -204,10 +204,10 @@ fn signed(index: u64) -> TailItem {
     TailItem::Checkpoint { index }
 }
 
-fn tail_refused(items: &[TailItem], law: StreamLaw, item: usize) {
+fn tail_refused(items: &[TailItem], rule: StreamLaw, item: usize) {
     let sound = tail("sound", &[start(0), carries(1), carries(2), carries(3)]);
     let fault = check_tails(&[sound, tail("broken", items)], 3).expect_err("the tail is broken");
-    assert_eq!((fault.law, fault.item, fault.stream.as_str()), (law, item, "broken"), "{fault}");
+    assert_eq!((fault.rule, fault.item, fault.stream.as_str()), (rule, item, "broken"), "{fault}");
 }
 
 #[test]
