@@ -137,7 +137,7 @@ const PARTS: [Part; 4] = [
     ),
     (
         "first_uploads",
-        "The first upload under a policy beside uploads under one that has its key, in turn",
+        "The first upload under a policy versus uploads under one that has its key, in turn",
         &[
             ("what", "policy"),
             ("p50_ms", "p50 ms"),

@@ -248,7 +248,7 @@ pub async fn run(plan: &Plan, material: &Material) -> Fallible<Vec<Value>> {
     plan.progress("remote: 20 ms away");
     let mut rows = overhead(plan, material, &near).await?;
     near.knows(&far, SLOW_US).await?;
-    plan.progress("remote: local signatures beside far ones");
+    plan.progress("remote: local signatures during remote ones");
     rows.extend(mixed(plan, material, &near).await?);
     near.knows(&far, 0).await?;
     plan.progress("remote: as many as can be, and twice as many");

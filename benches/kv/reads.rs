@@ -55,7 +55,7 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
                 require(&mut row, "p99_us", P99_US_MAX);
             }
             plan.progress(&format!(
-                "reads, cache {cache}, beside {load}: p50 {} us, p99 {} us, hits {}, {} MiB",
+                "reads, cache {cache}, load {load}: p50 {} us, p99 {} us, hits {}, {} MiB",
                 row["p50_us"], row["p99_us"], row["hit_ratio"], row["rss_mib"]
             ));
             rows.push(row);
@@ -101,7 +101,7 @@ pub async fn alone(plan: &Plan, folder: &Path, overwrites: u64) -> Fallible<Vec<
             let rows = tokio::task::spawn_blocking(move || engines::measure(&run)).await??;
             for row in &rows.reads {
                 plan.progress(&format!(
-                    "reads, {}, cache {} MiB, beside {}: p50 {} us, p99 {} us",
+                    "reads, {}, cache {} MiB, load {}: p50 {} us, p99 {} us",
                     kind.name(),
                     row["cache_mib"],
                     row["load"],

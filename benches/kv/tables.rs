@@ -19,13 +19,13 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
         "puts" => return puts(plan, report, rows),
         "reads" => (
             format!(
-                "Reads in process: 1 thread, uniform over {} keys with values of {VALUE_BYTES} B; beside stores alone",
+                "Reads in process: 1 thread, uniform over {} keys with values of {VALUE_BYTES} B; versus bare stores",
                 plan.keys
             ),
             &[
                 ("system", "system"),
                 ("cache_mib", "cache MiB"),
-                ("load", "beside"),
+                ("load", "load"),
                 ("hit_ratio", "hits"),
                 ("rss_mib", "RSS MiB"),
             ],
@@ -83,7 +83,7 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
 fn puts(plan: &Plan, report: &Value, rows: &[Value]) -> String {
     let title = match &report["etcd"] {
         Value::String(version) => format!(
-            "Puts at the leader: 3 voters with TLS, beside 3 nodes of etcd {version} without TLS; 8 connections, 50,000 random keys, medians of {} runs of {} s",
+            "Puts at the leader: 3 voters with TLS, versus 3 nodes of etcd {version} without TLS; 8 connections, 50,000 random keys, medians of {} runs of {} s",
             plan.repeats,
             plan.length.as_secs(),
         ),

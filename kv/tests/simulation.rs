@@ -130,5 +130,5 @@ async fn voters_elect_write_and_sync_on_one_thread() {
     }
     // Long enough for the state to be flushed and the log to be purged.
     tokio::time::sleep(Duration::from_secs(120)).await;
-    assert_eq!(threads(), before, "something works on a thread of its own");
+    assert_eq!(threads(), before, "something works on a separate thread");
 }

@@ -75,7 +75,7 @@ impl Run {
         let judged = Judged::new(report, history, &watches, &tails);
         eprintln!(
             "{name}: judged {} operations on {} keys, {} without an answer; {writes_per_second} writes/s for {} s; index \
-             {index}; {} changes watched, {} entries followed, {} streams resumed, {} started anew; no violation",
+             {index}; {} changes watched, {} entries followed, {} streams resumed, {} restarted; no violation",
             report.operations,
             report.keys,
             report.unknown,

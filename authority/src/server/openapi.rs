@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn the_openapi_file_matches_the_route_table() {
         let kept = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi.json")).unwrap();
-        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi writes it anew");
+        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi regenerates it");
     }
 
     #[test]

@@ -128,7 +128,7 @@ mod tests {
             assert!(!breaker.failed(false, now));
         }
         breaker.succeeded();
-        assert!(!breaker.failed(false, now), "a success begins the row anew");
+        assert!(!breaker.failed(false, now), "a success resets the count");
     }
 
     #[test]

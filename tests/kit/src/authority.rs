@@ -204,7 +204,7 @@ impl Rig {
     pub fn bulk(&self, inventory: &str) -> Command {
         let voters: Vec<String> = self.cluster.voter_addresses().iter().map(ToString::to_string).collect();
         let tls = self.cluster.credentials("authority", "bulk").cert.with_extension("");
-        assert!(tls.with_file_name("ca.pem").exists(), "the CA lies beside the certificate");
+        assert!(tls.with_file_name("ca.pem").exists(), "the CA is next to the certificate");
         let mut bulk = Command::new(built("examples/bulk"));
         bulk.arg("--dir").arg(self.folder.join("data/serve")).args(["--passphrase-file", &self.passphrase()]);
         bulk.arg("--inventory").arg(self.folder.join(inventory)).arg("--tls").arg(tls);
