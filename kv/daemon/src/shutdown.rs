@@ -56,7 +56,7 @@ impl Shutdown {
     /// [`EXIT_SIGTERM`] or [`EXIT_SIGINT`]. Call it once, inside a tokio runtime.
     ///
     /// # Errors
-    /// When the operating system does not let us handle signals.
+    /// If the operating system does not let us handle signals.
     pub fn from_signals() -> io::Result<Self> {
         let shutdown = Self::new();
         if simulation::is_on() {
@@ -136,7 +136,7 @@ impl Hangup {
     /// Takes the signal over; until then it would end the process.
     ///
     /// # Errors
-    /// When the operating system does not let us handle signals.
+    /// If the operating system does not let us handle signals.
     pub fn new() -> io::Result<Self> {
         let signal = if simulation::is_on() { None } else { Some(signal(SignalKind::hangup())?) };
         Ok(Self(signal))

@@ -84,7 +84,7 @@ impl Drop for Entered {
 /// Puts a simulated machine under everything that runs on this thread.
 ///
 /// # Panics
-/// When this thread has one.
+/// If this thread has one.
 pub fn enter(machine: Rc<dyn Machine>) -> Entered {
     let before = MACHINE.with(|current| current.replace(Some(machine)));
     assert!(before.is_none(), "this thread simulates already");

@@ -77,7 +77,7 @@ impl Worker {
     /// Starts a worker. The argument of `turn` tells whether it may wait for work.
     ///
     /// # Errors
-    /// When the system has no thread for it.
+    /// If the system has no thread for it.
     pub fn start(name: &str, mut turn: impl FnMut(bool) -> Turn + Send + 'static) -> io::Result<Self> {
         if !simulation::is_on() {
             let thread = std::thread::Builder::new().name(name.to_owned());

@@ -64,7 +64,7 @@ fn simulate(input: &Input, trace: &Trace, planted: Option<Defect>) -> anyhow::Re
 /// Reads an input, runs it, and writes its verdict.
 ///
 /// # Errors
-/// When the input cannot be read, or the simulation cannot be set up.
+/// If the input cannot be read, or the simulation cannot be set up.
 pub fn main(trace_file: Option<&Path>, planted: Option<Defect>, log: Option<&str>) -> anyhow::Result<()> {
     // The end of the runner also ends this history.
     set_parent_process_death_signal(Some(Signal::KILL))?;

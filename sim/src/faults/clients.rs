@@ -140,7 +140,7 @@ impl Clients {
     /// Starts the clients' host.
     ///
     /// # Errors
-    /// When a certificate cannot be made.
+    /// If a certificate cannot be made.
     pub fn start(system: &mut System, config: &Config, trace: &Trace) -> anyhow::Result<Self> {
         let host = config.nodes() + config.liars;
         system.hosts.start(host, std::future::pending());

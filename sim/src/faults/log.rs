@@ -26,7 +26,7 @@ impl FormatTime for Simulated {
 /// Prints the log lines that pass the filter on standard error.
 ///
 /// # Errors
-/// When the filter cannot be parsed.
+/// If the filter cannot be parsed.
 pub fn show(filter: &str) -> anyhow::Result<()> {
     let builder = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_timer(Simulated);
     builder.with_writer(std::io::stderr).with_ansi(false).init();

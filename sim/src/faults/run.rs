@@ -84,7 +84,7 @@ type Step<T = ()> = Result<T, Failure>;
 /// Runs an input. `panics` returns the message of the first task of production code that panicked.
 ///
 /// # Errors
-/// When the simulation itself cannot be set up.
+/// If the simulation itself cannot be set up.
 pub fn run(
     input: &Input,
     trace: &Trace,

@@ -87,7 +87,7 @@ fn broken(invariant: &str, problem: String) -> Verdict {
 /// Runs one input.
 ///
 /// # Errors
-/// When no process can be started.
+/// If no process can be started.
 pub fn run_one(input: &Input, options: Options<'_>, trace: Option<&Path>) -> anyhow::Result<Verdict> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["faults", "--child"]);
@@ -138,7 +138,7 @@ type Broken = (usize, Input, Failure);
 /// all.
 ///
 /// # Errors
-/// When no process can be started.
+/// If no process can be started.
 pub fn run_all(
     inputs: impl Iterator<Item = Input> + Send,
     options: Options<'_>,

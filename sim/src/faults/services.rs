@@ -67,7 +67,7 @@ pub struct Services {
 /// Creates the authority's keys, if the history has an authority. Processes that start later trust its CA.
 ///
 /// # Errors
-/// When they cannot be made.
+/// If they cannot be made.
 pub fn prepare(system: &System, config: &Config) -> anyhow::Result<Option<Prepared>> {
     if config.edges == 0 {
         return Ok(None);
@@ -84,7 +84,7 @@ impl Services {
     /// Creates the hosts' files and the callers; no service runs yet.
     ///
     /// # Errors
-    /// When a certificate or a folder cannot be made.
+    /// If a certificate or a folder cannot be made.
     pub fn new(system: &System, config: &Config, prepared: Prepared) -> anyhow::Result<Self> {
         let Prepared { folder, places, authority } = prepared;
         let hosts = config.authority() + 1..;
@@ -302,7 +302,7 @@ impl Services {
     /// All data that the invariants need at the end.
     ///
     /// # Errors
-    /// When the audit log is inconsistent.
+    /// If the audit log is inconsistent.
     pub fn close(&self, random: &mut Random) -> anyhow::Result<Closing> {
         let mut acts = Vec::new();
         read_acts(&self.authority.audit_file(), |line| {

@@ -11,7 +11,7 @@ const SECONDS_MAX: f64 = 240.0;
 /// Returns the shortest list that was found, and its failure.
 ///
 /// # Errors
-/// When no process can be started.
+/// If no process can be started.
 pub fn shrink(input: Input, failure: Failure, options: Options<'_>) -> anyhow::Result<(Input, Failure)> {
     let end = uptime_s()? + SECONDS_MAX;
     let mut best = (input, failure);

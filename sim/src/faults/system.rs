@@ -109,7 +109,7 @@ impl System {
     /// Creates machines and certificates; no process runs yet.
     ///
     /// # Errors
-    /// When a certificate cannot be made.
+    /// If a certificate cannot be made.
     pub fn new(config: &Config, seed: u64, trace: Trace, planted: Option<Defect>) -> anyhow::Result<Self> {
         let mut random = Random::from_seed(seed);
         let names = config.names();
@@ -138,7 +138,7 @@ impl System {
     /// Starts the relays that lie.
     ///
     /// # Errors
-    /// When a certificate cannot be made.
+    /// If a certificate cannot be made.
     pub fn start_liars(&mut self, config: &Config, random: &mut Random) -> anyhow::Result<()> {
         for host in config.nodes()..config.nodes() + config.liars {
             let env = self.hosts.env(host).clone();

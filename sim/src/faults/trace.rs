@@ -36,7 +36,7 @@ impl Trace {
     /// Writes all lines to a file.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// If the file cannot be written.
     pub fn write(&self, path: &std::path::Path) -> std::io::Result<()> {
         self.with(|tape| std::fs::File::create(path)?.write_all(tape.text.as_bytes()))
     }

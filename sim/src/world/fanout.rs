@@ -171,7 +171,7 @@ fn limits() -> Vec<String> {
 /// Runs the experiment.
 ///
 /// # Errors
-/// When no frame can be encoded.
+/// If no frame can be encoded.
 pub fn run(args: &Args) -> anyhow::Result<Report> {
     let (frame_bytes, entry_bytes) = weigh()?;
     let costs = Costs { send_s: SHIP_S / PROCESSORS, receive_s: APPLY_S, frame_bytes, entry_bytes };

@@ -152,7 +152,7 @@ fn limits() -> Vec<String> {
 /// Computes both kinds of rotation for every number of machines.
 ///
 /// # Errors
-/// When the sample keys and records cannot be created.
+/// If the sample keys and records cannot be created.
 pub fn run(args: &Args, seed: u64) -> anyhow::Result<Report> {
     let weights = Weights::weigh(1_200)?;
     let kinds = [("routine", "a routine rotation"), ("lost machine", "a rotation because of a lost machine")];

@@ -21,7 +21,7 @@ impl Cell<'_> {
     /// Parses the cell.
     ///
     /// # Errors
-    /// When the cell is not what is `expected`; the error has its line and column.
+    /// If the cell is not what is `expected`; the error has its line and column.
     pub fn read<T>(&self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> anyhow::Result<T> {
         parse(self.text).ok_or_else(|| self.refused(&format!("`{}` is not {expected}", self.text.escape_debug())))
     }
@@ -44,7 +44,7 @@ impl Cell<'_> {
 /// The text of a file.
 ///
 /// # Errors
-/// When the file cannot be read, or is larger than any table needs to be.
+/// If the file cannot be read, or is larger than any table needs to be.
 pub fn load(path: &Path) -> anyhow::Result<String> {
     let shown = path.display();
     let bytes = std::fs::metadata(path).with_context(|| format!("cannot read {shown}"))?.len();

@@ -57,7 +57,7 @@ impl Authority {
     /// Creates its keys in a new folder. From then on, all processes trust its CA.
     ///
     /// # Errors
-    /// When they cannot be made or written.
+    /// If they cannot be made or written.
     pub fn new(system: &System, config: &Config, folder: &Path, inventory: &str) -> anyhow::Result<Self> {
         let host = config.authority();
         let (env, cluster, data_dir) = (system.hosts.env(host), CLUSTER.parse()?, folder.join("authority"));

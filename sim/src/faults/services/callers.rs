@@ -67,7 +67,7 @@ impl Callers {
     /// Creates the clients, without a connection yet.
     ///
     /// # Errors
-    /// When a certificate cannot be made.
+    /// If a certificate cannot be made.
     pub fn new(system: &System, config: &Config, authority: &str, places: Arc<Places>) -> anyhow::Result<Self> {
         let host = config.clients_host();
         let env = system.hosts.env(host).clone();

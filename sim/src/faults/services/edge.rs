@@ -64,7 +64,7 @@ impl Edge {
     /// A machine that is not enrolled yet.
     ///
     /// # Errors
-    /// When its folder cannot be made.
+    /// If its folder cannot be made.
     pub fn new(
         system: &System,
         config: &Config,
@@ -128,7 +128,7 @@ impl Papers {
     /// Reads an enrolment token; returns the request for the authority's `/v1/enrol`.
     ///
     /// # Errors
-    /// When the token is invalid, or for another machine.
+    /// If the token is invalid, or for another machine.
     pub fn begin(&self, token: &str) -> anyhow::Result<(Enrolment, Value)> {
         let enrolment = Enrolment::begin(token, &self.conf, true)?;
         let body = serde_json::from_str(&enrolment.body())?;
@@ -138,7 +138,7 @@ impl Papers {
     /// Accepts the authority's answer, and trusts both CAs, as an operator configures it while a cluster has two.
     ///
     /// # Errors
-    /// When the answer is refused, or a file cannot be written.
+    /// If the answer is refused, or a file cannot be written.
     pub fn finish(&self, enrolment: Enrolment, answer: &Value) -> anyhow::Result<()> {
         let sealing_key = self.conf.machine.sealing_key.as_ref().context("it has one")?;
         let sealing = Sealing::load_or_make(sealing_key, &*self.env.rng)?;
@@ -156,7 +156,7 @@ impl Papers {
     /// The machine's identity, used by a thief on another host.
     ///
     /// # Errors
-    /// When the machine is not enrolled.
+    /// If the machine is not enrolled.
     pub fn copied(&self, env: &Env) -> anyhow::Result<Arc<Tls>> {
         let files = TlsFiles { key: self.copied_key.clone(), ..self.conf.replica.tls.clone() };
         Ok(Tls::load(&files, &self.conf.replica.cluster, env.clock.clone())?)

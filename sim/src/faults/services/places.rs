@@ -46,7 +46,7 @@ impl Places {
     /// Creates this many machines.
     ///
     /// # Errors
-    /// When the inventory or a policy is invalid.
+    /// If the inventory or a policy is invalid.
     pub fn new(edges: usize, cluster: &ClusterId) -> anyhow::Result<Self> {
         let entry = |(id, country): &(&str, &str)| {
             format!(
