@@ -240,16 +240,16 @@ impl Router {
         let result = attempted.answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         self.metrics.attempt(result);
         let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
-        // The time until a failed connection was noticed is no distance, nor is a short time limit that a visitor left.
+        // Neither a failed connection nor a visitor's short time limit measures the distance.
         if matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
             self.latency.requested(&target.data_center, attempted.took, self.env.clock.now());
         }
         if code == Some(RefusalCode::NotPermitted) {
-            tracing::warn!(peer = %target.machine, "a machine that should hold a key says that it may not sign");
+            tracing::warn!(peer = %target.machine, "a machine that should hold a key refused to sign");
         }
         if attempted.ejected {
             self.metrics.ejections.increment(1);
-            tracing::warn!(peer = %target.machine, data_center = %target.data_center, result, "a peer is left alone");
+            tracing::warn!(peer = %target.machine, data_center = %target.data_center, result, "ejected a failing peer");
         }
         (attempted.answer, attempted.took)
     }

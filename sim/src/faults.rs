@@ -131,8 +131,8 @@ fn search(args: &FaultsArgs, planted: Option<Defect>) -> anyhow::Result<()> {
         (failed, Some(defect)) => found(defect, failed, options),
         (Some((input, failure)), None) => report(input, failure, options),
         (None, None) => {
-            ensure!(2 * sum.say_little < sum.histories, "hardly anybody was answered, so hardly anything was seen");
-            println!("every promise was kept");
+            ensure!(2 * sum.say_little < sum.histories, "too few requests were answered for a meaningful run");
+            println!("all invariants held");
             Ok(())
         }
     }
@@ -196,5 +196,5 @@ fn report(input: Input, failure: Failure, options: Options<'_>) -> anyhow::Resul
     let with_authority = if shortest.config.edges > 0 { " --with-authority" } else { "" };
     println!("repeat all of it:    cinnabar-sim faults --seed {seed}{with_authority}");
     println!("repeat these steps:  cinnabar-sim faults --input {}", file.display());
-    bail!("a promise was broken")
+    bail!("invariant violated")
 }

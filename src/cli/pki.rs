@@ -125,8 +125,8 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
             }
             issued.write(&certificate, &key, force).map_err(failed)?;
             // A folder with everything that a process needs can be handed over as it is.
-            let beside = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
-            if let Some(path) = beside {
+            let ca_file = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
+            if let Some(path) = ca_file {
                 file::write_synced(&path, authority.certificate_pem().as_bytes(), file::PUBLIC, false)
                     .map_err(|error| CliError::file(&path, error))?;
             }
@@ -162,7 +162,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
         }
     };
     if paths.is_empty() && issuer.is_some() {
-        return Err(CliError::Usage("say which certificates: --issuer has none of its own".to_owned()));
+        return Err(CliError::Usage("specify the certificates: --issuer has no default".to_owned()));
     }
     let named = |path: &PathBuf| {
         let cert = if path.is_file() { path.clone() } else { with_ending(path, ".pem") };
@@ -188,7 +188,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
     if issuer.is_none() {
         // While the cluster's CA is replaced, an operator trusts the new one from here on.
         if let (Err(error), Format::Text) = (ca::follow(&at.asker()?.0, &own).await, format) {
-            print_error(&format!("{} stays as it is: {error}\n", own.ca.display()));
+            print_error(&format!("{} is unchanged: {error}\n", own.ca.display()));
         }
     }
     let columns: &[&str] = &["identity", "certificate", "not_after"];

@@ -89,7 +89,7 @@ fn read(folder: &str) -> BTreeMap<Module, Names> {
     files
 }
 
-/// Which part of a folder uses which others, by the folder.
+/// Dependencies between the parts of each folder.
 fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> {
     let mut arrows: BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for (from, names) in files {
@@ -109,7 +109,7 @@ fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, 
 }
 
 #[test]
-fn files_use_each_other_in_one_direction() {
+fn files_have_no_circular_dependencies() {
     for folder in FOLDERS {
         let files = read(folder);
         assert!(files.len() > 10, "{folder}: only {} files", files.len());

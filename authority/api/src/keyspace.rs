@@ -28,7 +28,7 @@
 //! | `head` | [`crate::records::Head`] |
 //! | `history` | [`crate::records::History`] |
 //!
-//! Numbers are ten decimal digits, so that they stand in their order; policy ids 64 hexadecimal ones. Invariant: a key
+//! Numbers are ten decimal digits, so that they sort numerically; policy ids 64 hexadecimal ones. Invariant: a key
 //! has one spelling; what [`RecordKey::parse`] takes, [`RecordKey::to_bytes`] writes again, byte by byte.
 
 use std::fmt;
@@ -161,7 +161,7 @@ impl Kind {
         Self::History,
     ];
 
-    /// The word of metrics, logs and the start of the key.
+    /// Name in metrics, logs and the key's prefix.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Signers => "signers",
@@ -229,7 +229,7 @@ impl Kind {
 #[non_exhaustive]
 pub enum KeyError {
     /// Not text, no known prefix, or parts missing or left over.
-    #[error("`{}` is the key of no record", .0.escape_debug())]
+    #[error("`{}` is not a record key", .0.escape_debug())]
     Unknown(String),
     /// A name in it is invalid.
     #[error(transparent)]
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_read_back_and_kinds_never_meet() {
+    fn every_key_round_trips_and_kinds_never_collide() {
         let keys = every_kind();
         assert_eq!(keys.iter().map(RecordKey::kind).collect::<Vec<_>>(), Kind::ALL);
         for key in &keys {

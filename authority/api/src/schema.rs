@@ -3,8 +3,8 @@
 //! The scheme of `abe` gives each label one value. Users want sets: a data centre lies in several regions and meets
 //! several standards. So a set `region` with known members becomes one label for each member, `region_EU`, that says
 //! `1` or `0`, and every machine carries all of them, so that `not region: EU` works too. Names of sets hold no `_`, so
-//! no two compiled labels meet by accident; where they do meet, the schema is refused.
-//! Invariant: a schema only grows by itself. What issued keys carry changes when an operator confirms it, and by a
+//! no two compiled labels collide by accident; if they do, the schema is refused.
+//! Invariant: a schema only grows by itself. Issued attributes change only when an operator confirms it, and by a
 //! rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ pub enum Label {
     Country,
     /// A data centre of the inventory.
     DataCenter,
-    /// One of these values; machines of which nothing is said have the default.
+    /// One of these values; machines that set none have the default.
     Listed {
         /// The values.
         values: BTreeSet<String>,
@@ -175,7 +175,7 @@ impl Schema {
         for (name, label) in file.labels {
             let refused = |problem: &str| SchemaError::Label { label: name.clone(), problem: problem.to_owned() };
             if matches!(schema.labels.get(&name), Some(Label::Country | Label::DataCenter)) {
-                return Err(refused("is always there and has no list"));
+                return Err(refused("is built in and takes no list"));
             }
             let label = match (label.values, label.members, label.default) {
                 (Some(values), None, default) => Label::Listed { values, default },
@@ -230,12 +230,12 @@ impl Schema {
             }
             match label {
                 Label::Listed { values, default: Some(default) } if !values.contains(default) => {
-                    return Err(refused(name, format!("default `{default}` is none of its values")));
+                    return Err(refused(name, format!("default `{default}` is not one of its values")));
                 }
                 Label::Set(_) if name.contains('_') => {
                     return Err(refused(
                         name,
-                        "the name of a set holds no `_`: its members are joined to it".to_owned(),
+                        "the name of a set may not contain `_`: its members are joined to it".to_owned(),
                     ));
                 }
                 _ => {}
@@ -411,8 +411,8 @@ mod tests {
     fn bad_schemas_are_refused_with_their_label() {
         for (text, problem) in [
             ("[labels.cluster]\nvalues = [\"a\"]", "`cluster`"),
-            ("[labels.country]\nvalues = [\"a\"]", "is always there"),
-            ("[labels.my_set]\nmembers = [\"a\"]", "holds no `_`"),
+            ("[labels.country]\nvalues = [\"a\"]", "is built in"),
+            ("[labels.my_set]\nmembers = [\"a\"]", "may not contain `_`"),
             ("[labels.a]\nmembers = [\"b\"]\n[labels.a_b]\nvalues = [\"c\"]", "both become the label `a_b`"),
             ("[labels.region_EU]\nvalues = [\"c\"]", "both become the label `region_EU`"),
             ("[labels.a]\nvalues = [\"b c\"]", "value `b c`"),
@@ -420,7 +420,7 @@ mod tests {
             ("[labels.a]\nvalues = []", "0 values"),
             ("[labels.a]", "either `values`"),
             ("[labels.a]\nvalues = [\"b\"]\nmembers = [\"b\"]", "either `values`"),
-            ("[labels.a]\nvalues = [\"b\"]\ndefault = \"c\"", "none of its values"),
+            ("[labels.a]\nvalues = [\"b\"]\ndefault = \"c\"", "not one of its values"),
             ("[labels.a]\nmembers = [\"b\"]\ndefault = \"b\"", "a set has no `default`"),
             ("[labels.a]\nvalue = [\"b\"]", "unknown field"),
             ("labels = 1", "schema:"),

@@ -34,7 +34,7 @@ use self::records::{Exchange, Rewrapped};
 use crate::audit::acts::tell;
 use crate::customers::policies::effective::{Effective, Own};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
-use crate::customers::policies::key::{NewKey, Next, rest_on_laws};
+use crate::customers::policies::key::{NewKey, Next, rest_on_rules};
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -111,11 +111,11 @@ impl<'a> Laws<'a> {
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
 pub fn pending(directory: &Directory) -> Pending {
-    let laws = Laws::new(directory);
+    let rules = Laws::new(directory);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
-    for (policy, count) in laws.broken() {
+    for (policy, count) in rules.broken() {
         customer_keys += count;
-        if laws.right(&policy).is_none() {
+        if rules.right(&policy).is_none() {
             without_key.insert(directory.rotations().own(&policy.id.0));
         }
     }
@@ -184,7 +184,7 @@ impl Wrapping {
             let detail =
                 "Keys cannot be wrapped again before every machine runs a version that reads the newer records.";
             return Err(
-                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are gone.")
+                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are lost.")
             );
         }
         loop {
@@ -203,9 +203,9 @@ impl Wrapping {
     async fn renew(&self) -> Result<(), Problem> {
         let wanted: Vec<Own> = {
             let directory = self.publisher().directory().read();
-            let laws = Laws::new(&directory);
+            let rules = Laws::new(&directory);
             let mut known = HashSet::new();
-            let without = laws.to_do().filter(|(policy, _)| laws.right(policy).is_none());
+            let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
             without.filter_map(|(policy, _)| Own::of(&directory, &policy)).collect()
         };
@@ -238,7 +238,7 @@ impl Wrapping {
             Ok(key) => Ok(Some(key)),
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
-                tracing::error!(problem = problem.detail(), "a policy gets no new key, and its customers' keys stay");
+                tracing::error!(problem = problem.detail(), "cannot replace a policy's key: customer keys unchanged");
                 Ok(None)
             }
         }
@@ -258,7 +258,7 @@ impl Wrapping {
                 key.put(&mut plan);
             }
             if !plan.is_empty() {
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -325,7 +325,7 @@ impl Wrapping {
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
                 let (policy, problem) = (policy.id.0, problem.detail());
-                tracing::error!(%policy, problem, "a policy key does not open: what is wrapped to it stays");
+                tracing::error!(%policy, problem, "cannot open a policy key: keys wrapped to it are unchanged");
                 Ok(None)
             }
         }
@@ -354,7 +354,7 @@ impl Wrapping {
             }
             if !plan.is_empty() {
                 plan.rest_on(to.key());
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });

@@ -36,7 +36,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
     let env = Env::system();
     let mut listeners = Vec::new();
     {
-        // This runtime has no thread of its own and is dropped before the change of the user.
+        // This runtime starts no thread and is dropped before the change of the user.
         let early = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let _inside = early.enter();
         for listener in listen(&conf)? {
@@ -57,7 +57,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
         let listeners: Result<Vec<TcpListener>, _> = listeners.into_iter().map(TcpListener::from_std).collect();
         let started = Terminator::start(conf, env, listeners.map_err(failed)?)?;
         if changed {
-            tracing::info!(user, "no longer root");
+            tracing::info!(user, "dropped root privileges");
         }
         started.run(version).await
     })
@@ -128,7 +128,7 @@ impl Terminator {
             accepting.await.map_err(failed)?;
         }
         if let Drained::TimedOut { left } = visitors.shutdown().drain().await {
-            tracing::warn!(left, "connections were cut at shutdown");
+            tracing::warn!(left, "connections aborted at shutdown");
         }
         outcome
     }

@@ -113,7 +113,7 @@ pub fn init_log(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     LOG.set(writer).map_err(|_| TelemetryError::LogTwice)
 }
 
-/// Writes what is queued, for at most a second. Call it when the process is about to end: later lines are written before
+/// Flushes the queue for at most a second. Call it when the process is about to end: later lines are written before
 /// their callers go on.
 pub fn end_log() {
     if let Some(writer) = LOG.get() {
@@ -122,7 +122,7 @@ pub fn end_log() {
 }
 
 /// Installs the process's metrics recorder and keeps it up until the shutdown. Call it inside a tokio runtime and
-/// before anything takes metric handles: what was taken earlier counts into nothing.
+/// before anything takes metric handles: earlier handles record nothing.
 ///
 /// # Errors
 /// [`TelemetryError::Metrics`].
@@ -132,7 +132,7 @@ pub fn install_metrics(shutdown: &Shutdown) -> Result<PrometheusHandle, Telemetr
         return Ok(prometheus()?.build_recorder().handle());
     }
     let handle = prometheus()?.install_recorder()?;
-    describe_counter!(DROPPED, Unit::Count, "Lines of the log that were dropped because nobody read them fast enough");
+    describe_counter!(DROPPED, Unit::Count, "Log lines dropped because the reader was too slow");
     counter!(DROPPED).increment(0);
     descriptors::describe();
     descriptors::measure();

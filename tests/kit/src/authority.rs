@@ -123,7 +123,7 @@ impl Rig {
 
     /// Creates the authority's keys and its configuration; starts nothing.
     pub fn prepared_with(cluster: Cluster, setup: &Setup<'_>) -> Self {
-        let folder = cluster.folder().beside();
+        let folder = cluster.folder().sibling();
         let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
         write("passphrase", PASSPHRASE);
         fs::set_permissions(folder.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -204,7 +204,7 @@ impl Rig {
     pub fn bulk(&self, inventory: &str) -> Command {
         let voters: Vec<String> = self.cluster.voter_addresses().iter().map(ToString::to_string).collect();
         let tls = self.cluster.credentials("authority", "bulk").cert.with_extension("");
-        assert!(tls.with_file_name("ca.pem").exists(), "the CA lies beside the certificate");
+        assert!(tls.with_file_name("ca.pem").exists(), "the CA is next to the certificate");
         let mut bulk = Command::new(built("examples/bulk"));
         bulk.arg("--dir").arg(self.folder.join("data/serve")).args(["--passphrase-file", &self.passphrase()]);
         bulk.arg("--inventory").arg(self.folder.join(inventory)).arg("--tls").arg(tls);
@@ -340,7 +340,7 @@ impl Rig {
         http::get(self.admin, path).unwrap()
     }
 
-    /// Runs one of its own commands over its folder; returns the JSON output.
+    /// Runs one of its commands on its folder; returns the JSON output.
     pub fn command(&self, args: &[&str]) -> Result<Json, Failed> {
         let mut command = Command::new(built("cinnabar-authority"));
         command.args(args).arg("--dir").arg(self.folder.join("data")).args(["-o", "json"]);

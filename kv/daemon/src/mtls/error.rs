@@ -44,7 +44,7 @@ pub enum TlsError {
     },
     /// The trust file holds a certificate that is not one of an authority of this cluster. Whoever has its key could
     /// issue any identity.
-    #[error("{}, certificate {number}: {source}; take it out if this is the right file: only this cluster's authorities belong into it", path.display())]
+    #[error("{}, certificate {number}: {source}; remove it if this is the right file: only this cluster's authorities belong in it", path.display())]
     Authority {
         /// The trust file.
         path: PathBuf,
@@ -53,7 +53,7 @@ pub enum TlsError {
         /// The problem.
         source: AuthorityError,
     },
-    /// The trust file holds an authority that this process does not believe: see [`AuthoritiesCheck`](super::AuthoritiesCheck).
+    /// The trust file holds an authority that this process rejects: see [`AuthoritiesCheck`](super::AuthoritiesCheck).
     #[error("{}: {problem}", path.display())]
     NotBelieved {
         /// The trust file.
@@ -72,7 +72,7 @@ pub enum TlsError {
         /// The trust file.
         ca: PathBuf,
     },
-    /// Our own certificate has ended, or is not valid yet.
+    /// Our own certificate has expired or isn't valid yet.
     #[error("{}: {}. If this clock is wrong, set it; if not, {mend}", path.display(), text(source))]
     Untimely {
         /// The file.
@@ -98,7 +98,7 @@ pub enum TlsError {
         /// The identity in the new certificate.
         actual: Identity,
     },
-    /// rustls refused a configuration or a signature. We are broken.
+    /// rustls refused a configuration or a signature. A bug of ours.
     #[error("TLS library: {0}")]
     Library(#[from] rustls::Error),
 }

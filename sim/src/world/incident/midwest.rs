@@ -168,7 +168,7 @@ fn ways(gone: usize) -> Vec<(String, Way)> {
     let each = Way { gone, workers: usize::MAX, ejects: false };
     let tasks = [
         ("a task each".to_owned(), each),
-        ("a task each, machines that fail left alone".to_owned(), Way { ejects: true, ..each }),
+        ("a task each, failing machines are ejected".to_owned(), Way { ejects: true, ..each }),
     ];
     pools.into_iter().chain(tasks).collect()
 }
@@ -176,7 +176,7 @@ fn ways(gone: usize) -> Vec<(String, Way)> {
 /// Computes every pool, then the effect of the list.
 pub fn run(args: &Args, seed: u64) -> Report {
     let gone = usize::from(args.gone);
-    let by_law = args.rate() * args.mean_s(gone);
+    let predicted = args.rate() * args.mean_s(gone);
     let runs: Vec<(String, Seen)> =
         ways(gone).into_iter().map(|(name, way)| (name, run_one(args, way, seed))).collect();
     let row = |(name, seen): &(String, Seen)| {
@@ -199,8 +199,8 @@ pub fn run(args: &Args, seed: u64) -> Report {
                 number(args.rate())
             ),
             format!(
-                "A worker connects to a machine of a list of {LISTED} by chance. Machines of the list that no \
-                 longer exist: {gone}. A connection to one times out after {}, and the worker tries another.",
+                "A worker connects to a machine of a list of {LISTED} at random. Machines of the list that no longer \
+                 exist: {gone}. A connection to one times out after {}, and the worker tries another.",
                 time(args.connect_timeout_ms / 1e3)
             ),
             format!("Callers who wait for a worker give up after {}.", time(patience_s())),
@@ -209,13 +209,13 @@ pub fn run(args: &Args, seed: u64) -> Report {
         answer: vec![
             format!(
                 "By Little's law {} workers are busy: {} a second x {}. More workers than that wait for nothing.",
-                number(by_law),
+                number(predicted),
                 number(args.rate()),
                 time(args.mean_s(gone))
             ),
             format!(
-                "The slowest in a hundred requests take {} with {} workers, {} with {}, and {} once machines that \
-                 fail are left alone. What has to be replaced is the list.",
+                "The slowest in a hundred requests take {} with {} workers, {} with {}, and {} once failing machines \
+                 are ejected. The fix is to replace the list.",
                 most(0),
                 count(POOLS[0]),
                 most(3),
@@ -229,7 +229,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         ],
         charts: vec![Chart::Lines {
             title: "The slowest in a hundred requests, by the state of the list".to_owned(),
-            x: "machines of the list that are gone, %".to_owned(),
+            x: "stale machines in the list, %".to_owned(),
             y: "s".to_owned(),
             x_is_log: false,
             y_is_log: true,
@@ -251,7 +251,7 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
     let mut lines = vec![
         Line::named(&format!("{} workers", count(POOLS[0]))),
         Line::named(&format!("{} workers", count(POOLS[3]))),
-        Line::named("machines that fail left alone"),
+        Line::named("failing machines are ejected"),
     ];
     let mut rows = Vec::new();
     for gone in GONE {
@@ -260,10 +260,18 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
         for (line, seen) in lines.iter_mut().zip(&seen) {
             line.points.push((100.0 * gone as f64 / LISTED as f64, seen.times.at(0.99)));
         }
-        let by_law = number(args.rate() * args.mean_s(gone));
+        let predicted = number(args.rate() * args.mean_s(gone));
         let gave_up = percent(seen[0].gave_up);
         let [few, many, left_alone] = seen.map(|seen| time(seen.times.at(0.99)));
-        rows.push(vec![format!("{gone} of {LISTED}"), time(args.mean_s(gone)), by_law, few, gave_up, many, left_alone]);
+        rows.push(vec![
+            format!("{gone} of {LISTED}"),
+            time(args.mean_s(gone)),
+            predicted,
+            few,
+            gave_up,
+            many,
+            left_alone,
+        ]);
     }
     let columns = [
         "gone",
@@ -272,7 +280,7 @@ fn lists(args: &Args, seed: u64) -> (Table, Vec<Line>) {
         "200 workers: 99 % within",
         "gave up",
         "200,000 workers: 99 %",
-        "machines that fail left alone: 99 %",
+        "failing machines are ejected: 99 %",
     ];
     (Table::new("Lists that are more or less out of date", &columns, rows), lines)
 }
@@ -284,7 +292,7 @@ mod tests {
     const ARGS: Args = Args { per_second: 80_000.0, pod: 32, remote_ms: 50.0, connect_timeout_ms: 1_000.0, gone: 1 };
 
     #[test]
-    fn a_thousand_times_the_workers_leave_the_slowest_as_slow_and_leaving_machines_alone_does_not() {
+    fn ejection_cuts_tail_latency_and_more_workers_do_not() {
         let seen: Vec<Seen> = ways(1).into_iter().map(|(_, way)| run_one(&ARGS, way, 1)).collect();
         let slow = |n: usize| seen[n].times.at(0.99);
         assert!(slow(0) > 1.0 && slow(3) > 1.0 && (slow(0) - slow(3)).abs() < 0.05, "{} {}", slow(0), slow(3));
@@ -295,8 +303,8 @@ mod tests {
     fn littles_law_counts_the_busy_workers() {
         for gone in [0, 1, 10] {
             let busy = run_one(&ARGS, Way { gone, workers: usize::MAX, ejects: false }, 1).busy;
-            let by_law = ARGS.rate() * ARGS.mean_s(gone);
-            assert!((busy / by_law - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {by_law} by the law");
+            let predicted = ARGS.rate() * ARGS.mean_s(gone);
+            assert!((busy / predicted - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {predicted} by the law");
         }
     }
 }
