@@ -40,7 +40,7 @@ BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
 SECONDS ?=
-SIM = $(or $(BIN),target/debug/cinnabar-sim) faults
+SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
 .PHONY: help setup demo demo-down demo-abe test test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
@@ -131,14 +131,13 @@ storm: ## kills, partitions, snapshots and full disks under checked load: make s
 	STATE_MIB=1024 $(CARGO) test --workspace --locked --test memory -- $(STORM_ARGS) installing
 	RENEWALS=$(RENEWALS) $(CLUSTER) $(STORM_ARGS) renewals_by_a_newer_authority
 
-sim: ## production code under simulated faults: make sim HISTORIES=500, SECONDS=3600, SEED=17 (docs/simulation.md)
-	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
-	$(SIM) --seed $(or $(SEED),1) $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $(HISTORIES))
-	$(SIM) --seed $(or $(SEED),1) --with-authority $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $$(($(HISTORIES) / 12)))
+sim: sim-world ## sim-world, then production code under simulated faults: make sim HISTORIES=500, SECONDS=3600, SEED=17
+	$(SIM) faults --seed $(or $(SEED),1) $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $(HISTORIES))
+	$(SIM) faults --seed $(or $(SEED),1) --with-authority $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $$(($(HISTORIES) / 12)))
 
 sim-planted: ## plant defects under the simulator and see that it finds each again, within 5 minutes
 	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
-	$(SIM) --every-defect --seconds 300
+	$(SIM) faults --every-defect --seconds 300
 
 siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent (a quiet machine)
 	$(CARGO) test --workspace --locked --no-run
@@ -147,5 +146,5 @@ siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent
 .PHONY: sim-world
 sim-world: ## experiments with the whole world, as a page: var/world.html (docs/simulation.md)
 	@mkdir -p var
-	$(CARGO) build --workspace --bins --locked
-	target/debug/cinnabar-sim world all --html var/world.html
+	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	$(SIM) world all --html var/world.html
