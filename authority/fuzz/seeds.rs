@@ -1,5 +1,5 @@
 //! Seeds of the fuzzers: valid inputs of each kind, made by the code that reads them or stored next to it. The example
-//! `seed_corpus` writes them to files; the regression test passes them to the bodies.
+//! `authority_corpus` writes them to files; the regression test passes them to the bodies.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
 //! Seeds of the fuzzers: at least one valid input of each kind, made by the code that reads them. The example
-//! `seed_corpus` writes them to files; the regression test passes them to the bodies.
+//! `kv_corpus` writes them to files; the regression test passes them to the bodies.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Writes the fuzzers' first corpus: `seed_corpus FOLDER` fills `FOLDER/<target>/`.
+//! Writes the fuzzers' first corpus: `authority_corpus FOLDER` fills `FOLDER/<target>/`.
 
 #[path = "../fuzz/bodies.rs"]
 mod bodies;
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = std::env::args().nth(1).ok_or("usage: seed_corpus FOLDER")?;
+    let folder = std::env::args().nth(1).ok_or("usage: authority_corpus FOLDER")?;
     for (target, body, inputs) in seeds::all() {
         let folder = Path::new(&folder).join(target);
         fs::create_dir_all(&folder)?;

@@ -1,4 +1,4 @@
-//! Writes the fuzzers' first corpus from the vectors: `seed_corpus FOLDER` fills `FOLDER/<target>/`.
+//! Writes the fuzzers' first corpus from the vectors: `abe_corpus FOLDER` fills `FOLDER/<target>/`.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::Value;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = std::env::args().nth(1).ok_or("usage: seed_corpus FOLDER")?;
+    let folder = std::env::args().nth(1).ok_or("usage: abe_corpus FOLDER")?;
     let folder = Path::new(&folder);
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     for name in ["basic", "dsl", "large", "legacy", "malformed"] {
