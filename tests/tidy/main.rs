@@ -2,6 +2,7 @@
 //! dependencies between crates, and minimum versions.
 
 mod circles;
+mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,6 +22,11 @@ fn root() -> &'static Path {
 
 /// Every Rust file of the project, by path from its root.
 fn sources() -> Vec<(PathBuf, String)> {
+    files(".rs")
+}
+
+/// Path and text of every file with this ending.
+fn files(ending: &str) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     let mut folders = vec![root().to_path_buf()];
     while let Some(folder) = folders.pop() {
@@ -29,7 +35,7 @@ fn sources() -> Vec<(PathBuf, String)> {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             if path.is_dir() && !["target", "var", ".git", "corpus", "artifacts"].contains(&name.as_str()) {
                 folders.push(path);
-            } else if name.ends_with(".rs") {
+            } else if name.ends_with(ending) {
                 let text = fs::read_to_string(&path).unwrap();
                 found.push((path.strip_prefix(root()).unwrap().to_path_buf(), text));
             }
