@@ -185,7 +185,7 @@ enum Command {
 
 /// Reports a command line that could not be read; `--help` and `--version` come here too.
 pub fn usage(error: &clap::Error) -> ExitCode {
-    // The line could not be read, so it is looked through for the option by its spellings.
+    // The line could not be read, so it is searched for the option by its spellings.
     let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let asks_for_json = args.iter().any(|arg| matches!(arg.as_str(), "-ojson" | "-o=json" | "--output=json"))
         || args.windows(2).any(|pair| matches!(pair[0].as_str(), "-o" | "--output") && pair[1] == "json");
@@ -207,13 +207,13 @@ pub fn run(cli: Cli) -> ExitCode {
         error.print(format);
         return error.exit_code();
     }
-    // Before a command reads its first secret. Not here: voters and replicas open none, a terminator does it as the user
-    // that it stays, and what the demonstration starts decides for itself.
+    // Before a command reads its first secret. Not here: voters and replicas open none, a terminator does it as its
+    // final user, and the demonstration's processes decide for themselves.
     let elsewhere = |command: &Command| {
         matches!(command, Command::Voter(_) | Command::Replica(_) | Command::Terminate(_) | Command::Demo(_))
     };
     if !elsewhere(&cli.command) {
-        // An edge node does it again, to log what came of it.
+        // An edge node does it again, to log the result.
         let _ = memory::protect();
     }
     let result: Result<(), CliError> = match cli.command {

@@ -2,9 +2,9 @@
 //!
 //! Before v1.6.4 the reference gave one input of an AND gate the whole share and the other nothing. Since every policy
 //! is and-ed with the Boneh-Katz wire, which every key holds wild, that one wire opens every such ciphertext whose
-//! policy has a gate: for *any* key of the authority. Formats did not change, so only trying tells. A policy of one
-//! condition is and-ed the other way round: there the condition alone carries everything, which a satisfying key can
-//! find out; access control holds then, but the id is not bound.
+//! policy has a gate: for *any* key of the authority. Formats did not change, so only a trial reveals it. A policy of
+//! one condition is and-ed the other way round: there the condition alone carries everything, which a satisfying key
+//! can find out; access control holds then, but the id is not bound.
 
 use crate::ciphertext::Ciphertext;
 use crate::error::Error;
@@ -44,7 +44,7 @@ impl AttributeKey {
     /// Costs at most two decryptions.
     ///
     /// # Errors
-    /// [`Error::Malformed`] when a point of the ciphertext is not what it must be.
+    /// [`Error::Malformed`] when a point of the ciphertext is invalid.
     pub fn audit(&self, ciphertext: &Ciphertext) -> Result<Verdict, Error> {
         let conditions = ciphertext.policy().conditions();
         let satisfies = self.could_decrypt(ciphertext);

@@ -4,7 +4,7 @@
 //! that finding out who could open a ciphertext costs microseconds. The points stay bytes until a decryption reads them
 //! (`tkn20::decapsulate`).
 //!
-//! Invariant: the bytes are kept as they were received, and those are what the tag is computed over; nothing is
+//! Invariant: the bytes are kept as they were received, and the tag is computed over them; nothing is
 //! re-encoded. Layout: `docs/formats.md#ciphertext`; two framings are read (v1.3.8 and the one before it), the first is
 //! written.
 
@@ -69,7 +69,7 @@ impl Ciphertext {
     /// the bytes: microseconds, not milliseconds.
     ///
     /// # Errors
-    /// [`Error::Malformed`] with the offset of what is wrong; [`Error::TooLong`] past
+    /// [`Error::Malformed`] with the offset of the fault; [`Error::TooLong`] past
     /// [`FORMAT_CIPHERTEXT_BYTES_MAX`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         if bytes.len() > FORMAT_CIPHERTEXT_BYTES_MAX {

@@ -1,6 +1,6 @@
 //! Reading and writing the format's bytes: little-endian lengths, length-prefixed fields, matrices with dimensions.
 //!
-//! Invariant: a reader knows where it stands in the caller's bytes and says so in its errors; a field is used up
+//! Invariant: a reader knows its offset in the caller's bytes and reports it in its errors; a field is used up
 //! exactly or refused ([`Reader::finish`]); nothing is allocated from a length that the bytes themselves do not back.
 //!
 //! Layout: `docs/formats.md`. `L16(x)` is `u16 length || x`, `L32(x)` is `u32 length || x`; a matrix is
@@ -13,7 +13,7 @@ use crate::limits::FIELD_BYTES_MAX;
 #[derive(Clone)]
 pub struct Reader<'a> {
     bytes: &'a [u8],
-    /// Offset of `bytes[0]` in what the caller passed in.
+    /// Offset of `bytes[0]` in the caller's input.
     at: usize,
     what: &'static str,
 }
@@ -24,7 +24,7 @@ impl<'a> Reader<'a> {
         Self { bytes, at: 0, what }
     }
 
-    /// Offset of the next byte in what the caller passed in.
+    /// Offset of the next byte in the caller's input.
     pub fn at(&self) -> usize {
         self.at
     }

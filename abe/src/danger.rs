@@ -53,7 +53,7 @@ pub fn attributes<'a>(
     Attributes::from_values(values)
 }
 
-/// Issues a key for whatever `attributes` says, wildcards included.
+/// Issues a key for any `attributes`, wildcards included.
 ///
 /// # Errors
 /// [`Error::TooLong`] past the format's bound; [`Error::BrokenRng`].
@@ -246,7 +246,7 @@ pub mod primitives {
         envelope::hpke_seal(rng, public, info, aad, plaintext)
     }
 
-    /// Opens what [`hpke_seal`] made.
+    /// Opens the output of [`hpke_seal`].
     ///
     /// # Errors
     /// [`Error::Rejected`] for every failure.

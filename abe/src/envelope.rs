@@ -382,7 +382,7 @@ pub(crate) fn hpke_seal(
     Ok((encapsulated.to_bytes().into(), sealed))
 }
 
-/// Opens what [`hpke_seal`] made; one error for every failure, an all-zero shared secret among them.
+/// Opens the output of [`hpke_seal`]; one error for every failure, an all-zero shared secret among them.
 pub(crate) fn hpke_open(
     secret: &[u8],
     encapsulated: &[u8],

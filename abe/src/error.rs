@@ -1,7 +1,7 @@
 //! Errors of this crate, by the party at fault.
 //!
-//! Invariant: from the first pairing of a decryption on there is one error, [`Error::Rejected`], whatever failed; what
-//! comes before it ([`Error::Malformed`], [`Error::NotSatisfied`]) depends only on public bytes.
+//! Invariant: from the first pairing of a decryption on there is one error, [`Error::Rejected`], whatever failed;
+//! earlier errors ([`Error::Malformed`], [`Error::NotSatisfied`]) depend only on public bytes.
 
 use crate::policy::PolicyError;
 
@@ -9,7 +9,7 @@ use crate::policy::PolicyError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The bytes are not what an honest writer makes. Refuse and count; retrying cannot help.
+    /// No honest writer produces these bytes. Refuse and count; retrying cannot help.
     #[error("malformed {what} at byte {at}: {problem}")]
     Malformed {
         /// The object or field that was being read.
@@ -22,8 +22,8 @@ pub enum Error {
     /// The key's attributes do not make the policy true. Says nothing about the ciphertext's authenticity.
     #[error("the key's attributes do not satisfy the policy")]
     NotSatisfied,
-    /// Decryption failed from the first pairing on: another authority's key, a changed byte, a wrong tag. Which of them
-    /// is not told, on purpose.
+    /// Decryption failed from the first pairing on: another authority's key, a changed byte, a wrong tag. The cause is
+    /// hidden, on purpose.
     #[error("the ciphertext does not open with this key")]
     Rejected,
     /// The policy text was refused; the value prints with a caret under the fault.

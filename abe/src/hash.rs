@@ -3,7 +3,7 @@
 //! [`draw`] is where implementations part ways silently: the integer read from the stream is taken as a Montgomery
 //! form, so the scalar is `v * 2^-256 mod r`. A version without that factor is compatible only with itself.
 //!
-//! The library leaves its keys on the stack: what uses a secret one runs in [`crate::secret::on_wiped_stack`].
+//! The library leaves its keys on the stack: code that uses a secret one runs in [`crate::secret::on_wiped_stack`].
 //!
 //! Source: the BLAKE2X paper (Aumasson and others, 2016) with unknown output length; `docs/formats.md#hashes`.
 
@@ -208,7 +208,7 @@ pub fn hash_value(value: &[u8]) -> Scalar {
     draw(&mut Stream::new(VALUE_KEY, value))
 }
 
-/// `H` of many values at once: the hash works on several inputs side by side, which is what reading a policy waits for.
+/// `H` of many values at once: the hash works on several inputs side by side, which speeds up reading a policy.
 pub fn hash_values<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<Scalar> {
     let root_params = root_params(VALUE_KEY);
     let mut roots: Vec<_> = values.map(|value| HashManyJob::new(&root_params, value)).collect();

@@ -1,6 +1,6 @@
 //! Every bound of this crate, by name, with its unit last.
 //!
-//! Two kinds: what the *format* cannot carry (fixed), and what this implementation chooses to accept when it *writes*
+//! Two kinds: limits of the *format* (fixed), and limits that this implementation applies when it *writes*
 //! ([`Limits`], which callers may raise up to the format's own bounds). Reading is bounded by the format: the work and
 //! the memory of every decoder are linear in the bytes the caller already holds.
 
@@ -43,7 +43,7 @@ pub const SEALED_RECIPIENTS_MAX: usize = 16;
 pub const PASSPHRASE_BYTES_MIN: usize = 12;
 /// Longest passphrase in bytes.
 pub const PASSPHRASE_BYTES_MAX: usize = 1024;
-/// Least memory of Argon2id, in KiB: what RFC 9106 section 4 asks of machines with little memory.
+/// Least memory of Argon2id, in KiB: the advice of RFC 9106 section 4 for machines with little memory.
 pub const ARGON2_MEMORY_KIB_MIN: u32 = 64 * 1024;
 /// Most memory of Argon2id, in KiB: a file from somebody else must not use up the machine's memory.
 pub const ARGON2_MEMORY_KIB_MAX: u32 = 1024 * 1024;

@@ -123,7 +123,7 @@ pub struct Truth {
 }
 
 impl Truth {
-    /// Adds what another key satisfies of the same policy.
+    /// Adds the parts of the same policy that another key satisfies.
     pub fn join(&mut self, other: &Self) {
         let join = |ours: &mut [bool], theirs: &[bool]| {
             for (ours, theirs) in ours.iter_mut().zip(theirs) {
@@ -175,9 +175,9 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Parses a policy text whose conditions will be replaced ([`Policy::try_map_conditions`]), and tells where each of
-    /// them and each operator stands. The size of a ciphertext is not looked at: [`Policy::check_size`] does that for
-    /// the policy that comes out.
+    /// Parses a policy text whose conditions will be replaced ([`Policy::try_map_conditions`]), and returns the
+    /// position of each of them and each operator. The size of a ciphertext is not checked: [`Policy::check_size`] does
+    /// that for the resulting policy.
     ///
     /// # Errors
     /// As [`Policy::parse_with`], [`PolicyErrorKind::TooLarge`] excepted.
@@ -185,7 +185,7 @@ impl Policy {
         parser::parse(text, limits)
     }
 
-    /// Refuses a policy under which an empty ciphertext would pass `limits`. `text` is what the error shows.
+    /// Refuses a policy under which an empty ciphertext would pass `limits`. The error shows `text`.
     ///
     /// # Errors
     /// [`PolicyErrorKind::TooLarge`].
@@ -279,7 +279,7 @@ impl Policy {
         self.wires.len()
     }
 
-    /// The values that the policy names, by label and in the policy's order. Negation is not told.
+    /// The values that the policy names, by label and in the policy's order. Negation is not reported.
     pub fn attribute_value_pairs(&self) -> BTreeMap<&str, Vec<&str>> {
         let mut pairs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for wire in &self.wires {
@@ -362,7 +362,7 @@ impl Policy {
         Ok(out.0)
     }
 
-    /// Reads what [`Policy::encode`] writes and uses up the reader.
+    /// Reads the output of [`Policy::encode`] and uses up the reader.
     ///
     /// Stricter than the reference where honest writers never go: labels and values are words of the language, the
     /// scalar is the hash of the written value (else the text could lie about what is enforced), the polarity is 0 or
@@ -490,7 +490,7 @@ impl fmt::Display for Policy {
                     }
                     Some(gate) => {
                         let word = if gate.class == GateClass::And { " and " } else { " or " };
-                        // A stack: what is printed first goes on last.
+                        // A stack: the first item to print is pushed last.
                         pending.push(Piece::Text(")"));
                         pending.push(Piece::Wire(gate.in1.into()));
                         pending.push(Piece::Text(word));

@@ -4,10 +4,10 @@
 //! [`SealedFile::from_bytes`] reads the structure, [`SealedFile::open_with_passphrase`] and
 //! [`SealedFile::open_with_key`] open it. Any one recipient opens the whole.
 //!
-//! Invariant: a sealed file opens only as what it was sealed as (purpose and cluster), and only whole: the secret's
-//! associated data are all bytes before it, so that no stanza can be changed, added, moved or left out. Whatever fails
-//! from the first key on is one error, [`Error::Rejected`]. A file says who can open it, and does *not* say who made
-//! it: anybody can seal to a public key.
+//! Invariant: a sealed file opens only for the purpose and cluster that it was sealed for, and only whole: the secret's
+//! associated data are all bytes before it, so that no stanza can be changed, added, moved or left out. Every failure
+//! from the first key on is one error, [`Error::Rejected`]. A file names its recipients but *not* its author: anybody
+//! can seal to a public key.
 //!
 //! Layout: `docs/formats.md#sealed-file`. Source: XChaCha20-Poly1305 (draft-irtf-cfrg-xchacha-03), RFC 9106 (Argon2id),
 //! RFC 9180 (HPKE) as in [`crate::envelope`].
@@ -82,7 +82,7 @@ pub enum Recipient<'a> {
 /// A recipient as a sealed file names it. All of it is public.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecipientInfo {
-    /// A passphrase, and what a guess costs.
+    /// A passphrase, and the cost of a guess.
     Passphrase(PassphraseCost),
     /// An operator's key.
     Operator(OperatorPublicKey),
@@ -102,7 +102,7 @@ impl fmt::Display for RecipientInfo {
 /// Seals a secret of at most [`SEALED_SECRET_BYTES_MAX`] bytes as `purpose` of `cluster`, to 1 to
 /// [`SEALED_RECIPIENTS_MAX`] recipients; returns the file's bytes.
 ///
-/// `purpose` says what the secret is, for people and as a bound: 1 to [`SEALED_PURPOSE_BYTES_MAX`] printable ASCII
+/// `purpose` describes the secret, for people and as a bound: 1 to [`SEALED_PURPOSE_BYTES_MAX`] printable ASCII
 /// characters. Constant time in the secret's bytes, not in its length, which the file shows.
 ///
 /// # Errors
@@ -172,7 +172,7 @@ impl Recipient<'_> {
 
 // === SealedFile ===
 
-/// A sealed file whose structure was read. Nothing of it is believed before it opens.
+/// A sealed file whose structure was read. None of it is trusted before it opens.
 #[derive(Debug, Clone)]
 pub struct SealedFile {
     purpose: String,
@@ -229,7 +229,7 @@ impl SealedFile {
         &self.purpose
     }
 
-    /// The cluster that the file says it belongs to.
+    /// The cluster that the file claims to belong to.
     pub fn cluster(&self) -> &[u8] {
         &self.cluster
     }
@@ -350,8 +350,8 @@ impl SealedFile {
 
 // === FileKey ===
 
-/// The key of a sealed file: seals another secret to the same recipients, without a passphrase. As secret as what the
-/// file holds, and no more: it opens nothing that was sealed with another file key.
+/// The key of a sealed file: seals another secret to the same recipients, without a passphrase. As secret as the file's
+/// content, and no more: it opens nothing that was sealed with another file key.
 pub struct FileKey {
     key: Zeroizing<[u8; KEY_BYTES]>,
     recipients: Vec<u8>,

@@ -10,8 +10,8 @@ const STACK_BYTES: usize = 64 * 1024;
 
 /// Runs `work`, then wipes the stack that it used.
 ///
-/// Numbers are copied from frame to frame, and neither the compiler nor the libraries wipe what they leave there. What
-/// `work` returns is moved through this frame and the caller's, so its secrets must be in boxes.
+/// Numbers are copied from frame to frame, and neither the compiler nor the libraries wipe what they leave there. The
+/// result of `work` is moved through this frame and the caller's, so its secrets must be in boxes.
 pub(crate) fn on_wiped_stack<T>(work: impl FnOnce() -> T) -> T {
     // Separate frames below this one, like those of the wiping.
     #[inline(never)]
@@ -56,7 +56,7 @@ impl fmt::Debug for SecretBytes {
     }
 }
 
-/// Gives a secret type constant-time equality over bytes that say all that it holds (not over their number).
+/// Gives a secret type constant-time equality over bytes that encode its whole value (not over their number).
 macro_rules! constant_time_eq {
     ($type:ident, $value:ident => $bytes:expr) => {
         impl subtle::ConstantTimeEq for $type {

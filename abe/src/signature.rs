@@ -3,8 +3,8 @@
 //! Attribute-based encryption hides and does not authenticate: anybody can encrypt. So the authority signs every
 //! record, and readers verify before they use one.
 //!
-//! Invariant: a signature made for one domain (a kind of record) never verifies in another, and what is signed has one
-//! encoding only. Signed bytes: domain of this module, the caller's domain and the record, each behind its length.
+//! Invariant: a signature made for one domain (a kind of record) never verifies in another, and a signed message has
+//! one encoding only. Signed bytes: domain of this module, the caller's domain and the record, each behind its length.
 //! Layout: `docs/formats.md#signature`. Source: RFC 8032; verification is the strict one (canonical encodings, no
 //! points of low order), so that all readers agree on every signature.
 
@@ -49,7 +49,7 @@ impl RecordSigningKey {
         SecretBytes::new(self.0.as_bytes().to_vec())
     }
 
-    /// The key that verifies what this one signs.
+    /// The key that verifies this key's signatures.
     pub fn verifying_key(&self) -> RecordVerifyingKey {
         RecordVerifyingKey(self.0.verifying_key())
     }

@@ -1,8 +1,8 @@
-//! Fills a store with machines and certificates for the benchmark: real records, signed by the authority's own key, made
-//! by the code that makes them one by one; only the way in is short, many in one write.
+//! Fills a store with machines and certificates for the benchmark: real records, signed by the authority's own key,
+//! made by the code that makes them one by one; the only shortcut is many records per write.
 //!
 //! `bulk --dir DATA --passphrase-file FILE --inventory FILE --tls FOLDER/NAME --voters HOST:PORT,... --certificates N
-//! --per-zone N --policies N --issuer FILE`; the authority has been started once, so that system and schema are there, and
+//! --per-zone N --policies N --issuer FILE`; the authority has been started once, so that system and schema exist, and
 //! does not run.
 #![forbid(unsafe_code)]
 

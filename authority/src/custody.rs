@@ -461,8 +461,8 @@ impl Custody {
     ///
     /// # Errors
     /// [`CustodyError::Sealed`], [`CustodyError::Passphrases`], [`CustodyError::TooManyGenerations`],
-    /// [`CustodyError::File`], [`CustodyError::Crypto`], [`CustodyError::Rng`]; [`CustodyError::Damaged`] when `records`
-    /// is not this system's, or the files of `last` do not belong together.
+    /// [`CustodyError::File`], [`CustodyError::Crypto`], [`CustodyError::Rng`]; [`CustodyError::Damaged`] when
+    /// `records` is not this system's, or the files of `last` do not belong together.
     pub fn add_generation(
         &self,
         last: Generation,

@@ -1,6 +1,6 @@
 //! `cinnabar abe`: attribute-based encryption on files.
 //!
-//! Files hold the objects' own bytes, as `docs/formats.md` lays them out, so other implementations of the format read them.
+//! Files hold the objects' own bytes, as specified in `docs/formats.md`, so other implementations can read them.
 
 mod bench;
 mod inspect;
@@ -33,8 +33,8 @@ pub enum Command {
     Inspect(inspect::InspectArgs),
     /// Check whether a ciphertext was made by an encryptor with the AND-share defect, so that every key can decrypt it.
     ///
-    /// Answers `defective`, `sound` or `cannot tell`, each with exit code 0. With a key that does not satisfy the policy,
-    /// `sound` holds only if the ciphertext is of that key's authority: the answer says whether it was opened.
+    /// Answers `defective`, `sound` or `cannot tell`, each with exit code 0. With a key that does not satisfy the
+    /// policy, `sound` holds only if the ciphertext is of that key's authority: the answer shows whether it was opened.
     Audit(AuditArgs),
     /// Measure the operations and print the figures, with processor and commit.
     Bench(bench::BenchArgs),
@@ -49,7 +49,7 @@ pub struct SetupArgs {
     /// Output file for the system secret key (mode 0600).
     #[arg(long, value_name = "FILE", default_value = "system.key")]
     secret_key: Destination,
-    /// Overwrite files that are there.
+    /// Overwrite existing files.
     #[arg(long)]
     force: bool,
 }
@@ -66,7 +66,7 @@ pub struct KeygenArgs {
     /// Output file for the machine key (mode 0600).
     #[arg(long, value_name = "FILE", default_value = "machine.key")]
     out: Destination,
-    /// Overwrite a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
 }
@@ -90,7 +90,7 @@ pub struct EncryptArgs {
     #[arg(long, value_name = "BYTES", default_value_t = limits::CIPHERTEXT_BYTES_MAX as u64,
         value_parser = clap::value_parser!(u64).range(1..=FILE_BYTES_MAX))]
     max_bytes: u64,
-    /// Overwrite a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
 }
@@ -110,7 +110,7 @@ pub struct DecryptArgs {
     /// Check every point's subgroup as other implementations do, not only the sums that meet a pairing. Slower.
     #[arg(long)]
     strict: bool,
-    /// Overwrite a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
 }
@@ -166,8 +166,8 @@ fn run_setup(args: &SetupArgs, format: Format) -> Result<(), CliError> {
     args.public_key.check_free(args.force)?;
     args.secret_key.check_free(args.force)?;
     let (public, secret) = setup(&mut system_rng()?).map_err(CliError::abe("setup"))?;
-    // Both are on disk before either appears: half a pair is of no use, and replacing half of one destroys it. The secret
-    // half, which cannot be made again, goes first.
+    // Both are on disk before either appears: half a pair is of no use, and replacing half of one destroys it. The
+    // secret half, which cannot be made again, goes first.
     let secret_file = args.secret_key.prepare(secret.to_bytes().expose(), Secrecy::Secret, args.force)?;
     let public_file = args.public_key.prepare(&public.to_bytes(), Secrecy::Public, args.force)?;
     secret_file.commit()?;

@@ -52,7 +52,7 @@ impl Signed {
         Ok(Self { file, old_ca: old_ca.map_or_else(|| Ok(Vec::new()), read)? })
     }
 
-    /// Checks every record against the state hash, and the hash against a voter's signature when `tls` knows the authority.
+    /// Checks every record against the state hash, and the hash against a voter's signature if `tls` knows the CA.
     pub fn check(&self, tls: Option<Arc<Tls>>) -> Result<Value, CliError> {
         let tls = match tls {
             Some(tls) if !self.old_ca.is_empty() => Some(tls.also_trusting(&self.old_ca).map_err(CliError::tls)?),

@@ -116,8 +116,8 @@ impl Connect {
         self.client_of(Target::Tcp { addresses: self.server.clone(), tls: self.tls()?, roles })
     }
 
-    /// A connection to the first of the nodes named that answers and has one of these roles; never the socket, which has
-    /// reads only.
+    /// A connection to the first of the nodes named that answers and has one of these roles; never the socket, which
+    /// has reads only.
     pub async fn channel(&self, roles: &'static [Role]) -> Result<Channel, CliError> {
         let client = self.client_over_tls(roles)?;
         client.status().await?;

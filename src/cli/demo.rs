@@ -1,4 +1,4 @@
-//! `cinnabar demo`: starts `cinnabar-demo`, a program of `tests/kit` that lies next to this one and is no part of it.
+//! `cinnabar demo`: starts `cinnabar-demo`, a program of `tests/kit` installed next to this one and not part of it.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;

@@ -26,7 +26,7 @@ pub enum CliError {
     Denied(String),
     /// A certificate is refused, the caller's or the other side's.
     Certificate(String),
-    /// The key or node is not there, or something else came first.
+    /// The key or node does not exist, or something else came first.
     Conflict(String),
     /// The authority answered with a problem.
     Refused(Box<super::authority::Refusal>),
@@ -57,13 +57,13 @@ impl CliError {
         }
     }
 
-    /// Ties a library error to what the user named.
+    /// Ties a library error to the user's file or argument.
     pub fn abe(subject: impl Into<String>) -> impl FnOnce(Error) -> Self {
         let subject = subject.into();
         move |error| Self::Abe { subject, error }
     }
 
-    /// 1 failed, 2 usage, 3 unreachable, 4 not permitted, 5 not found or conflict, 6 policy refused; a process has its own.
+    /// 1 failed, 2 usage, 3 unreachable, 4 not permitted, 5 not found or conflict, 6 policy refused; servers differ.
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self {
             Self::Usage(_) | Self::Abe { error: Error::Attribute { .. }, .. } => 2,

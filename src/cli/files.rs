@@ -144,8 +144,8 @@ impl Destination {
         place(self).is_some_and(|own| Some(own) == place(other))
     }
 
-    /// Fails when nothing can be written there, or a file is there and may not be overwritten: asked before work is done,
-    /// so that none is lost.
+    /// Fails when nothing can be written there, or a file exists and may not be overwritten: checked before work is
+    /// done, so that none is lost.
     pub fn check_free(&self, force: bool) -> Result<(), CliError> {
         let Some(path) = &self.0 else { return Ok(()) };
         let refuse = |problem: &str| Err(CliError::File { path: self.to_string(), problem: problem.to_owned() });

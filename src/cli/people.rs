@@ -12,7 +12,7 @@ const TIME_MS_MIN: u64 = 1_000_000_000_000;
 /// Units of time with their seconds. Each is used from a count of 2.
 const UNITS: [(&str, u64); 5] = [("year", 31_556_952), ("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1)];
 
-/// A value of a field. The name says what a number means: `_ms`, `_us`, and the seconds of certificates.
+/// A value of a field. The name gives a number's unit: `_ms`, `_us`, and the seconds of certificates.
 pub fn value(name: &str, value: &Value) -> String {
     match value {
         Value::Null if name.starts_with("expires") => "never".to_owned(),

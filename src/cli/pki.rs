@@ -19,9 +19,9 @@ use super::connect::block_on;
 use super::error::CliError;
 use super::report::{Format, print, print_error};
 
-/// Days that an authority holds unless told otherwise.
+/// Default validity of an authority in days.
 const AUTHORITY_DAYS: u32 = 3650;
-/// Days that a certificate holds unless told otherwise.
+/// Default validity of a certificate in days.
 const CERTIFICATE_DAYS: u32 = 7;
 
 /// `cinnabar pki ...`
@@ -35,10 +35,10 @@ pub enum Command {
         /// Folder for the two files.
         #[arg(long)]
         out: PathBuf,
-        /// Days that the authority holds.
+        /// Validity of the authority in days.
         #[arg(long, default_value_t = AUTHORITY_DAYS)]
         days: u32,
-        /// Overwrite what is there.
+        /// Overwrite existing files.
         #[arg(long)]
         force: bool,
     },
@@ -62,22 +62,22 @@ pub enum Command {
         /// A data centre whose new machines a provisioner may let in; may be repeated.
         #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
         data_center: Vec<DataCenterId>,
-        /// Days that the certificate holds.
+        /// Validity of the certificate in days.
         #[arg(long, default_value_t = CERTIFICATE_DAYS, conflicts_with = "hours")]
         days: u32,
-        /// Hours that the certificate holds, in place of days.
+        /// Validity of the certificate in hours, instead of days.
         #[arg(long)]
         hours: Option<u32>,
-        /// Path of the two files without their endings.
+        /// Path of the two files without their extensions.
         #[arg(long)]
         out: PathBuf,
-        /// Overwrite what is there.
+        /// Overwrite existing files.
         #[arg(long)]
         force: bool,
     },
     /// Renew certificates as an operator: PATH.pem, for the key in PATH.key.
     Renew {
-        /// Certificates, with or without the ending; left out, the one that you use.
+        /// Certificates, with or without the extension; left out, the one that you use.
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
         /// Folder with ca.pem and ca.key, for a cluster without an authority.

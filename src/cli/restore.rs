@@ -1,7 +1,7 @@
 //! `cinnabar cluster restore`: the cluster goes on from a backup, under a new store id.
 //!
 //! Flow: the first voter takes the backup, the others join it, the authority takes the new store and signs the history
-//! that every other node follows. Each step that was done before is passed over, so that the command can be repeated.
+//! that every other node follows. Each step that was done before is skipped, so that the command can be repeated.
 
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
     })
 }
 
-/// Enrolled machines whose newest report names another store, or that have not reported to this process of the authority.
+/// Enrolled machines whose newest report names another store, or that have not reported to this authority process.
 fn machines_left(machines: &Value, store_id: &str) -> Vec<String> {
     let machines = machines["machines"].as_array().into_iter().flatten();
     let enrolled = machines.filter(|machine| ["live", "draining"].iter().any(|state| machine["state"] == *state));

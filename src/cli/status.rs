@@ -47,7 +47,7 @@ pub fn status(connect: &Connect, format: Format) -> Result<(), CliError> {
     })
 }
 
-/// The authority's alarms for operators; none where no authority is known, or it does not tell this caller.
+/// The authority's alarms for operators; none where no authority is known, or it refuses this caller.
 async fn alarms(connect: &Connect) -> Option<Vec<String>> {
     let at = connect.authority(None).filter(|_| connect.has_identity())?;
     match authority::alarms(&at, connect.timeout()).await {

@@ -35,7 +35,7 @@ pub struct Process {
     /// Configuration file (TOML); docs/configuration.md lists its keys.
     #[arg(long, value_name = "FILE", env = "CINNABAR_CONFIG")]
     config: PathBuf,
-    /// Set one key over the file and the environment: --set cache_bytes=1GiB. May be repeated.
+    /// Set one key, overriding the file and the environment: --set cache_bytes=1GiB. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
@@ -171,7 +171,7 @@ pub fn replica(process: &Process) -> Result<(), CliError> {
     block_on(async { run.await.map_err(process_error) })
 }
 
-/// Trusts another CA of the cluster once the authority, which renews our certificate, says so.
+/// Trusts another CA of the cluster once the authority, which renews our certificate, announces it.
 fn follow_ca(
     tls: &Arc<Tls>,
     authorities: Vec<String>,

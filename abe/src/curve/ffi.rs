@@ -399,7 +399,7 @@ impl From<G1Affine> for G1 {
 }
 
 impl G1Affine {
-    /// Keeps what `self` holds and ors in `other` under `mask` (all ones or zero): one step of a table scan.
+    /// Keeps the bits of `self` and ors in `other` under `mask` (all ones or zero): one step of a table scan.
     #[inline]
     pub fn mask_assign(&mut self, other: &Self, mask: u64) {
         for i in 0..6 {
@@ -559,7 +559,7 @@ impl Gt {
         let mut out = blst_fp12::default();
         for (chunk, (i, j, k)) in bytes.as_chunks::<48>().0.iter().zip(gt_coefficient_order()) {
             let coefficient = Fp::from_be_bytes(chunk);
-            // blst reduces silently: what does not come back as it went in was not below p.
+            // blst reduces silently: a value that comes back changed was not below p.
             if fp_to_bytes(&coefficient.0) != *chunk {
                 return None;
             }
@@ -577,7 +577,7 @@ impl Gt {
         out
     }
 
-    /// Keeps what `self` holds and ors in `other` under `mask` (all ones or zero): one step of a table scan.
+    /// Keeps the bits of `self` and ors in `other` under `mask` (all ones or zero): one step of a table scan.
     #[inline]
     pub fn mask_assign(&mut self, other: &Self, mask: u64) {
         for (i, j, k) in gt_coefficient_order() {

@@ -89,7 +89,7 @@ fn split(little_endian: &[u8; 32]) -> (u128, u128) {
     (remainder, quotient)
 }
 
-/// Booth recoding: digit i reads bits `5i - 1 ..= 5i + 4` and lies in -16..=16.
+/// Booth recoding: digit i reads bits `5i - 1 ..= 5i + 4` and is in -16..=16.
 fn signed_digits(value: u128) -> [i8; DIGITS] {
     let mut digits = [0; DIGITS];
     for (i, digit) in digits.iter_mut().enumerate() {

@@ -48,7 +48,7 @@ impl Units {
         black_box(miller_loop(black_box(&self.pairs[..1])));
     }
 
-    /// The Miller loop of eleven pairs in one: what a decryption without repeated labels runs.
+    /// The Miller loop of eleven pairs in one, as in a decryption without repeated labels.
     pub fn miller_loop_11(&self) {
         black_box(miller_loop(black_box(&self.pairs)));
     }

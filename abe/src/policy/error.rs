@@ -161,7 +161,7 @@ pub fn caret(text: &str, span: Span, hint: &str) -> String {
 }
 
 /// One column for each character, so that the caret stands where the fault is: white space and controls as blanks, and
-/// what might show as nothing, or turn the line round, as a mark.
+/// characters that might show as nothing, or reverse the line, as a mark.
 fn shown(c: char) -> char {
     match c {
         _ if c.is_ascii_graphic() || c.is_alphanumeric() => c,

@@ -176,7 +176,7 @@ impl Formula {
         out.field16(&formula.0, "policy formula")
     }
 
-    /// Reads what [`Formula::encode`] writes and uses up the reader.
+    /// Reads the output of [`Formula::encode`] and uses up the reader.
     pub fn decode(mut reader: Reader<'_>) -> Result<Self, Error> {
         let start = reader.clone();
         let n = usize::from(reader.u16()?);

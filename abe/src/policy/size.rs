@@ -1,7 +1,7 @@
 //! Exact size in bytes of a ciphertext under a policy, before it is made.
 //!
-//! Wires cost the same whatever they say, but two habits cost extra: every *repeat* of a label needs four more points
-//! of G2, and every *negation* three more of G1. Source: `docs/formats.md#sizes`.
+//! Wires cost the same whatever their content, but two habits cost extra: every *repeat* of a label needs four more
+//! points of G2, and every *negation* three more of G1. Source: `docs/formats.md#sizes`.
 
 use super::error::{PolicyError, PolicyErrorKind, Span};
 use super::formula::GATE_BYTES;
@@ -49,7 +49,7 @@ pub fn ciphertext_bytes(policy: &Policy, plaintext_bytes: usize) -> Option<usize
     (6 + id + mac_data + 2 + HASH_BYTES).checked_add(plaintext_bytes)
 }
 
-/// Refuses a policy whose ciphertext would pass the limit, and names what costs most.
+/// Refuses a policy whose ciphertext would pass the limit, and names the largest cost.
 pub fn check(policy: &Policy, plaintext_bytes: usize, limits: &Limits, text: &str) -> Result<(), PolicyError> {
     let bytes = ciphertext_bytes(policy, plaintext_bytes);
     let fits_length = policy_bytes(policy) <= usize::from(u16::MAX);

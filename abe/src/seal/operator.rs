@@ -127,7 +127,7 @@ impl OperatorSecretKey {
     /// Reads the text form, without a line end.
     ///
     /// # Errors
-    /// [`Error::Malformed`] for anything but what [`OperatorSecretKey::to_text`] writes; it contains no byte of the
+    /// [`Error::Malformed`] for anything but the output of [`OperatorSecretKey::to_text`]; it contains no byte of the
     /// text.
     pub fn from_text(text: &SecretBytes) -> Result<Self, Error> {
         Ok(Self::from_bytes(&*read_text(text.expose(), SECRET_PREFIX, "operator secret key")?))
@@ -171,7 +171,7 @@ pub(super) fn write_text(key: &[u8], prefix: &str) -> Zeroizing<Vec<u8>> {
     text
 }
 
-/// Reads what [`write_text`] writes.
+/// Reads the output of [`write_text`].
 pub(super) fn read_text<const LEN: usize>(
     text: &[u8],
     prefix: &str,

@@ -1,4 +1,4 @@
-//! An operator's key in shares: any `threshold` of them together are the key, fewer say nothing about it.
+//! An operator's key in shares: any `threshold` of them together are the key, fewer reveal nothing about it.
 //!
 //! Nothing changes for a sealed file: it is closed to the whole key. Source: Shamir, "How to share a secret" (1979),
 //! over GF(2^8), byte by byte. Layout: `docs/formats.md#operator-key`.

@@ -1,11 +1,11 @@
 //! The Boneh-Katz transform: encryption that withstands chosen ciphertexts.
 //!
 //! A ciphertext hides a 72-byte seed with its plaintext. The seed's hashes are the ciphertext's *id*, which the policy
-//! is and-ed with as the value of a reserved label that every key holds wild, and the key of its *tag*. Who opens the
-//! envelope finds the seed, and believes the plaintext only if id and tag are the seed's.
+//! is and-ed with as the value of a reserved label that every key holds wild, and the key of its *tag*. The reader who
+//! opens the envelope finds the seed, and accepts the plaintext only if id and tag are the seed's.
 //!
-//! Invariant: id and tag are checked together, in constant time, and nothing tells which failed; the id is compared as
-//! bytes, since as a number mod r it has several spellings. Source: Boneh and Katz, CT-RSA 2005;
+//! Invariant: id and tag are checked together, in constant time, and nothing reveals which failed; the id is compared
+//! as bytes, since as a number mod r it has several spellings. Source: Boneh and Katz, CT-RSA 2005;
 //! `docs/formats.md#transform`.
 
 use rand_core::CryptoRng;
@@ -92,8 +92,8 @@ impl AttributeKey {
     /// anything is returned. Variable time in public values only (policy, attribute values, lengths).
     ///
     /// # Errors
-    /// [`Error::NotSatisfied`] when the attributes do not satisfy the policy; [`Error::Malformed`] when a point is not
-    /// what it must be; [`Error::Rejected`] for everything from the first pairing on, without telling what.
+    /// [`Error::NotSatisfied`] when the attributes do not satisfy the policy; [`Error::Malformed`] when a point is
+    /// invalid; [`Error::Rejected`] for everything from the first pairing on, without the cause.
     pub fn decrypt(&self, ciphertext: &Ciphertext) -> Result<SecretBytes, Error> {
         self.decrypt_with(ciphertext, PointChecks::default())
     }

@@ -67,7 +67,7 @@ impl PublicKey {
     /// Checks every point's curve and subgroup and that both GT elements are members of GT and not one.
     ///
     /// # Errors
-    /// [`Error::Malformed`] with the offset of what is wrong.
+    /// [`Error::Malformed`] with the offset of the fault.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         let mut reader = Reader::new(bytes, "public key");
         let mut b2 = reader.field16("public key b2")?.matrix(4, 2, G2_BYTES)?;
@@ -140,7 +140,7 @@ impl SystemSecretKey {
     /// telling which number was wrong.
     ///
     /// # Errors
-    /// [`Error::Malformed`] with the offset of what is wrong.
+    /// [`Error::Malformed`] with the offset of the fault.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         on_wiped_stack(|| SystemSecretParts::decode(Reader::new(bytes, "system secret key"))).map(Self::from_parts)
     }
@@ -273,10 +273,10 @@ impl AttributeKey {
     /// Checks every point's curve and subgroup (four per label: parse once, keep the key), strictly ascending
     /// labels, and that the parts are there for exactly the labels of the attribute list, k3wild for exactly the wild
     /// ones, the transform's own among them. Keys with other wildcards are read ([`Attributes::wildcard_labels`]
-    /// tells).
+    /// lists them).
     ///
     /// # Errors
-    /// [`Error::Malformed`] with the offset of what is wrong.
+    /// [`Error::Malformed`] with the offset of the fault.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         let mut reader = Reader::new(bytes, "attribute key");
         let values = read_attribute_list(reader.field16("attribute list")?)?;

@@ -185,12 +185,12 @@ fn bad(golden: &Golden, record: &[u8], key: &RecordKey) {
         |cluster: &ClusterId| Signer { cluster, key: &golden.key }.sign(machine(), 2, TIME_MS).expect("a record");
     write("other_cluster.cluster", &signer(&"other".parse().expect("a cluster")));
     golden.write("bad/other_key.moved", &RecordKey::Machine("fra-2".parse().expect("an id")), record);
-    // `version` stands behind format, cluster and key, each text behind its length of eight bytes.
+    // `version` follows format, cluster and key, each text after its length of eight bytes.
     let at = 1 + 8 + golden.cluster.as_str().len() + 8 + key.to_string().len();
     let mut version = body.to_vec();
     version[at] = 9;
     write("jump.version", &golden.forge(&version));
-    // Without content what is left is the head of the body and a zero.
+    // Without content, only the head of the body and a zero remain.
     let revoked = Revoked { id: machine().id, at_ms: TIME_MS, reason: "lost".to_owned() };
     let record =
         Signer { cluster: &golden.cluster, key: &golden.key }.sign(revoked.clone(), 2, TIME_MS).expect("a record");

@@ -1,6 +1,6 @@
 //! A machine's client of the authority: renews certificates, fetches attribute keys, sends reports.
 //!
-//! Invariant: every call has a deadline and every message a bound. What comes back is checked by the caller: a
+//! Invariant: every call has a deadline and every message a bound. The caller checks each answer: a
 //! certificate against its own key, an attribute key against the signed `machine/` record.
 
 use std::fmt;

@@ -1,9 +1,9 @@
 //! Compiler from a customer's policy text to the policy that keys are encrypted under, and its error messages.
 //!
-//! Flow: [`compile`] parses, looks every condition up in the [`Vocabulary`], and replaces it by what machines carry
-//! (`region: EU` becomes `region_EU: 1`). [`Compiled::unsatisfied`] says why no data centre holds it. Invariant: what a
-//! word means is never guessed. What is unknown is an error with a caret under the word; only the case of what is known
-//! is put right, and the canonical text shows it.
+//! Flow: [`compile`] parses, looks every condition up in the [`Vocabulary`], and replaces it by a machine attribute
+//! (`region: EU` becomes `region_EU: 1`). [`Compiled::unsatisfied`] explains why no data centre holds it. Invariant: a
+//! word's meaning is never guessed. An unknown word is an error with a caret under it; only the case of a known word is
+//! corrected, as the canonical text shows.
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The enrolment token, which an operator carries to a machine once, so that authority and machine know each other.
 //!
-//! Flow: the authority makes it for one machine id, the machine reads it, pins what is in it, and sends back
+//! Flow: the authority makes it for one machine id, the machine reads it, pins its content, and sends back
 //! only [`EnrolmentToken::secret`] with its request for a certificate. Invariant: a machine trusts no authority but
 //! the one whose CA and record-signing key are in its token; the token has one spelling.
 //!

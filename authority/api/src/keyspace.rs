@@ -29,7 +29,7 @@
 //! | `history` | [`crate::records::History`] |
 //!
 //! Numbers are ten decimal digits, so that they sort numerically; policy ids 64 hexadecimal ones. Invariant: a key
-//! has one spelling; what [`RecordKey::parse`] takes, [`RecordKey::to_bytes`] writes again, byte by byte.
+//! has one spelling; [`RecordKey::to_bytes`] reproduces exactly any key that [`RecordKey::parse`] accepts.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -132,7 +132,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Every kind, in the order in which a reader needs them: what verifies the others comes first.
+    /// Every kind, in the order in which a reader needs them: kinds that verify others come first.
     pub const ALL: [Self; 25] = [
         Self::Signers,
         Self::Ca,

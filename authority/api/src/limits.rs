@@ -66,5 +66,5 @@ const _: () = assert!(
 const _: () = assert!(RESTRICTION_BYTES_MAX < CIPHERTEXT_BYTES_MAX / 2);
 const _: () = assert!(2 * POLICY_TEXT_BYTES_MAX + 4096 < RECORD_BYTES_MAX);
 const _: () = assert!(2 * ROTATION_MACHINES_MAX * (ID_BYTES_MAX + 8) + 4096 < RECORD_BYTES_MAX);
-// A key, its signature and what frames them.
+// A key, its signature and their framing.
 const _: () = assert!(SIGNERS_MAX * (32 + SIGNATURE_BYTES + 64) + 4096 < RECORD_BYTES_MAX);

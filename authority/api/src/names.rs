@@ -25,7 +25,7 @@ fn refused(what: &'static str, text: &str, problem: &'static str) -> NameError {
     NameError { what, text: text.chars().take(64).collect(), problem }
 }
 
-/// Lower-case letters, digits and inner `-` and `.`: what ids are made of.
+/// Lower-case letters, digits and inner `-` and `.`: the alphabet of ids.
 fn check_id(what: &'static str, text: &str) -> Result<(), NameError> {
     if text.is_empty() || text.len() > ID_BYTES_MAX {
         return Err(refused(what, text, "1 to 63 characters"));
@@ -148,7 +148,7 @@ names! {
     ZoneId, "zone", check_id;
     /// A machine; the name in its certificate. 1 to 63 of `a-z 0-9 - .`.
     MachineId, "machine", check_id;
-    /// A secret of a zone that is no certificate's key. 1 to 63 of `a-z 0-9 - .`.
+    /// A secret of a zone that is not a certificate's key. 1 to 63 of `a-z 0-9 - .`.
     SecretName, "secret", check_id;
     /// A certificate: 32 lower-case hexadecimal digits.
     CertId, "certificate id", check_cert;

@@ -1,8 +1,8 @@
 //! Places on the globe, and an estimate of the round trip between two of them.
 //!
-//! The previews of the authority, the demonstration and the simulator all estimate with [`round_trip_ms`], so that what
-//! one of them predicts another can check.
-//! Source of the line: round trips between cities, measured over the public Internet.
+//! The previews of the authority, the demonstration and the simulator all estimate with [`round_trip_ms`], so that they
+//! can check each other's predictions. Source of the line: round trips between cities, measured over the public
+//! Internet.
 
 use serde::{Deserialize, Serialize};
 

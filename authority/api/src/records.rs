@@ -3,7 +3,7 @@
 //! Bytes: `format (1) | bincode of the body | signature (65)`. A body holds the cluster, the record's whole store key,
 //! its version and the one before it, the time, and the content; no content is a tombstone. docs/formats.md has every
 //! field. Invariant: a record means nothing before [`crate::verify::Verifier`] checked it. Everything here is public:
-//! what is secret in a record is a ciphertext.
+//! every secret in a record is a ciphertext.
 
 mod ca;
 mod certs;
@@ -56,7 +56,7 @@ pub trait Content: Serialize + DeserializeOwned + Clone + fmt::Debug + Send + Sy
     /// The key that it belongs under.
     fn key(&self) -> RecordKey;
 
-    /// Checks every bound and what must agree within it.
+    /// Checks every bound and the consistency of its fields.
     ///
     /// # Errors
     /// Description of the error, with the field's name.
@@ -65,7 +65,7 @@ pub trait Content: Serialize + DeserializeOwned + Clone + fmt::Debug + Send + Sy
 
 /// A content as format 1 has it.
 pub trait First<T>: Serialize + DeserializeOwned {
-    /// Keeps what format 1 can say.
+    /// Keeps the fields that format 1 can represent.
     fn of(content: T) -> Self;
 
     /// The content of a record that was signed at `time_ms`.
@@ -223,7 +223,7 @@ impl<'de> Deserialize<'de> for PolicyIdField {
     }
 }
 
-/// A compiled policy inside a record, as [`Policy`] prints it. What customers write is a `String`: neither passes for
+/// A compiled policy inside a record, as [`Policy`] prints it. A customer's text is a `String`: neither passes for
 /// the other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompiledPolicy(String);

@@ -1,7 +1,7 @@
 //! The report that a machine sends to the authority every ten seconds.
 //!
-//! Invariant: a report is the machine's own claim. It changes what is shown and estimated, never what the machine may
-//! open. The reported address counts only if it is the host that the report comes from. Bounds are checked on arrival.
+//! Invariant: a report is the machine's own claim. It affects displays and estimates, never the machine's access. The
+//! reported address counts only if it is the host that the report comes from. Bounds are checked on arrival.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::proto;
 
 /// Longest version of a program, in bytes.
 pub const VERSION_BYTES_MAX: usize = 64;
-/// Most round trips of one report; a machine with more peers tells of others next time.
+/// Most round trips of one report; a machine with more peers reports the others next time.
 pub const ROUND_TRIPS_MAX: usize = 64;
 /// Longest round trip, in microseconds.
 pub const ROUND_TRIP_US_MAX: u32 = 60_000_000;
@@ -44,7 +44,7 @@ impl Report {
         self.record_format.max(1)
     }
 
-    /// The store that the machine's copy is of; none when it does not say.
+    /// The store that the machine's copy is of; none when not reported.
     pub fn store_id(&self) -> Option<[u8; 16]> {
         self.store_id
     }
@@ -74,7 +74,7 @@ impl Report {
         &self.version
     }
 
-    /// `host:port` of its signer; empty when it says none.
+    /// `host:port` of its signer; empty when not reported.
     pub fn address(&self) -> &str {
         &self.address
     }

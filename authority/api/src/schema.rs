@@ -1,7 +1,7 @@
 //! The attribute schema: the labels, their possible values, and the attributes that follow from a machine's facts.
 //!
-//! The scheme of `abe` gives each label one value. Users want sets: a data centre lies in several regions and meets
-//! several standards. So a set `region` with known members becomes one label for each member, `region_EU`, that says
+//! The scheme of `abe` gives each label one value. Users want sets: a data centre is in several regions and meets
+//! several standards. So a set `region` with known members becomes one label for each member, `region_EU`, with value
 //! `1` or `0`, and every machine carries all of them, so that `not region: EU` works too. Names of sets hold no `_`, so
 //! no two compiled labels collide by accident; if they do, the schema is refused.
 //! Invariant: a schema only grows by itself. Issued attributes change only when an operator confirms it, and by a
@@ -23,7 +23,7 @@ pub const DATA_CENTER: &str = "dc";
 pub const REGION: &str = "region";
 /// The label that every machine of a cluster carries: the policy "everywhere". Reserved.
 pub const CLUSTER: &str = "cluster";
-/// The member of [`REGION`] for the European Union. The inventory says which countries it has.
+/// The member of [`REGION`] for the European Union. The inventory lists its countries.
 pub const EU: &str = "EU";
 /// Regions of a schema that names none.
 pub const REGIONS: [&str; 10] = ["AFR", "APAC", "EEUR", "ENAM", EU, "ME", "OC", "SAM", "WEUR", "WNAM"];
@@ -294,7 +294,7 @@ impl Schema {
     /// them.
     ///
     /// # Errors
-    /// [`SchemaError::Facts`] for what the schema does not know, and for a listed label without a value.
+    /// [`SchemaError::Facts`] for facts that the schema does not know, and for a listed label without a value.
     pub fn attributes(&self, cluster: &ClusterId, facts: &Facts) -> Result<Vec<(String, String)>, SchemaError> {
         let refused = |problem: String| Err(SchemaError::Facts(problem));
         if !is_country(&facts.country) {

@@ -1,13 +1,13 @@
 //! The CAs that a process trusts while the cluster's CA is replaced.
 //!
 //! Flow: [`CaFollower::run`] reports to the authority every [`REPORT_EVERY`] which CAs this process trusts, and gets
-//! the signed record of the newest change. [`CaFollower::follow`] puts the new CA into the trust file, has a
-//! certificate of it issued, and takes the old one out once the change has ended.
-//! Invariant: a CA is trusted only if the record-signing key says that an operator wants it *and* a CA that is trusted
-//! already vouches for it. Nothing leads back to an earlier step, also after a restart, nor to the CA before.
+//! the signed record of the newest change. [`CaFollower::follow`] puts the new CA into the trust file, requests a
+//! certificate from it, and takes the old one out once the change has ended.
+//! Invariant: a CA is trusted only if the record-signing key confirms that an operator wants it *and* a CA that is
+//! trusted already vouches for it. Nothing leads back to an earlier step, also after a restart, nor to the CA before.
 //!
 //! An edge machine's enrolment pinned the record-signing key. Other processes remember the first one that the
-//! authority shows them, and from then on believe it and its successors only.
+//! authority shows them, and from then on trust it and its successors only.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +29,7 @@ use tonic::transport::Channel;
 use crate::records::{CaChange, CaStep};
 use crate::{RecordKey, Verifier};
 
-/// File in a process's data folder that remembers what it believed; operators have one next to their certificate.
+/// File in a process's data folder that stores the accepted state; operators have one next to their certificate.
 pub const TRUST_FILE: &str = "ca-change.toml";
 /// Bytes of that file.
 const TRUST_FILE_BYTES_MAX: usize = 4 * 1024;
@@ -46,11 +46,11 @@ const PEM_LINE: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Known {
-    /// The newest record-signing key that was believed, in hexadecimal.
+    /// The newest record-signing key that was accepted, in hexadecimal.
     record_key: String,
     /// The key that enrolment pinned when that one was learned, in hexadecimal; empty for other processes.
     pinned: String,
-    /// Start of the newest change of the CA that was believed, in milliseconds since 1970.
+    /// Start of the newest change of the CA that was accepted, in milliseconds since 1970.
     change: u64,
     /// Its step: 0 both CAs are trusted, 1 it was cancelled, 2 the new one issues, 3 it has ended.
     step: u8,
@@ -59,7 +59,7 @@ struct Known {
 /// Adds the first CAs (DER) to those that a process may trust, and takes out the second ones.
 pub type Pin = dyn Fn(&[Vec<u8>], &[Vec<u8>]) -> Result<(), String> + Send + Sync;
 
-/// Keeps the CAs that a process trusts as the authority's records say.
+/// Keeps a process's trusted CAs in step with the authority's records.
 pub struct CaFollower {
     tls: Arc<Tls>,
     path: PathBuf,
@@ -134,7 +134,7 @@ impl CaFollower {
     /// Reports once and follows the answer. Is a change under way?
     ///
     /// # Errors
-    /// The authority's refusal, or why its answer is not believed.
+    /// The authority's refusal, or why its answer is rejected.
     pub async fn ask(self: &Arc<Self>, channel: Channel) -> Result<bool, String> {
         let answer = trust_at(channel, self.tls.authorities()).await.map_err(|status| status.message().to_owned())?;
         let (follower, renew) = (self.clone(), answer.renew);
@@ -149,7 +149,7 @@ impl CaFollower {
     /// Verifies an answer of the authority and follows it. Is a change under way? Reads and writes files.
     ///
     /// # Errors
-    /// The reason why it is not believed. Nothing is changed then.
+    /// The reason why it is rejected. Nothing is changed then.
     pub fn believe(&self, answer: &TrustResponse) -> Result<bool, String> {
         let mut verifier = Verifier::new(self.tls.identity().cluster.clone(), self.record_key(&answer.record_key)?);
         if !answer.signers.is_empty() {
@@ -173,7 +173,7 @@ impl CaFollower {
         Ok(self.tls.authorities().iter().any(|ca| ca == other))
     }
 
-    /// Trusts what a verified change says. Reads and writes files.
+    /// Trusts the CAs that a verified change names. Reads and writes files.
     ///
     /// # Errors
     /// The reason why it is not followed.
@@ -206,7 +206,7 @@ impl CaFollower {
                 self.tls.end_untrusted();
             }
         }
-        // Also after a process that ended before it came to this.
+        // Also needed if an earlier process exited before this step.
         gone.extend([&change.next, &change.last].map(|ca| ca.to_vec()).into_iter().filter(|ca| !wanted.contains(ca)));
         self.pin(&[], &gone)
     }
@@ -238,7 +238,7 @@ impl CaFollower {
         self.pinned.map(|pinned| hex::encode(pinned.to_bytes())).unwrap_or_default()
     }
 
-    /// Believes this record-signing key and its successors only, from now on.
+    /// Trusts this record-signing key and its successors only, from now on.
     fn keep_record_key(&self, key: [u8; KEY_BYTES]) -> Result<(), String> {
         let (record_key, pinned) = (hex::encode(key), self.pinned_hex());
         {

@@ -130,7 +130,7 @@ impl<T> Checked<T> {
         self.time_ms
     }
 
-    /// Tells it from every other record of its key.
+    /// Distinguishes it from every other record of its key.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -214,8 +214,8 @@ struct Start {
 
 /// Checks records of one cluster, signed by one authority.
 ///
-/// The authority's key may be replaced: [`Verifier::learn`] takes the record that names its successors. What an earlier
-/// key signed counts up to the log index at which that key ended, so a reader says at which index a record stands.
+/// The authority's key may be replaced: [`Verifier::learn`] takes the record that names its successors. An earlier
+/// key's records count up to the log index at which that key ended, so a reader passes each record's index.
 #[derive(Debug, Clone)]
 pub struct Verifier {
     cluster: ClusterId,
@@ -384,7 +384,7 @@ impl Verifier {
         Ok(start.version)
     }
 
-    /// Holds a record against the one that the reader has seen under the same key (version 0: none). A reader that sees
+    /// Compares a record with the one that the reader has seen under the same key (version 0: none). A reader that sees
     /// every change demands that it follows directly; one that came by a snapshot, only that it is newer.
     ///
     /// # Errors

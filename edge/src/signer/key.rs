@@ -66,8 +66,8 @@ impl SigningKey {
         matches!(self, Self::Rsa(_))
     }
 
-    /// The public half as the library encodes it: RSAPublicKey in DER (RFC 8017 appendix A.1.1), or an uncompressed point
-    /// (SEC 1 section 2.3.3).
+    /// The public half as the library encodes it: RSAPublicKey in DER (RFC 8017 appendix A.1.1), or an uncompressed
+    /// point (SEC 1 section 2.3.3).
     pub fn public_key(&self) -> &[u8] {
         match self {
             Self::Rsa(key) => key.public_key().as_ref(),

@@ -94,10 +94,10 @@ impl SignedCheckpoint {
         [CHECKPOINT_DOMAIN, body].concat()
     }
 
-    /// Was it signed by a voter of the cluster, with a certificate that held at `at_ms` (milliseconds since 1970)?
+    /// Was it signed by a voter of the cluster, with a certificate that was valid at `at_ms` (milliseconds since 1970)?
     ///
     /// # Errors
-    /// [`VerifyError`]; nothing of the body may then be believed.
+    /// [`VerifyError`]; nothing of the body may then be trusted.
     pub fn check_signature(&self, tls: &Tls, at_ms: u64) -> Result<(), VerifyError> {
         let message = Self::message(&self.body);
         tls.verify_signed(&self.certificate, self.scheme, &message, &self.signature, &[Role::Voter], at_ms).map(drop)
@@ -122,7 +122,7 @@ impl SignedCheckpoint {
         codec::encode(CHECKPOINT_FORMAT, self)
     }
 
-    /// Decodes what [`SignedCheckpoint::encode`] made.
+    /// Decodes the output of [`SignedCheckpoint::encode`].
     ///
     /// # Errors
     /// [`Error`] when the bytes do not follow the format.

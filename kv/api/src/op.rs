@@ -20,8 +20,8 @@ const COMMAND_OVERHEAD_BYTES: usize = 64;
 const OP_OVERHEAD_BYTES: usize = 20;
 /// Newest format of a command that this version reads: the first byte of an encoded [`Command`].
 ///
-/// A format fixes everything that an entry may say, its bounds included. Whatever the version before would read in
-/// another way, or refuse, needs the next number; a version raises it by one at most (docs/adr/0009).
+/// A format fixes everything that an entry may contain, its bounds included. Anything that the previous version would
+/// read differently, or refuse, needs the next number; a version raises it by one at most (docs/adr/0009).
 pub const COMMAND_FORMAT: u8 = 2;
 
 /// A key: 1 to [`KEY_BYTES_MAX`] bytes, any bytes.
@@ -180,8 +180,8 @@ impl Command {
         codec::encode(self.format(), self)
     }
 
-    /// The payload of a log entry that carries it: its kind, then as [`Command::encode`]. What goes into the log of a
-    /// cluster is made by [`Command::to_payload_in`].
+    /// The payload of a log entry that carries it: its kind, then as [`Command::encode`]. Payloads for a cluster's log
+    /// are made by [`Command::to_payload_in`].
     pub fn to_payload(&self) -> Bytes {
         self.to_payload_in(self.format())
     }

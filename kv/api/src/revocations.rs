@@ -49,7 +49,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Revocation, Error> {
     Ok(Revocation { role, name, issued_before_ms })
 }
 
-/// Reads the records of a whole prefix; what has no identity's key is logged and left out.
+/// Reads the records of a whole prefix; a key that names no identity is logged and left out.
 pub fn read_all<'a>(records: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>) -> Vec<Revocation> {
     let logged = |error| tracing::error!(%error, "ignoring an invalid revocation under {PREFIX}");
     records.into_iter().filter_map(|(key, value)| read(key, value).map_err(logged).ok()).collect()

@@ -1,6 +1,6 @@
 //! Delays between attempts: doubling, bounded, with jitter.
 //!
-//! Invariant: a delay lies between half its step and its whole step. So many nodes that lose one upstream at the same
+//! Invariant: a delay is between half its step and its whole step. So many nodes that lose one upstream at the same
 //! moment do not all reconnect at the same moment, and none reconnects immediately.
 
 use std::fmt;

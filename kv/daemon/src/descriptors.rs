@@ -1,6 +1,6 @@
 //! File descriptors: a process's limit on them, raised as far as the system lets it, and how many are in use.
 //!
-//! Flow: every process calls [`raise`] at its start, with what its configuration can need at once; `telemetry` keeps the
+//! Flow: every process calls [`raise`] at its start, with its configuration's peak need; `telemetry` keeps the
 //! gauges. Each connection uses a descriptor; when none is left, the process can accept no connection and open no file.
 
 use metrics::{Unit, describe_gauge, gauge};

@@ -1,6 +1,6 @@
 //! Reads small files with a bound, and writes files that must not be lost, incomplete or readable by others.
 //!
-//! Invariant: a reader sees the whole file or none; nothing is overwritten unless the caller says so; when a write
+//! Invariant: a reader sees the whole file or none; nothing is overwritten unless the caller asks for it; when a write
 //! returns, file and folder entry are on disk.
 
 use std::fs::{self, File, OpenOptions, Permissions};

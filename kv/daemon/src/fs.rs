@@ -1,7 +1,7 @@
 //! Files that must survive a crash, on the machine's disk or on a simulated one.
 //!
-//! The names are those of `std::fs`, as far as they are used here. Invariant: what a process keeps in its data folder goes
-//! through this module, so that the simulator can lose what was not synced. Files that an operator writes (certificates,
+//! The names are those of `std::fs`, as far as they are used here. Invariant: all access to a data folder goes
+//! through this module, so that the simulator can lose unsynced data. Files that an operator writes (certificates,
 //! configuration) do not.
 
 use std::ffi::OsString;
@@ -130,7 +130,7 @@ impl Disk for SystemDisk {
 impl DiskFile for std::fs::File {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
         match FileExt::read_at(self, bytes, offset) {
-            // A pipe, such as a backup that is unpacked on the way, has no places: it is read in order.
+            // A pipe, such as a backup that is unpacked on the way, cannot seek: it is read in order.
             Err(error) if error.kind() == io::ErrorKind::NotSeekable => Read::read(&mut &*self, bytes),
             read => read,
         }
@@ -168,7 +168,7 @@ fn on_disk<T>(act: impl FnOnce(&dyn Disk) -> T) -> T {
     }
 }
 
-/// An open file. Reading and writing through [`Read`] and [`Write`] go on from one place, which starts at 0.
+/// An open file. Reading and writing through [`Read`] and [`Write`] share one position, which starts at 0.
 pub struct File {
     file: Box<dyn DiskFile>,
     place: u64,
@@ -182,7 +182,7 @@ impl std::fmt::Debug for File {
 
 #[allow(clippy::missing_errors_doc)]
 impl File {
-    /// Opens a file as `mode` says.
+    /// Opens a file in the given `mode`.
     pub fn open_as(path: impl AsRef<Path>, mode: Mode) -> io::Result<Self> {
         let file = on_disk(|disk| disk.open(path.as_ref(), mode))?;
         Ok(Self { file, place: 0 })

@@ -41,7 +41,7 @@ pub fn server() -> Server {
         .http2_max_header_list_size(HEADER_BYTES_MAX)
 }
 
-/// A call: its callers over TCP, by the role in their certificate, and whether a local caller over a Unix socket may, too.
+/// A call and its permitted callers: certificate roles over TCP, and optionally local callers over a Unix socket.
 pub struct Rule {
     /// The call's path.
     pub path: &'static str,
@@ -74,7 +74,7 @@ pub struct AccessLayer<F> {
 }
 
 impl<F: Fn(&'static str, String) -> Status + Clone> AccessLayer<F> {
-    /// Lets through what the table allows.
+    /// Lets through the calls that the table allows.
     pub fn new(table: &'static [Rule], refuse: F) -> Self {
         Self { table, refuse }
     }

@@ -108,7 +108,7 @@ impl Health {
         Self { shutdown, live: Arc::default(), ready: Arc::default() }
     }
 
-    /// Registers a liveness check: only what a restart repairs. Checks are called per probe and must not block.
+    /// Registers a liveness check: only for faults that a restart repairs. Checks run per probe and must not block.
     ///
     /// # Panics
     /// On a name twice, an empty one, or more than [`CHECKS_MAX`]: bugs of the caller.

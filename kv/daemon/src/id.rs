@@ -1,9 +1,9 @@
 //! Identity of a process: cluster, role and name, written `spiffe://<cluster>/<role>/<name>`.
 //!
 //! Flow: `pki` writes an [`Identity`] into a certificate, `mtls` reads it out of a verified one, services compare
-//! roles. Invariant: one spelling per identity. Parsing takes exactly what `Display` writes, nothing shorter, longer,
+//! roles. Invariant: one spelling per identity. Parsing accepts only the output of `Display`, nothing shorter, longer,
 //! in another case or percent-encoded, so that comparing identities is comparing strings. Source: SPIFFE-ID
-//! specification, section 2 (our names are a subset of what it allows).
+//! specification, section 2 (our names are a subset of its names).
 
 use std::fmt;
 use std::str::FromStr;
@@ -37,7 +37,7 @@ pub enum IdError {
         /// The bound in bytes.
         max: usize,
     },
-    /// A character outside the alphabet, or a separator where none may stand.
+    /// A character outside the alphabet, or a separator where none is allowed.
     #[error("{what} at byte {at}: {problem}")]
     Character {
         /// The part.
@@ -114,7 +114,7 @@ pub enum Role {
     Authority,
     /// A person or a script at the administrative interface.
     Operator,
-    /// A collector of metrics, such as Prometheus. It takes part in nothing: every port but `metrics_listen` refuses it.
+    /// A collector of metrics, such as Prometheus. It is not a member: every port but `metrics_listen` refuses it.
     Scraper,
     /// A system that sets up machines at night: it asks the authority for their enrolment tokens. Every other process
     /// refuses it.
@@ -128,7 +128,7 @@ impl Role {
     /// The roles that take part in the system: all but the scraper and the provisioner.
     pub const MEMBERS: [Self; 5] = [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator];
 
-    /// The lower-case word that stands in identities.
+    /// The lower-case word used in identities.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -164,8 +164,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The host name in every certificate of this role: the same for all of them, so that a client that compares names, as
-    /// Prometheus does, needs one for each kind of process. It never resolves; members compare identities in its place.
+    /// The host name in every certificate of this role: the same for all of them, so that a client that compares names,
+    /// as Prometheus does, needs one for each kind of process. It never resolves; members compare identities instead.
     #[must_use]
     pub fn server_name(&self) -> String {
         format!("{}.{}.cinnabar.invalid", self.role, self.cluster)

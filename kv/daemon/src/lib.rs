@@ -7,7 +7,7 @@
 //! [`mod@codec`] turns values into bytes, [`process`] names the reason why a process ends. [`mod@allocator`] allocates
 //! the memory, [`memory`] keeps it out of swap and core files; [`random`] gives random numbers to the code that makes
 //! keys. [`revocations`] are certificates that were withdrawn. [`timestamp`] writes times for people. [`admission`],
-//! [`members`] and [`local`] bound what callers hold open, [`descriptors`] what the process may; [`scrape`] serves
+//! [`members`] and [`local`] bound callers' open resources, [`descriptors`] those of the process; [`scrape`] serves
 //! metrics to another host. [`mod@fs`] stores files that must survive a crash, [`threads`] runs work that must not
 //! delay other tasks: on the machine, or on a simulated one ([`simulation`]). [`systemd`] gets a report that the
 //! process serves; [`users`] reads users' names. Invariant: this crate knows no service. It depends on none of ours and

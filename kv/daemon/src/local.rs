@@ -1,6 +1,6 @@
 //! Connections to a Unix socket, bounded for each user of this machine and in total.
 //!
-//! Invariant: no user can take the places of another. Every user who can reach the socket's folder may connect; the
+//! Invariant: no user can take the slots of another. Every user who can reach the socket's folder may connect; the
 //! kernel reports the user; above a bound the newest connection is closed.
 
 use std::future::poll_fn;
@@ -76,7 +76,7 @@ fn own_user() -> u32 {
 /// it, the folder's mode and the process's umask do.
 ///
 /// # Errors
-/// The system's; and when something that is no socket is in the way, or another process answers on it.
+/// The system's; and when something other than a socket is in the way, or another process answers on it.
 pub fn bind(path: &Path, mode: Option<u32>) -> io::Result<LocalListener> {
     if let Some(machine) = simulation::machine() {
         return Ok(LocalListener(Kind::Simulated(Mutex::new(simulation::listen(&*machine, path)))));

@@ -1,7 +1,7 @@
-//! Admission of callers that are known: a share for each, and places that only voters, the authority and operators take.
+//! Admission of known callers: a share for each, and slots reserved for voters, the authority and operators.
 //!
-//! Flow: a server names the [`Caller`] of a request or connection and takes a permit for what it opens: a connection, a
-//! scan, a watch, a stream. Invariant: replicas, edge nodes and local services can never use the core's places; and no
+//! Flow: a server names the [`Caller`] of a request or connection and takes a permit for each resource: a connection, a
+//! scan, a watch, a stream. Invariant: replicas, edge nodes and local services can never use the core's slots; and no
 //! caller, of the core or not, has more than its share.
 
 use crate::admission::{Admission, Full, Permit};
@@ -27,7 +27,7 @@ impl Caller {
             .map_or_else(|| Self::Local(extensions.get::<LocalPeer>().map_or(u32::MAX, |peer| peer.user)), Self::Member)
     }
 
-    /// Does the system stop without it? Voters, the authority and operators have reserved places.
+    /// Does the system stop without it? Voters, the authority and operators have reserved slots.
     #[must_use]
     pub fn is_core(&self) -> bool {
         matches!(self, Self::Member(identity) if matches!(identity.role, Role::Voter | Role::Authority | Role::Operator))
@@ -45,7 +45,7 @@ pub struct MemberLimits {
     pub per_caller_max: usize,
 }
 
-/// A bound on what known callers hold open. Cheap to clone.
+/// A bound on the resources that known callers hold open. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Members {
     core: Admission<Caller>,

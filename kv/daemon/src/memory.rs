@@ -81,7 +81,7 @@ impl From<Result<(), Errno>> for Outcome {
     }
 }
 
-/// Protects this process's memory as far as the system lets it. Once is enough, before the first secret; children do not
+/// Protects this process's memory as far as the system allows. Once is enough, before the first secret; children do not
 /// inherit the lock.
 pub fn protect() -> MemoryReport {
     if simulation::is_on() {
@@ -109,7 +109,7 @@ pub fn use_small_pages() {
 
 fn lock() -> Outcome {
     let limit = getrlimit(Resource::Memlock);
-    // The hard limit is what an administrator allows, so the process may use all of it.
+    // An administrator sets the hard limit, so the process may use all of it.
     let raised = limit.maximum.is_none()
         && (limit.current.is_none() || setrlimit(Resource::Memlock, Rlimit { current: None, ..limit }).is_ok());
     let capable = capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));

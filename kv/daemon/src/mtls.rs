@@ -2,11 +2,11 @@
 //!
 //! Flow: [`Tls::load`] reads authority, certificate and key; [`Acceptor`] and [`Tls::channel`] take the newest of them
 //! for every new connection; [`Tls::reload`] swaps them. Invariant: no data is exchanged before both sides proved an
-//! identity of this cluster, again for every connection (no resumption, no early data); what is loaded is used only if
-//! all of it is valid, and the identity of a process never changes while it runs. Connections that are open survive a
-//! reload; a certificate is judged when a connection is made, and again whenever [`Revocations`] change. A process
-//! whose certificate has ended goes on, and its peers refuse it until it is renewed. Source: RFC 8446 (TLS 1.3),
-//! X509-SVID (identity in the URI SAN).
+//! identity of this cluster, again for every connection (no resumption, no early data); loaded files are used only if
+//! all are valid, and the identity of a process never changes while it runs. Connections that are open survive a
+//! reload; a certificate is checked when a connection is made, and again whenever [`Revocations`] change. A process
+//! whose certificate has expired keeps running, and its peers refuse it until it is renewed. Source: RFC 8446 (TLS
+//! 1.3), X509-SVID (identity in the URI SAN).
 
 mod acceptor;
 mod authorities;
@@ -112,7 +112,7 @@ pub type AuthoritiesCheck = dyn Fn(&[u8]) -> Result<(), String> + Send + Sync;
 pub enum Reload {
     /// The files were new and valid: they are in use from now on.
     Loaded,
-    /// The files hold what is already in use.
+    /// The files' content is already in use.
     Unchanged,
 }
 
@@ -168,9 +168,9 @@ impl Tls {
         }
     }
 
-    /// As [`Tls::load`], for a process that serves. It starts also with a certificate that has ended or is not valid yet,
-    /// does what it can without its peers, and uses a new certificate as soon as that is there. The authorities pass the
-    /// `check`, now and at each reload.
+    /// As [`Tls::load`], for a process that serves. It starts even with a certificate that has expired or is not valid
+    /// yet, works as far as possible without its peers, and uses a new certificate as soon as it appears. The
+    /// authorities pass the `check`, now and at each reload.
     ///
     /// # Errors
     /// As [`Tls::load`], but for [`TlsError::Untimely`].
@@ -232,7 +232,7 @@ impl Tls {
         &self.revocations
     }
 
-    /// The time by which certificates are judged, in milliseconds since 1970.
+    /// The time at which certificates are checked, in milliseconds since 1970.
     #[must_use]
     pub fn unix_ms(&self) -> u64 {
         self.clock.unix_ms()
@@ -250,8 +250,8 @@ impl Tls {
         self.current.load().untimely(&self.files, &*self.clock)
     }
 
-    /// The end of our current certificate, or the reason why peers refuse it now: shown by the readiness check. It does
-    /// not make the process not ready, since open connections continue and local readers need no certificate.
+    /// The expiry of our current certificate, or the reason why peers refuse it now: shown by the readiness check. It
+    /// does not make the process not ready, since open connections continue and local readers need no certificate.
     #[must_use]
     pub fn remark(&self) -> String {
         let valid = || format!("valid until {}", rfc3339(self.not_after_s()));
@@ -303,7 +303,7 @@ impl Tls {
         Ok(Reload::Loaded)
     }
 
-    /// Looks at the files every [`WATCH_INTERVAL`] and reloads them when they changed, until the shutdown. Files that
+    /// Checks the files every [`WATCH_INTERVAL`] and reloads them when they changed, until the shutdown. Files that
     /// do not load are tried again every time, since certificate and key are replaced one after the other; the same
     /// fault is logged once, and so is that our certificate is not valid.
     pub async fn watch(self: Arc<Self>, shutdown: Shutdown) {
@@ -358,8 +358,8 @@ impl Tls {
     }
 
     /// Checks a signature made by [`Tls::sign`] at `now_unix_ms` (milliseconds since 1970): certificate, role,
-    /// signature. The chain is walked once per certificate and set of authorities; after that a call costs a look-up and
-    /// the signature check.
+    /// signature. The chain is walked once per certificate and set of authorities; after that a call costs a look-up
+    /// and the signature check.
     ///
     /// # Errors
     /// [`VerifyError`]; the message must then not be trusted.

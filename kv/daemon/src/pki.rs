@@ -1,9 +1,9 @@
 //! The cluster's own certificate authority: creates it, loads it, issues certificates.
 //!
-//! Flow: the operator makes an authority once, issues one certificate per process, `mtls` loads what was written.
-//! Invariant: an authority vouches for one cluster only and says so in its own certificate; a leaf names exactly one
-//! identity and ends no later than its authority; private keys are written for their owner only and never over another
-//! file unless asked. Keys are ECDSA P-256. Source: RFC 5280 section 4; X509-SVID sections 4 and 5.
+//! Flow: the operator makes an authority once, issues one certificate per process, `mtls` loads the files.
+//! Invariant: an authority vouches for one cluster only and names it in its own certificate; a leaf names exactly one
+//! identity and expires no later than its authority; private keys are written for their owner only and never over
+//! another file unless asked. Keys are ECDSA P-256. Source: RFC 5280 section 4; X509-SVID sections 4 and 5.
 
 mod renewal;
 mod request;
@@ -39,7 +39,7 @@ pub const BACKDATE_S: u64 = 5 * 60;
 
 /// 9999-12-31T23:59:59Z, the last second that X.509 can write.
 const LAST_SECOND: u64 = 253_402_300_799;
-/// Bytes of a serial number; RFC 5280 allows 20, 16 random ones never meet.
+/// Bytes of a serial number; RFC 5280 allows 20, 16 random ones never collide.
 const SERIAL_BYTES: usize = 16;
 
 /// Purposes of a leaf certificate.
@@ -91,7 +91,7 @@ pub enum PkiError {
     /// Too many or unusable subject alternative names.
     #[error("subject alternative names: {0}")]
     Names(&'static str),
-    /// A certificate signing request is none, or its key did not sign it. Its sender's fault.
+    /// A certificate signing request is malformed, or its key did not sign it. Its sender's fault.
     #[error("certificate signing request: {0}")]
     Request(&'static str),
     /// No random bytes for the serial number.
@@ -234,7 +234,7 @@ impl CertificateAuthority {
         self.not_after_s
     }
 
-    /// Its certificate, PEM: what every process of the cluster trusts.
+    /// Its certificate, PEM, which every process of the cluster trusts.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
@@ -272,8 +272,8 @@ impl CertificateAuthority {
         self.issue_leaf(&[identity.to_string()], &names(identity, sans)?, &PURPOSES, validity, rng)
     }
 
-    /// Issues a certificate, PEM, for one identity and the key of a request, good as client and as server. Whatever else
-    /// the request asks for is ignored.
+    /// Issues a certificate, PEM, for one identity and the key of a request, good as client and as server. Whatever
+    /// else the request asks for is ignored.
     ///
     /// # Errors
     /// As [`CertificateAuthority::issue`].
@@ -331,7 +331,7 @@ fn trust_domain(cluster: &ClusterId) -> String {
 
 fn authority_params(cluster: &ClusterId, validity: Validity, rng: &dyn Rng) -> Result<CertificateParams, PkiError> {
     let mut params = params(&format!("cinnabar authority of {cluster}"), validity, rng)?;
-    // A path length of 0: what it issues are leaves, no further authorities.
+    // A path length of 0: it issues only leaves, no further authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.subject_alt_names = vec![SanType::URI(trust_domain(cluster).try_into()?)];
@@ -369,7 +369,7 @@ fn leaf_params(
     validity: Validity,
     rng: &dyn Rng,
 ) -> Result<CertificateParams, PkiError> {
-    // The names stand in the SAN, which is critical then (RFC 5280 section 4.1.2.6): the subject stays empty.
+    // The names are in the SAN, which is critical then (RFC 5280 section 4.1.2.6): the subject stays empty.
     let mut params = params("", validity, rng)?;
     let uris = uris.iter().map(|uri| Ok(SanType::URI(uri.as_str().try_into()?)));
     let others = sans.iter().map(|san| match san {
@@ -430,7 +430,7 @@ fn write_pair(certificate: (&Path, &str), key: (&Path, &str), force: bool) -> Re
         let path = path.to_owned();
         move |source| PkiError::File { path, source }
     };
-    // Looked at first, so that a second run does not leave a key without its certificate.
+    // Checked first, so that a second run does not leave a key without its certificate.
     if !force && certificate.0.exists() {
         return Err(failed(certificate.0)(std::io::ErrorKind::AlreadyExists.into()));
     }

@@ -1,4 +1,4 @@
-//! Certificates that were withdrawn before their end.
+//! Certificates that were revoked before they expired.
 //!
 //! Flow: the task that follows the store passes its records to [`Revocations::replace`]. [`Tls`](crate::Tls) has the
 //! one handle of the process and asks it at every handshake, as server and as client, and for every signature. A

@@ -93,7 +93,7 @@ impl Pace {
         let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         turns.retain(|_, free_at| *free_at > now);
         let free_at = turns.entry(scraper.clone()).or_insert(now);
-        // Requests that were given up while they waited must not keep the next one waiting for ever.
+        // Requests that were cancelled while they waited must not keep the next one waiting for ever.
         let turn = (*free_at).min(now + WAIT_MAX);
         *free_at = turn + PACE;
         turn

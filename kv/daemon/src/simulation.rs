@@ -1,10 +1,10 @@
 //! The choice between the machine's disk and threads and those of a simulator.
 //!
-//! Clocks, random bytes and sockets are arguments ([`Env`](crate::Env)). Files and threads are not: a path already names
-//! the folder of one process, and nobody would pass two disks or two sets of threads to one host (docs/adr/0017).
+//! Clocks, random bytes and sockets are arguments ([`Env`](crate::Env)). Files and threads are not: a path already
+//! names the folder of one process, and nobody would pass two disks or two sets of threads to one host (docs/adr/0017).
 //!
-//! Flow: a simulator calls [`enter`] on its only thread before it starts a host. On that thread [`fs`](crate::fs) works on
-//! the simulator's disk, and [`threads`] starts none. Other threads never notice.
+//! Flow: a simulator calls [`enter`] on its only thread before it starts a host. On that thread [`fs`](crate::fs) works
+//! on the simulator's disk, and [`threads`] starts none. Other threads never notice.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub trait Machine: 'static {
         0
     }
 
-    /// Is it being crashed? What is dropped then does no more work.
+    /// Is it being crashed? Values dropped then do no more work.
     fn is_crashing(&self) -> bool {
         false
     }

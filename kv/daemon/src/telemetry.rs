@@ -4,7 +4,7 @@
 //! the process.
 //!
 //! Flow: `main` calls [`init_log`] first and [`install_metrics`] once its runtime is there; `health` renders the
-//! handle. Invariant: one event is one line. What a peer sends can neither start a line nor move a terminal's cursor:
+//! handle. Invariant: one event is one line. Input from a peer can neither start a line nor move a terminal's cursor:
 //! in text form every control character is written as an escape, in JSON the format does so.
 
 mod writer;

@@ -57,7 +57,7 @@ pub enum Turn {
 /// One turn of a worker. It may wait for work only if its argument is `true`.
 type Work = dyn FnMut(bool) -> Turn + Send;
 
-/// A thread that works in turns until there is no more work. Dropping it waits for that end, but not in the thread itself.
+/// A thread that works in turns until no work is left. Dropping it waits for that end, but not in the thread itself.
 pub struct Worker(Kind);
 
 enum Kind {

@@ -7,8 +7,8 @@ use time::{Date, Month, OffsetDateTime};
 /// 9999-12-31T23:59:59Z, the last second that RFC 3339 can write.
 const LAST_SECOND: i64 = 253_402_300_799;
 
-/// A time as RFC 3339, in UTC and whole seconds, `2027-01-15T08:00:00Z`. `at_s` is in seconds since 1970; what is later
-/// than the year 9999 is its end.
+/// A time as RFC 3339, in UTC and whole seconds, `2027-01-15T08:00:00Z`. `at_s` is in seconds since 1970; later times
+/// are clamped to the end of the year 9999.
 #[must_use]
 pub fn rfc3339(at_s: u64) -> String {
     let seconds = i64::try_from(at_s).unwrap_or(LAST_SECOND).min(LAST_SECOND);

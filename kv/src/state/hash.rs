@@ -1,10 +1,10 @@
 //! The state hash: LtHash over the live records.
 //!
-//! A record's digest is `BLAKE3(domain || space || key length u16 || key || mod index u64 || value)`; the digest expands
-//! to 1,024 numbers of 16 bits (BLAKE3 in extendable output); the sum of those vectors, number by number modulo 2^16,
-//! is the hash. It does not depend on order, changes in the time of one record, and finding two sets with one sum is as
-//! hard as a short-vector problem (Bellare and Micciancio, 1997; Lewi, Kim, Maykov, Weis, eprint 2019/227, which sets
-//! these sizes for 200 bits). What is compared and signed is BLAKE3 of the sum and of the number of records.
+//! A record's digest is `BLAKE3(domain || space || key length u16 || key || mod index u64 || value)`; the digest
+//! expands to 1,024 numbers of 16 bits (BLAKE3 in extendable output); the sum of those vectors, number by number modulo
+//! 2^16, is the hash. It does not depend on order, changes in the time of one record, and finding two sets with one sum
+//! is as hard as a short-vector problem (Bellare and Micciancio, 1997; Lewi, Kim, Maykov, Weis, eprint 2019/227, which
+//! sets these sizes for 200 bits). What is compared and signed is BLAKE3 of the sum and of the number of records.
 
 use std::sync::LazyLock;
 

@@ -3,8 +3,8 @@
 //! sled cannot be simulated, because it has its own threads and files. Invariant: after a crash the file holds whole
 //! batches in order, at least those that were synced; everything after a torn batch is removed.
 //!
-//! File: `length u32 | crc32c u32 | records`, each `key length u32 | value length u32 | key | value`, little-endian; the
-//! value length [`REMOVED`] stands for a key that was removed.
+//! File: `length u32 | crc32c u32 | records`, each `key length u32 | value length u32 | key | value`, little-endian;
+//! the value length [`REMOVED`] stands for a key that was removed.
 
 use std::io;
 use std::path::{Path, PathBuf};

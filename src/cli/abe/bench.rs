@@ -26,8 +26,8 @@ const RUNS_MIN: usize = 20;
 const RUNS_MAX: usize = 10_000;
 /// Unit costs are microseconds: each run repeats one this often.
 const UNIT_REPEATS: u32 = 10;
-/// Decryptions and the reading of policies are short: they run this many times as often, so that the least of them is as
-/// sure as that of the unit costs it is compared to.
+/// Decryptions and the reading of policies are short: they run this many times as often, so that their minimum is as
+/// reliable as that of the unit costs it is compared to.
 const SHORT_RUNS_FACTOR: usize = 10;
 const PLAINTEXT: &[u8] = &[7; 32];
 

@@ -171,7 +171,7 @@ fn watch(at: &At, format: Format) -> Result<(), CliError> {
                     is_ready(&answer) || !matches!(answer["change"]["step"].as_str(), Some("trust" | "issue"));
                 (if format == Format::Json { format!("{answer}\n") } else { text(&answer) }, is_over)
             }
-            // The authority may be restarted meanwhile: the change goes on where it was.
+            // The authority may be restarted meanwhile: the change resumes.
             Err(error) if !seen.is_empty() && error.may_pass() => (seen.clone(), false),
             Err(error) => return Err(error),
         };

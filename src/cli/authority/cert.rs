@@ -25,7 +25,7 @@ pub enum Cert {
         #[command(flatten)]
         upload: Upload,
     },
-    /// Replace a certificate under its id; what is left out stays.
+    /// Replace a certificate under its id; omitted options keep their values.
     Replace {
         /// The zone.
         zone: String,
@@ -55,7 +55,7 @@ pub enum Cert {
     List {
         /// The zone; operators may leave it out.
         zone: Option<String>,
-        /// Only those that end within so many days or have ended, and are the last to end for one of their names.
+        /// Only those that have expired or will within this many days, and expire last for one of their names.
         #[arg(long, value_name = "DAYS")]
         expiring: Option<u64>,
     },
@@ -270,13 +270,13 @@ fn brought_back(answer: &Value) -> String {
     format!("brought back {}, entry {}\n{}", text_in(answer, "id"), answer["index"], serves(answer))
 }
 
-/// Names, kind of key and end of a certificate.
+/// Names, kind of key and expiry of a certificate.
 pub fn serves(answer: &Value) -> String {
     let (kind, end) = (text_in(answer, "key_type"), people::value("not_after", &answer["not_after"]));
     format!("Serves   {} with {kind}, expires {end}\n", names(&answer["hostnames"]))
 }
 
-/// Lists the certificates of a zone, or of all where `path` names none; those that end soon by their ends.
+/// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.
 fn list(at: &At, format: Format, path: Option<String>, expiring: Option<u64>) -> Result<(), CliError> {
     let columns =
         ["zone", "id", "hostnames", "key_type", "policy", "served_by", "not_after", "renewal_due", "warnings"];

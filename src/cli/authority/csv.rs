@@ -1,6 +1,6 @@
 //! Rows for spreadsheets (RFC 4180).
 //!
-//! Invariant: no cell is a formula. Names come from customers, and a spreadsheet runs what begins like one.
+//! Invariant: no cell is a formula. Names come from customers, and a spreadsheet runs any cell that begins like one.
 
 use cinnabar_daemon::timestamp::rfc3339;
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! `cinnabar cert deploy`: the hook that ACME clients run after a renewal.
 //!
 //! Flow: certbot, lego and acme.sh name the new files in environment variables; the authority finds the certificate
-//! that they renew. Clients do not run a hook again that failed, so an authority that is away for a moment is asked
+//! that they renew. Clients do not rerun a failed hook, so an authority that is briefly down is asked
 //! again.
 
 use std::ffi::OsString;
@@ -17,7 +17,7 @@ use super::show_as;
 use crate::cli::error::CliError;
 use crate::cli::report::{Format, print_error};
 
-/// Calls before the authority is given up.
+/// Most attempts to call the authority.
 const ATTEMPTS_MAX: u32 = 7;
 /// Pause between two of them: a minute in all, less than lego lets a hook run.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ pub fn run(zone: &str, mut upload: Upload, at: &At, format: Format) -> Result<()
     answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| text(answer, &chain)))
 }
 
-/// Repeats a call that may go well a moment later.
+/// Repeats a call that may succeed a moment later.
 fn persist<T>(mut call: impl FnMut() -> Result<T, CliError>, mut wait: impl FnMut(&CliError)) -> Result<T, CliError> {
     for _ in 1..ATTEMPTS_MAX {
         match call() {

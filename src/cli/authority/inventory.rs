@@ -27,7 +27,7 @@ pub enum Machine {
         /// The machine.
         id: String,
     },
-    /// List machines, what was issued to them, and their state.
+    /// List machines, their issued attributes, and their state.
     List,
     /// Revoke machines permanently, and show which keys they could open.
     Revoke {

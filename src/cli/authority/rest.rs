@@ -189,7 +189,7 @@ impl At {
         [("authority", &mut self.authority), ("url", &mut self.url)]
     }
 
-    /// Fills in what the flags left out.
+    /// Fills in the options that the flags left out.
     fn filled(mut self) -> Result<Self, CliError> {
         let mut fields = match (&self.context, &self.authority, &self.url) {
             // Another system's than the current context's.

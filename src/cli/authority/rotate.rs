@@ -18,7 +18,7 @@ use crate::cli::report::{Format, Live, print_error, print_text};
 const ROTATION: &str = "/v1/rotation";
 /// Interval at which `--watch` asks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Entries of a list that people are shown where it is not what they asked for.
+/// Entries of a list that are shown when the user did not ask for the list itself.
 const SHOWN_MAX: usize = 10;
 /// Columns of the report, for people and for spreadsheets.
 const KEYS: &[&str] = &["kind", "zone", "id", "issuer", "hostnames", "not_after"];
@@ -30,7 +30,7 @@ const KEYS_CSV: &[&str] =
 pub enum Rotate {
     /// Start a rotation: new system keys replace those in use. No site is interrupted.
     Start {
-        /// A lost machine, or one whose attributes changed: every policy that it could open gets a new key. May be repeated.
+        /// A lost machine, or one whose attributes changed: every policy that it could open gets a new key. Repeatable.
         #[arg(long, value_name = "MACHINE")]
         because_of: Vec<String>,
         /// The system secret key may be compromised: every policy gets a new key.
@@ -73,7 +73,7 @@ pub enum Rotate {
     /// Replace the cluster's CA, which issues the certificates of all processes and operators.
     #[command(subcommand)]
     Ca(super::ca::Ca),
-    /// List the customers' keys that lost machines could open, for those who issued their certificates. Also as `-o csv`.
+    /// List the customers' keys that lost machines could open, for their certificates' issuers. Also as `-o csv`.
     Report {
         /// The machines; left out, all machines that were a reason for a rotation.
         machines: Vec<String>,
@@ -314,7 +314,7 @@ fn watch(at: &At, format: Format) -> Result<(), CliError> {
                 };
                 (told, is_over)
             }
-            // The authority may be restarted meanwhile: the rotation goes on where it was.
+            // The authority may be restarted meanwhile: the rotation resumes.
             Err(error) if !seen.is_empty() && error.may_pass() => match format {
                 Format::Json => (seen.clone(), false),
                 Format::Text => (format!("{error}; retrying every second\n"), false),

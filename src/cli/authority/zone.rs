@@ -26,7 +26,7 @@ pub enum Zone {
         #[command(flatten)]
         limits: Limits,
     },
-    /// Change a zone; what is left out stays.
+    /// Change a zone; omitted options keep their values.
     Set {
         /// The zone.
         id: String,

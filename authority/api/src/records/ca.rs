@@ -1,7 +1,7 @@
 //! A change of the cluster's CA: the old CA, the new one, and the progress of the change.
 //!
 //! An operator's command writes the record, so the record-signing key vouches for the new CA; the old CA does, too,
-//! by the link. A reader believes a new CA only with both.
+//! by the link. A reader accepts a new CA only with both.
 
 use std::cmp::Ordering;
 

@@ -311,7 +311,7 @@ fn check_earlier(earlier: &[PolicyRef]) -> Result<(), String> {
     bounded("earlier policies", 0, EARLIER_POLICIES_MAX, earlier.len())
 }
 
-/// Checks what a certificate and a request for one have in common.
+/// Checks the fields that a certificate and a request for one have in common.
 fn check_key(
     hostnames: &[Hostname],
     policy_text: &str,

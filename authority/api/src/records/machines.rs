@@ -48,7 +48,7 @@ impl Issued {
     }
 }
 
-/// A machine, and what was issued to it.
+/// A machine, and the attributes issued to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Id of the machine.
@@ -83,7 +83,7 @@ impl Content for Machine {
 }
 
 /// The attributes in a machine's key of a past generation. Written when the generation leaves the machine's own record:
-/// whoever has the machine may have opened then what the key opened, and still knows it.
+/// whoever has the machine may still know every secret that this key could open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastIssued {
     /// Id of the machine.

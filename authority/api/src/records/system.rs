@@ -15,7 +15,7 @@ use crate::schema::Schema;
 pub enum Mode {
     /// Real keys.
     Production,
-    /// A demonstration: what is allowed only there is refused everywhere else.
+    /// A demonstration: its special features are refused everywhere else.
     Demo,
 }
 
@@ -171,7 +171,7 @@ pub struct History {
     pub replaced: [u8; 16],
     /// Id of the store that is valid now.
     pub store_id: [u8; 16],
-    /// Log index of its state when this was signed: what must not be undone was written back by then.
+    /// Log index of its state when this was signed: records that must not be undone were written back by then.
     pub index: u64,
     /// The chain's head after that entry.
     pub chain_head: [u8; 32],

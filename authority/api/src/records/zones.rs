@@ -14,7 +14,7 @@ use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{ID_BYTES_MAX, POLICY_TEXT_BYTES_MAX, SCHEMA_MEMBERS_MAX, WORD_BYTES_MAX, ZONE_DOMAINS_MAX};
 use crate::names::{CertId, Generation, Hostname, MachineId, PolicyKeyVersion, SchemaVersion, ZoneId};
 
-/// A customer's name space: the domain names it owns, and what it may do with them.
+/// A customer's name space: the domain names it owns, and its limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Zone {
     /// Id of the zone.
@@ -64,7 +64,7 @@ pub fn overlap(a: &Hostname, b: &Hostname) -> bool {
     a.is_inside(b) || b.is_inside(a)
 }
 
-/// A version of a policy's key: what the policy is, and the public half that customers' keys are wrapped to.
+/// A version of a policy's key: the policy, and the public half that customers' keys are wrapped to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
     /// The policy: equal for all texts that mean the same.
@@ -77,7 +77,7 @@ pub struct PolicyRecord {
     pub canonical: String,
     /// The schema that it was compiled under.
     pub schema: SchemaVersion,
-    /// The compiled policy: what the ciphertexts say too.
+    /// The compiled policy, as in the ciphertexts.
     pub compiled: CompiledPolicy,
     /// X25519 public key.
     pub public_key: [u8; X25519_BYTES],
@@ -194,7 +194,7 @@ impl Content for Minted {
     }
 }
 
-/// Availability that a zone accepted with its last upload under a policy. Later checks show what became worse since.
+/// Availability that a zone accepted with its last upload under a policy. Later checks show any decline since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
     /// The zone.
@@ -203,7 +203,7 @@ pub struct Accepted {
     pub policy: PolicyIdField,
     /// Data centres that held its key.
     pub holders: u16,
-    /// Added wait of new connections by region, in ms: what 95 % of a region's data centres did not exceed. Regions
+    /// Added wait of new connections by region, in ms: the 95th percentile of a region's data centres. Regions
     /// ascend; one whose wait was not known is left out.
     pub waits_ms: Vec<(String, u32)>,
 }
@@ -264,7 +264,7 @@ pub struct Token {
     pub scope: TokenScope,
     /// The name that its owner gave it.
     pub name: String,
-    /// Last moment, in milliseconds since 1970; 0 when it does not end.
+    /// Last moment, in milliseconds since 1970; 0 when it does not expire.
     pub expires_ms: u64,
 }
 
@@ -290,7 +290,7 @@ impl Content for Token {
 pub struct Maker {
     /// The token.
     pub token: CertId,
-    /// The operator or provisioner: [`TokenScope::maker`] says which.
+    /// The operator or provisioner: [`TokenScope::maker`] determines which.
     pub operator: NodeName,
     /// Time when the certificate was issued, in milliseconds since 1970.
     pub issued_ms: u64,

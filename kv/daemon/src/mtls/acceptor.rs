@@ -3,10 +3,10 @@
 //! Flow: one task accepts. Each connection's handshake runs in its own task, under an evictable permit, and computes
 //! only in its turn. While half of all handshakes wait for a turn, no more are accepted, and the kernel's backlog holds
 //! the rest: they wait for this process, not for a peer. A peer that proved an identity and began to speak HTTP/2 takes
-//! one of its identity's places, then queues until the [`Acceptor`] is polled (by tonic's
+//! one of its identity's slots, then queues until the [`Acceptor`] is polled (by tonic's
 //! `serve_with_incoming_shutdown`). Invariant: silence costs only the silent peers. Of too many silent connections, the
 //! oldest of the same source is closed, or else the oldest of all; nothing that others need is held while waiting for a
-//! peer; voters, the authority and operators have places that no other role can take.
+//! peer; voters, the authority and operators have slots that no other role can take.
 
 use std::future::poll_fn;
 use std::io;
@@ -56,8 +56,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(super) static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(turns_max()));
 /// At most one log line about failed handshakes in this time; the counters see all of them.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Times that a peer's bytes make its handshake the youngest again: enough for an honest one. A stranger's that come one
-/// by one would keep it younger than the handshakes of honest peers far away.
+/// Times that a peer's bytes make its handshake the youngest again: enough for an honest one. A stranger's trickle of
+/// bytes would keep it younger than the handshakes of honest peers far away.
 const RENEWALS_MAX: usize = 4;
 
 pub(super) fn turns_max() -> usize {
@@ -76,8 +76,8 @@ pub struct AcceptorLimits {
     pub handshake_timeout: Duration,
     /// Connections in this phase at once, at least 1; one more closes the oldest.
     pub handshakes_max: usize,
-    /// Those of one source address, at least 1; one more cuts the oldest of them. From half of all on, one source can stop
-    /// the port from accepting.
+    /// Those of one source address, at least 1; one more closes the oldest of them. At half the total or more, one
+    /// source can stop the port from accepting.
     pub handshakes_per_source_max: usize,
     /// Open connections at once; one more is closed.
     pub connections: MemberLimits,

@@ -58,8 +58,8 @@ impl Tls {
         self.replace(&self.files.ca, pem)
     }
 
-    /// The same certificates for a single task that also trusts these authorities, PEM: a backup may be signed by a voter
-    /// whose authority was replaced since. Nothing else trusts them.
+    /// The same certificates for a single task that also trusts these authorities, PEM: a backup may be signed by a
+    /// voter whose authority was replaced since. Nothing else trusts them.
     ///
     /// # Errors
     /// [`TlsError`]: they are none of the cluster's.
@@ -118,12 +118,12 @@ impl Tls {
         self.wanted.notified().await;
     }
 
-    /// Ends the open connections of peers whose certificate is of no authority that we trust. Others outlive its end.
+    /// Ends the open connections of peers whose certificate is not from a trusted authority. Others outlive its expiry.
     pub fn end_untrusted(&self) {
         self.revocations.end(|certificate| self.is_revoked(certificate));
     }
 
-    /// Refuses a certificate, DER, whose authority was given up while the handshake ran; `before` is what that began with.
+    /// Refuses a certificate, DER, whose authority was removed during the handshake; `before` is the set at its start.
     /// For a connection that is registered: either this sees it or [`Tls::end_untrusted`] does.
     pub(super) fn check_again(&self, before: &Loaded, certificate: &[u8]) -> Result<(), VerifyError> {
         let now = self.current.load();

@@ -65,7 +65,7 @@ impl Tls {
     ///
     /// # Errors
     /// Of the dial; [`io::ErrorKind::TimedOut`] after [`HANDSHAKE_TIMEOUT`]; of the handshake, where
-    /// [`handshake_result`](super::handshake_result) tells why.
+    /// [`handshake_result`](super::handshake_result) gives the reason.
     pub async fn connect(
         &self,
         address: &str,

@@ -161,7 +161,7 @@ impl AsyncWrite for TlsIo {
 
 impl<S: AsyncRead + Unpin> AsyncRead for RevocableIo<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Every server and client reads all the time: this is what wakes it.
+        // Every server and client reads all the time: this wakes it.
         if self.revoked.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(revoked()));
         }

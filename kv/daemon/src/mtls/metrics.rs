@@ -8,9 +8,9 @@ pub const HANDSHAKES: &str = "cinnabar_tls_handshakes_total";
 pub const CONNECTIONS_OPEN: &str = "cinnabar_tls_connections_open";
 /// Failed calls of accept; they mean that file descriptors or memory are short.
 pub const ACCEPT_ERRORS: &str = "cinnabar_tls_accept_errors_total";
-/// End of our own certificate, in seconds since 1970.
+/// Expiry of our own certificate, in seconds since 1970.
 pub const CERTIFICATE_END: &str = "cinnabar_tls_certificate_not_after_unix_seconds";
-/// End of the trusted CA that lasts longest, in seconds since 1970.
+/// Expiry of the trusted CA that lasts longest, in seconds since 1970.
 pub const CA_END: &str = "cinnabar_tls_ca_not_after_unix_seconds";
 /// Attempts to load new certificates by `result`: `loaded`, `unchanged`, `refused`.
 pub const RELOADS: &str = "cinnabar_tls_reloads_total";

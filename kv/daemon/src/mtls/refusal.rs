@@ -1,8 +1,8 @@
 //! Refused certificates in an operator's words: the owner, the reason, and both times where the clock decides.
 //!
-//! Flow: [`Tls::channel`] explains a server's certificate that is refused here, and each [`ClientIo`](super::ClientIo) the
-//! alert of a server that refuses ours. [`certificate_refusal`] finds either text in the error of a call.
-//! Invariant: a text says nothing that the peer wrote.
+//! Flow: [`Tls::channel`] explains a server's certificate that is refused here, and each [`ClientIo`](super::ClientIo)
+//! the alert of a server that refuses ours. [`certificate_refusal`] finds either text in the error of a call.
+//! Invariant: a text contains nothing that the peer wrote.
 
 use std::error::Error;
 use std::fmt;
@@ -64,7 +64,7 @@ pub fn server_refusal(error: &io::Error, address: &str, trusted: &str) -> Option
     let error = tls_error(error)?;
     let rustls::Error::InvalidCertificate(fault) = error else { return None };
     Some(match (fault, VerifyError::of_handshake(error)) {
-        // A signature that does not hold: the CA's name is the same, its key is another.
+        // An invalid signature: the CA has the same name but a different key.
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => {
             format!("{address} has a certificate not issued by a CA in {trusted}: is it the right CA?")
         }

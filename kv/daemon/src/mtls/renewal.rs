@@ -1,7 +1,7 @@
 //! Certificates that are renewed: by their process, or by an operator's command.
 //!
-//! Flow: [`Tls::keep_renewed`] asks an authority for another certificate once less than [`LEFT_MIN`] is left. It is for the
-//! same key, so that one file changes in one step ([`Tls::install`]).
+//! Flow: [`Tls::keep_renewed`] asks an authority for another certificate once less than [`LEFT_MIN`] is left. It is for
+//! the same key, so that one file changes in one step ([`Tls::install`]).
 //! Invariant: a certificate that cannot be used never takes the place of one that can.
 
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub const LEFT_MIN: Duration = Duration::from_secs(6 * 24 * 3600);
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// Interval at which the certificate is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// Pause after a renewal: towards the end of the authority's own certificate a new one is due at once.
+/// Pause after a renewal: when the authority's own certificate is about to expire, a new one is due at once.
 const RENEWED_PAUSE: Duration = Duration::from_secs(3600);
 /// Bounds of the pause between two attempts.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
@@ -143,7 +143,7 @@ impl Tls {
             if self.is_due() {
                 pause = backoff.next_delay();
                 for address in &authorities {
-                    // An authority renews the certificate with which a connection began: an old one may have ended since.
+                    // An authority renews the connection's original certificate, which may have expired since.
                     let channel = self.channel(address, &[Role::Authority], None, env.net.clone());
                     let renewed = tokio::select! {
                         biased;

@@ -2,7 +2,7 @@
 //!
 //! Flow: a node signs with [`Tls::sign`](super::Tls::sign) and sends [`Signature`] along; the receiver asks
 //! [`Tls::verify_signed`](super::Tls::verify_signed), which remembers certificates it has already walked to the root.
-//! Invariant: what is signed starts with [`CONTEXT`], so that no such signature is one of a TLS handshake (RFC 8446
+//! Invariant: a signed message starts with [`CONTEXT`], so that no such signature is one of a TLS handshake (RFC 8446
 //! section 4.4.3 starts with 64 spaces) and none of a handshake is one of these.
 
 use std::collections::HashMap;
@@ -19,10 +19,10 @@ use crate::id::Identity;
 pub const CONTEXT: &[u8] = b"cinnabar signed message v1\0";
 /// Verified certificates in memory; about 1 KiB each. A cluster has fewer signers than this.
 pub const VERIFIED_CERTIFICATES_MAX: usize = 256;
-/// Longest signature in bytes that is looked at; ECDSA P-384 needs 104.
+/// Longest signature in bytes that is checked; ECDSA P-384 needs 104.
 pub const SIGNATURE_BYTES_MAX: usize = 512;
 
-/// The schemes we make and take, best first: ECDSA P-256, ECDSA P-384, Ed25519.
+/// The schemes we make and accept, best first: ECDSA P-256, ECDSA P-384, Ed25519.
 pub(super) const SCHEMES: &[SignatureScheme] =
     &[SignatureScheme::ECDSA_NISTP256_SHA256, SignatureScheme::ECDSA_NISTP384_SHA384, SignatureScheme::ED25519];
 
@@ -78,7 +78,7 @@ impl VerifiedCertificates {
         self.len() == 0
     }
 
-    /// The identity of a certificate that holds at `now`, from memory or by walking its chain.
+    /// The identity of a certificate that is valid at `now`, from memory or by walking its chain.
     pub(super) fn identify(
         &self,
         roots: &Roots,

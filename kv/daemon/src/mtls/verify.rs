@@ -3,7 +3,7 @@
 //! Flow: rustls (or a signed message) brings a chain, [`Roots::verify`] walks it to our authority for one purpose at
 //! one moment, [`read_identity`] takes the one SPIFFE name out of the leaf, [`Accept`] lists the accepted peers.
 //! Invariant: an identity leaves this file only after chain, time, purpose and cluster were checked; role and name come
-//! next. DNS names are never looked at. Source: RFC 5280 section 6; X509-SVID section 5 (exactly one URI SAN).
+//! next. DNS names are ignored. Source: RFC 5280 section 6; X509-SVID section 5 (exactly one URI SAN).
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -45,13 +45,13 @@ pub enum VerifyError {
     /// The transport carries no identity: a Unix socket, or no certificate where one is needed.
     #[error("the peer presented no certificate")]
     NoCertificate,
-    /// The certificate is not what an honest authority makes.
+    /// No honest authority issues such a certificate.
     #[error("malformed certificate: {0}")]
     Malformed(&'static str),
     /// The chain ends at no authority we trust.
     #[error("the certificate was not issued by a trusted CA")]
     UnknownIssuer,
-    /// The certificate or one above it is past its end. Where a correct certificate was expected: clocks differ.
+    /// The certificate or one above it has expired. Where a correct certificate was expected: clocks differ.
     #[error("the certificate has expired: valid until {}, checked at {}", rfc3339(*not_after_s), rfc3339(*at_s))]
     Expired {
         /// Its last second, since 1970.
@@ -60,7 +60,7 @@ pub enum VerifyError {
         /// past.
         at_s: u64,
     },
-    /// The certificate was withdrawn before its end.
+    /// The certificate was revoked before it expired.
     #[error("the certificate was revoked")]
     Revoked,
     /// The certificate or one above it is not valid yet; on a new certificate: clocks differ.
@@ -110,7 +110,7 @@ pub enum VerifyError {
         /// The identity that answered.
         actual: Identity,
     },
-    /// A signature scheme we do not take.
+    /// A signature scheme we do not accept.
     #[error("signature scheme {0:#06x} is not accepted")]
     Scheme(u16),
     /// The signature is not by this certificate's key over this message.
@@ -235,7 +235,7 @@ pub(super) struct Roots {
 }
 
 impl Roots {
-    /// Trusts these certificates, if each is one of an authority of the cluster. webpki looks at nothing but the name and
+    /// Trusts these certificates, if each belongs to an authority of the cluster. webpki checks only the name and
     /// the key of an anchor.
     ///
     /// # Errors
@@ -272,8 +272,8 @@ impl Roots {
         let path = parsed
             .verify_for_usage(self.algorithms.all, &self.anchors, intermediates, now, usage, None, None)
             .map_err(VerifyError::from_webpki)?;
-        // Nothing that an authority signed outlasts it: one whose authority ended has ended, too. What the next authority
-        // issued may last longer, since it counts by the link between the two, which ends with the old one.
+        // A certificate expires with its authority at the latest. Certificates of the next authority may last longer,
+        // since they rely on the link between the two, which expires with the old one.
         let link = path.intermediate_certificates().next_back().map(|link| link.der());
         let (_, end_s) = read_validity(link.as_ref().unwrap_or(leaf))?;
         let anchor = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));

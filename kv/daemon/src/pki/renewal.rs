@@ -1,6 +1,6 @@
 //! Renewal: another certificate for an identity that has one, with the same key and names.
 //!
-//! Invariant: a renewed certificate is valid from the moment from which the first one was. Revocations name the time before
+//! Invariant: a renewed certificate has the same start time as the first one. Revocations name the time before
 //! which a certificate was issued, so one revocation covers all that were renewed from a stolen one, now and later.
 
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ pub const RENEWED_DAYS: u32 = 7;
 pub const SCRAPER_DAYS: u32 = 90;
 
 impl CertificateAuthority {
-    /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It ends no
-    /// later than the authority.
+    /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It
+    /// expires no later than the authority.
     ///
     /// # Errors
     /// [`PkiError::Request`] for another key than the old certificate's; otherwise as [`CertificateAuthority::issue`].

@@ -33,7 +33,7 @@ impl CertificateRequest {
     /// Reads a request, PEM or DER, and verifies its signature.
     ///
     /// # Errors
-    /// [`PkiError::Request`]: no request, another key than ECDSA P-256, or a signature that does not hold.
+    /// [`PkiError::Request`]: no request, another key than ECDSA P-256, or an invalid signature.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, PkiError> {
         if bytes.len() > REQUEST_BYTES_MAX {
             return Err(PkiError::Request("larger than 8 KiB"));
@@ -110,7 +110,7 @@ impl NewKey {
     /// The request for another certificate of a key that is in use (PKCS #8 PEM).
     ///
     /// # Errors
-    /// [`PkiError::Library`], also for what is no key.
+    /// [`PkiError::Library`], also if the text is not a key.
     pub fn request_again(key_pem: &str) -> Result<Vec<u8>, PkiError> {
         Ok(request(&KeyPair::from_pem(key_pem)?)?.der().to_vec())
     }

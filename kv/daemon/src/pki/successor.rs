@@ -12,7 +12,7 @@ use crate::env::Rng;
 use crate::id::ClusterId;
 
 impl CertificateAuthority {
-    /// Makes the next CA of the cluster, and its link to this one, PEM. The link ends with this CA.
+    /// Makes the next CA of the cluster, and its link to this one, PEM. The link expires with this CA.
     ///
     /// # Errors
     /// As [`CertificateAuthority::create`].

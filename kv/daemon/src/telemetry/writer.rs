@@ -51,7 +51,7 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes what is queued, for ever: the process's end is this thread's.
+    /// Writes queued lines until the process ends.
     fn write(&self, mut to: impl Write) {
         let mut lines = Vec::new();
         loop {
@@ -60,7 +60,7 @@ impl Shared {
                 self.more.wait_while(queue, |queue| queue.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
             std::mem::swap(&mut queue.waiting, &mut lines);
             drop(queue);
-            // There is nowhere to say that the log cannot be written.
+            // There is nowhere to report that the log cannot be written.
             let _ = to.write_all(&lines).and_then(|()| to.flush());
             self.lock().written += lines.len() as u64;
             self.less.notify_all();
@@ -89,7 +89,7 @@ impl Writer {
         self.flush();
     }
 
-    /// Waits until what was queued so far is written, for at most [`FLUSH_MAX`].
+    /// Waits until all lines queued so far are written, for at most [`FLUSH_MAX`].
     fn flush(&self) {
         let queue = self.0.lock();
         if queue.stuck_at == Some(queue.written) {
