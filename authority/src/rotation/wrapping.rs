@@ -71,14 +71,14 @@ impl Pending {
 }
 
 /// The two rules, for one state of the records.
-struct Laws<'a> {
+struct Rules<'a> {
     directory: &'a Directory,
     exposure: Exposure,
     /// Has an operator paused the rotation? Then only restrictions are enforced.
     paused: bool,
 }
 
-impl<'a> Laws<'a> {
+impl<'a> Rules<'a> {
     fn new(directory: &'a Directory) -> Self {
         let paused = directory.rotations().current().is_some_and(|rotation| rotation.paused);
         Self { directory, exposure: Exposure::of(directory), paused }
@@ -101,7 +101,7 @@ impl<'a> Laws<'a> {
         })
     }
 
-    /// As [`Laws::broken`], without the keys that wait for a paused rotation.
+    /// As [`Rules::broken`], without the keys that wait for a paused rotation.
     fn to_do(&self) -> impl Iterator<Item = (PolicyRef, usize)> {
         let rotations = self.directory.rotations();
         let is_restricted = move |id: &PolicyId| rotations.effective(&rotations.own(id)) == Some(*id);
@@ -111,7 +111,7 @@ impl<'a> Laws<'a> {
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
 pub fn pending(directory: &Directory) -> Pending {
-    let rules = Laws::new(directory);
+    let rules = Rules::new(directory);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
     for (policy, count) in rules.broken() {
         customer_keys += count;
@@ -203,7 +203,7 @@ impl Wrapping {
     async fn renew(&self) -> Result<(), Problem> {
         let wanted: Vec<Own> = {
             let directory = self.publisher().directory().read();
-            let rules = Laws::new(&directory);
+            let rules = Rules::new(&directory);
             let mut known = HashSet::new();
             let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
@@ -268,7 +268,7 @@ impl Wrapping {
     // === Customers' keys ===
 
     async fn wrap(&self) -> Result<(), Problem> {
-        if Laws::new(&self.publisher().directory().read()).to_do().next().is_none() {
+        if Rules::new(&self.publisher().directory().read()).to_do().next().is_none() {
             return Ok(());
         }
         self.issuer.check_open()?;
@@ -293,7 +293,7 @@ impl Wrapping {
         }
         let right = {
             let directory = self.publisher().directory().read();
-            Laws::new(&directory).right(&old.policy).map(|right| right.record.clone())
+            Rules::new(&directory).right(&old.policy).map(|right| right.record.clone())
         };
         // The policy's key could not be made, or is being replaced again: the next check handles it.
         let Some(right) = right else { return Ok(()) };
@@ -345,7 +345,7 @@ impl Wrapping {
     async fn put_records(&self, under: &PolicyRef, to: &PolicyRecord, records: &[Rewrapped]) -> Result<(), Problem> {
         let written = self.publisher().transact(|directory| {
             let mut plan = Plan::new();
-            let right = Laws::new(directory).right(under).map(|right| right.record.reference());
+            let right = Rules::new(directory).right(under).map(|right| right.record.reference());
             if right != Some(to.reference()) {
                 return Ok((plan, ()));
             }
@@ -375,7 +375,7 @@ fn unless_contended(written: Result<(), Problem>) -> Result<(), Problem> {
 /// The secrets that must be wrapped again, found in one pass over all secrets for any number of policies.
 fn batches(directory: &Directory) -> Vec<Batch> {
     let mut groups: HashMap<PolicyRef, Vec<RecordKey>> =
-        Laws::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
+        Rules::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
     let mut left = REWRAPPED_PER_LOOK;
     let mut add = |policy: &PolicyRef, key: &dyn Fn() -> RecordKey| {
         if let Some(keys) = groups.get_mut(policy).filter(|_| left > 0) {

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use super::{Action, History, Law, NEVER, Operation, Outcome, Pending, Record, Recorder, Value, index_order, search};
+use super::{Action, History, NEVER, Operation, Outcome, Pending, Record, Recorder, Rule, Value, index_order, search};
 use crate::random::Random;
 
 #[derive(Clone, Copy)]
@@ -316,7 +316,7 @@ fn one_corruption_anywhere_is_found_by_both_checkers() {
             wounded += 1;
             assert!(index_order::check(&history).is_err(), "{name}, seed {seed}: the log's judge accepts");
             let found = search::check(&history).map_err(|violation| violation.rule);
-            assert_eq!(found, Err(Law::NotLinearizable), "{name}, seed {seed}");
+            assert_eq!(found, Err(Rule::NotLinearizable), "{name}, seed {seed}");
         }
         assert!(wounded >= 20, "{name}: only {wounded} histories had a place for it");
     }
@@ -332,6 +332,6 @@ fn one_corruption_in_a_hundred_thousand_operations_is_found() {
             .unwrap_or_else(|| panic!("{name}: no place in so long a history"));
         assert!(history.check().is_err(), "{name} is accepted");
         let found = search::check(&history).map_err(|violation| violation.rule);
-        assert_eq!(found, Err(Law::NotLinearizable), "{name}");
+        assert_eq!(found, Err(Rule::NotLinearizable), "{name}");
     }
 }
