@@ -385,7 +385,7 @@ fn unreachable(waited: Duration, last: Status) -> ClientError {
 }
 
 /// Sequences of writes without an answer, the newest fewer than [`SESSION_ANSWERS_MAX`] after the oldest. Voters
-/// remember as many answers of a client and refuse older writes as answered before, whether it was applied or not.
+/// remember as many answers of a client and refuse older writes as answered before, whether applied or not.
 #[derive(Default)]
 struct Window {
     /// The newest sequence. Locked by the write that takes the next one, also while it waits for room: others queue
