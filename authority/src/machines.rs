@@ -33,6 +33,7 @@ use cinnabar_daemon::id::{ClusterId, Identity};
 use cinnabar_daemon::pki::CertificateRequest;
 use cinnabar_daemon::{Env, Rng};
 use parking_lot::{Mutex, RwLockReadGuard};
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -111,7 +112,7 @@ pub struct Grant {
 }
 
 /// Effects of a revocation, also of a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Revocation {
     /// Machines that it revokes.
     pub machines: BTreeSet<MachineId>,
@@ -124,7 +125,7 @@ pub struct Revocation {
 }
 
 /// Effects of a drain or its end, also of a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Drained {
     /// Machines whose state it changes.
     pub machines: usize,

@@ -6,9 +6,10 @@
 //! never values of secret fields.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use cinnabar_abe::Span;
-use serde::ser::SerializeStruct;
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
 use crate::limits::ECHO_CHARS_MAX;
@@ -125,20 +126,38 @@ codes! {
     Internal "internal" 500 "The authority failed",
 }
 
-/// A refused request.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem(Box<Parts>);
+/// A refused request; boxed to keep every `Result` small.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Problem(Box<ProblemDetails>);
 
-/// The content of a problem; boxed to keep every `Result` small.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Parts {
+/// The reason for a refusal (RFC 9457).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub struct ProblemDetails {
+    #[serde(rename = "type")]
+    #[schemars(with = "String", extend("enum" = Code::ALL))]
     code: Code,
-    /// The code of the policy error.
-    spoken: Option<&'static str>,
+    /// The same for every problem of a type.
+    title: &'static str,
+    #[schemars(range(min = 400, max = 599))]
+    status: u16,
+    /// The last word of the type; for `policy-syntax`, the parser's own code.
+    #[serde(rename = "code")]
+    name: &'static str,
+    /// The fault of this request.
     detail: String,
+    /// JSON pointer of the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pointer: Option<Cow<'static, str>>,
-    span: Option<Span>,
+    /// Range of bytes in the policy text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    span: Option<Range<usize>>,
+    /// Advice.
+    #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<Cow<'static, str>>,
+    /// As in `x-request-id` and in the log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String", !skip_serializing_if)]
     request_id: Option<String>,
 }
 
@@ -146,14 +165,23 @@ impl Problem {
     /// A problem with one or two sentences about this request.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
-        let detail = detail.into();
-        Self(Box::new(Parts { code, spoken: None, detail, pointer: None, span: None, hint: None, request_id: None }))
+        Self(Box::new(ProblemDetails {
+            code,
+            title: code.title(),
+            status: code.status(),
+            name: code.as_str(),
+            detail: detail.into(),
+            pointer: None,
+            span: None,
+            hint: None,
+            request_id: None,
+        }))
     }
 
     /// Sets the code of a policy error; `type` does not change.
     #[must_use]
     pub fn spoken_as(mut self, code: &'static str) -> Self {
-        self.0.spoken = Some(code);
+        self.0.name = code;
         self
     }
 
@@ -167,7 +195,7 @@ impl Problem {
     /// Sets the position: a range of bytes in the policy text (UTF-8).
     #[must_use]
     pub fn span(mut self, span: Span) -> Self {
-        self.0.span = Some(span);
+        self.0.span = Some(span.start..span.end);
         self
     }
 
@@ -194,13 +222,13 @@ impl Problem {
     /// The code in the answer: that of the policy error, if there is one.
     #[must_use]
     pub fn code_str(&self) -> &'static str {
-        self.0.spoken.unwrap_or(self.0.code.as_str())
+        self.0.name
     }
 
     /// The HTTP status of the answer.
     #[must_use]
     pub fn status(&self) -> u16 {
-        self.0.code.status()
+        self.0.status
     }
 
     /// The sentences about this request.
@@ -222,32 +250,10 @@ impl Problem {
     }
 }
 
-impl Serialize for Problem {
+/// A code is written as the `type` of its problems.
+impl Serialize for Code {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Place {
-            start: usize,
-            end: usize,
-        }
-        let mut out = serializer.serialize_struct("Problem", 9)?;
-        out.serialize_field("type", &format!("{TYPE_PREFIX}{}", self.0.code.as_str()))?;
-        out.serialize_field("title", self.0.code.title())?;
-        out.serialize_field("status", &self.status())?;
-        out.serialize_field("code", self.code_str())?;
-        out.serialize_field("detail", &self.0.detail)?;
-        if let Some(pointer) = &self.0.pointer {
-            out.serialize_field("pointer", pointer)?;
-        }
-        if let Some(Span { start, end }) = self.0.span {
-            out.serialize_field("span", &Place { start, end })?;
-        }
-        if let Some(hint) = &self.0.hint {
-            out.serialize_field("hint", hint)?;
-        }
-        if let Some(id) = &self.0.request_id {
-            out.serialize_field("request_id", id)?;
-        }
-        out.end()
+        serializer.collect_str(&format_args!("{TYPE_PREFIX}{}", self.as_str()))
     }
 }
 

@@ -20,7 +20,6 @@ pub mod https;
 pub mod machine_service;
 mod machines;
 pub mod metrics;
-pub mod openapi;
 mod policies;
 pub mod query;
 pub mod rates;
@@ -38,12 +37,11 @@ mod zones;
 
 use std::sync::{Arc, OnceLock};
 
-use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
 use axum::response::Response;
+use axum::{Router, extract};
 use cinnabar_authority_api::ZoneId;
 use cinnabar_daemon::{Admission, Env, PeerInfo};
 use tokio::sync::oneshot;
@@ -52,11 +50,11 @@ use zeroize::Zeroizing;
 
 use self::answers::{Answer, Refusal, Style};
 use self::bodies::{Bodies, Unread};
-use self::callers::{Caller, Client, Failure};
+use self::callers::{Caller, Client, Failure, Kind};
 use self::connections::Authentication;
 use self::query::Query;
 use self::rates::Rates;
-use self::routes::{Call, Cost, Found, Kind, Named, Route};
+use self::routes::{Cost, Found, Named, Route};
 use crate::app::App;
 use crate::app::restore::Restore;
 use crate::customers::policies::Policies;
@@ -104,7 +102,7 @@ pub struct Api {
 }
 
 /// An admitted request: its caller, path, query and body.
-struct Ask {
+struct Request {
     api: Arc<Api>,
     caller: Caller,
     named: Named,
@@ -115,7 +113,7 @@ struct Ask {
 impl Api {
     /// Creates the interface over these services and describes its metrics.
     pub fn new(uploads: Arc<Uploads>, zones: Arc<Zones>, machines: Option<Arc<Machines>>) -> Arc<Self> {
-        metrics::describe();
+        metrics::describe(routes::labels());
         let env = uploads.env.clone();
         let rates = Rates::new(env.clock.clone());
         let (all, one) = (UNREAD_BYTES_MAX / UNREAD_PIECE_BYTES, UNREAD_PER_CLIENT_BYTES_MAX / UNREAD_PIECE_BYTES);
@@ -155,10 +153,10 @@ impl Api {
 
 /// The whole interface. Every request passes one table; there is no other way in.
 pub fn router(api: Arc<Api>) -> Router {
-    Router::new().fallback(move |request: Request| answer(api.clone(), request))
+    Router::new().fallback(move |request: extract::Request| answer(api.clone(), request))
 }
 
-async fn answer(api: Arc<Api>, request: Request) -> Response {
+async fn answer(api: Arc<Api>, request: extract::Request) -> Response {
     let (clock, started) = (api.env.clock.clone(), api.env.clock.now());
     let id = api.request_id();
     let (parts, body) = request.into_parts();
@@ -185,7 +183,10 @@ async fn answer(api: Arc<Api>, request: Request) -> Response {
     let response = answers::response(outcome, style, &id, head);
     let status = response.status().as_u16();
     let took = clock.now().duration_since(started);
-    metrics::count(route, status, took);
+    metrics::count(route.map(|route| (route.path, route.method)), status);
+    if route.is_some_and(|route| route.is_upload) {
+        metrics::time_upload(took);
+    }
     span.in_scope(|| tracing::info!(status, took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX), "answered"));
     response
 }
@@ -211,7 +212,7 @@ async fn serve(
         let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
         return Err(Problem::new(Code::RequestTooLarge, detail).into());
     }
-    if !matches!(route.call, Call::OpenApi | Call::TakeStore) {
+    if route.is_guarded {
         // A restored backup contains tokens that were revoked after it was made.
         api.uploads.publisher.guard().check().map_err(Problem::from)?;
     }
@@ -225,7 +226,7 @@ async fn serve(
     Span::current().record("caller", caller.actor()).record("zone", zone.map(|zone| zone.to_string()));
     spend(&api, route, &caller)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default())?;
-    let (body, _turn) = if route.body {
+    let (body, _turn) = if route.body.is_some() {
         check_media_type(&parts.headers)?;
         let (bytes, turn) = api.bodies.read(body, &caller, source, &*api.env.clock).await?;
         (bytes, Some(turn))
@@ -241,8 +242,8 @@ async fn serve(
     // Checked again: the token may have been revoked while the body arrived or the request waited for its turn.
     let caller = admit(&api, route, &named, &parts.headers, peer)?;
     let reader = (caller != Caller::Anonymous && route.cost == Cost::Read).then(|| caller.client(source));
-    let answered = dispatch(route.call, Ask { api: api.clone(), caller, named, query, body }).await;
-    match (answered, reader) {
+    let answered = (route.handler)(Request { api: api.clone(), caller, named, query, body }).await;
+    match (answered.map_err(Refusal::from), reader) {
         (Ok(answer), Some(client @ Client::Operator(_))) => answer.counted(&api.unread_by_operators, &client),
         (Ok(answer), Some(client)) => answer.counted(&api.unread, &client),
         // An invalid token in the body counts as a failure, like one in the headers.
@@ -320,68 +321,7 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
         .hint("send `Content-Type: application/json`"))
 }
 
-async fn dispatch(call: Call, ask: Ask) -> Result<Answer, Refusal> {
-    let answered = match call {
-        Call::OpenApi => openapi::serve(ask),
-        Call::CheckPolicy => policies::check(ask).await,
-        Call::AddZone => zones::add(ask).await,
-        Call::ListZones => zones::list(ask),
-        Call::GetZone => zones::get(ask),
-        Call::ChangeZone => zones::change(ask).await,
-        Call::RemoveZone => zones::remove(ask).await,
-        Call::CreateToken => zones::create_token(ask).await,
-        Call::ListTokens => zones::list_tokens(ask),
-        Call::RevokeToken => zones::revoke_token(ask).await,
-        Call::CreateOperatorToken => zones::create_operator_token(ask).await,
-        Call::ListOperatorTokens => zones::list_operator_tokens(ask),
-        Call::RevokeOperatorToken => zones::revoke_operator_token(ask).await,
-        Call::CreateCertificate => certificates::create(ask).await,
-        Call::ListCertificates => certificates::list(ask).await,
-        Call::GetCertificate => certificates::get(ask).await,
-        Call::ReplaceCertificate => certificates::replace(ask).await,
-        Call::DeleteCertificate => certificates::delete(ask).await,
-        Call::DeployCertificate => certificates::deploy(ask).await,
-        Call::UndoReplacement => certificates::undo(ask).await,
-        Call::ListAllCertificates => certificates::list_all(ask).await,
-        Call::PutSecret => secrets::put(ask).await,
-        Call::ListSecrets => secrets::list(ask),
-        Call::GetSecret => secrets::get(ask),
-        Call::DeleteSecret => secrets::delete(ask).await,
-        Call::FacadeCreate => facade::create(ask).await,
-        Call::FacadeList => facade::list(ask).await,
-        Call::FacadeGet => facade::get(ask).await,
-        Call::FacadeEdit => facade::edit(ask).await,
-        Call::FacadeDelete => facade::delete(ask).await,
-        Call::FacadeVerifyToken => facade::verify_token(ask),
-        Call::Enrol => machines::enrol(ask).await,
-        Call::MachineToken => machines::token(ask).await,
-        Call::ListMachines => machines::list(ask),
-        Call::RevokeMachines => machines::revoke(ask).await,
-        Call::ListDataCenters => machines::data_centers(ask),
-        Call::Drain => machines::drain(ask).await,
-        Call::Undrain => machines::undrain(ask).await,
-        Call::GetSchema => machines::schema(ask),
-        Call::CheckSchema => machines::check_schema(ask),
-        Call::RotationStatus => rotation::status(ask),
-        Call::StartRotation => rotation::start(ask).await,
-        Call::ChangeRotation => rotation::change(ask).await,
-        Call::ReplaceRecordKey => rotation::replace_record_key(ask).await,
-        Call::CaStatus => cluster_ca::status(ask),
-        Call::ReplaceCa => cluster_ca::start(ask).await,
-        Call::CancelCa => cluster_ca::cancel(ask).await,
-        Call::EndCa => cluster_ca::finish(ask).await,
-        Call::GetRestriction => restriction::status(ask),
-        Call::Restrict => restriction::restrict(ask).await,
-        Call::LiftRestriction => restriction::lift(ask).await,
-        Call::ListExposedKeys => exposed::list(ask),
-        Call::TakeStore => restore::take(ask).await,
-        Call::GetAlarms => watch::alarms(ask),
-        Call::ReloadInventory => watch::reload_inventory(ask).await,
-    };
-    answered.map_err(Refusal::from)
-}
-
-impl Ask {
+impl Request {
     /// The zone of the path. An invalid name gets the same answer as a zone that does not exist.
     fn zone(&self) -> Result<ZoneId, Problem> {
         let zone = self.named.zone.as_deref().unwrap_or_default();

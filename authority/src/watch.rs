@@ -22,6 +22,7 @@ use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_daemon::Clock;
 use cinnabar_daemon::threads::blocking;
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -49,7 +50,7 @@ const SHARE: u32 = 20;
 pub const POLICIES_NAMED_MAX: usize = 100;
 
 /// A policy in use that lost holders: fewer data centres hold it than its zone wants or has accepted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WeakPolicy {
     /// Its id, hexadecimal.
     pub policy: String,
@@ -60,13 +61,14 @@ pub struct WeakPolicy {
     /// Data centres that hold it.
     pub holders: usize,
     /// Data centres that should hold it.
+    #[schemars(range(min = 1))]
     pub least: usize,
     /// Number of the zone's certificates and secrets under it.
     pub keys: usize,
 }
 
 /// Alarms for operators.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Alarms {
     /// Policies in use that no data centre holds.
     pub without_holders: usize,

@@ -57,7 +57,7 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
     let page = metrics::with_local_recorder(&recorder, || {
         cinnabar_authority::metrics::describe();
         cinnabar_authority::server::access::describe();
-        cinnabar_authority::server::metrics::describe();
+        cinnabar_authority::server::metrics::describe(cinnabar_authority::server::routes::labels());
         cinnabar_authority::issuer::metrics::describe();
         recorder.handle().render()
     });

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use cinnabar_authority_api::Schema;
 use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::{ClusterId, ProcessError, file};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::app::{App, put_what_is_missing};
@@ -133,7 +134,7 @@ impl Texts {
 }
 
 /// Result of a reload.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct Reloaded {
     /// Are these files in use now?
     pub taken: bool,

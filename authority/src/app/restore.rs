@@ -21,6 +21,7 @@ use cinnabar_daemon::threads::blocking;
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
@@ -47,15 +48,17 @@ const RENEW_EVERY: Duration = Duration::from_secs(60);
 const SIGNED_WITHIN_MS: u64 = 60_000;
 
 /// Result of the call: the records that it wrote, and the changes that are lost.
-#[derive(Debug, Serialize)]
-pub struct Taken {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct StoreTaken {
     /// Number of the new history.
+    #[schemars(range(min = 1))]
     pub number: u64,
     /// The store that was replaced.
     pub replaced: String,
     /// The store that is valid now.
     pub store_id: String,
     /// Log index at which the history begins.
+    #[schemars(range(min = 1))]
     pub index: u64,
     /// Records that the backup lacked and that were written again.
     pub written_back: WrittenBack,
@@ -66,7 +69,7 @@ pub struct Taken {
 }
 
 /// Records that the backup lacked and that were written again.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 pub struct WrittenBack {
     /// Machines that were revoked.
     pub revoked_machines: Vec<MachineId>,
@@ -98,7 +101,7 @@ impl Restore {
     /// # Errors
     /// `unavailable` while the store is not read yet, or if it refuses a record that must be written: call again.
     /// `approval-needed` if more operators must agree.
-    pub async fn take(&self, actor: &str, store_id: StoreId) -> Result<Taken, Problem> {
+    pub async fn take(&self, actor: &str, store_id: StoreId) -> Result<StoreTaken, Problem> {
         let _taking = self.taking.lock().await;
         let checkpoint = self.verified(store_id, 0).await?;
         check_clock(&checkpoint, self.app.env.clock.unix_ms())?;
@@ -136,7 +139,7 @@ impl Restore {
         let mut lost = acts.lost(&publisher.directory().read());
         let lost_count = lost.len();
         lost.truncate(LOST_MAX);
-        Ok(Taken {
+        Ok(StoreTaken {
             number: history.number,
             replaced: StoreId(history.replaced).to_string(),
             store_id: store_id.to_string(),

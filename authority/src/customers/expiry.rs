@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::limits::{RENEWAL_DUE_PART, RENEWAL_DUE_S_MAX};
 use crate::records::directory::{CertInfo, Directory};
 
 /// Number of certificates that their owners must renew.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Ending {
     /// Certificates that expire soon.
     #[serde(rename = "certificates_expiring")]

@@ -24,6 +24,7 @@ use cinnabar_authority_api::{DataCenterId, SchemaVersion};
 use cinnabar_daemon::Rng;
 use cinnabar_daemon::id::ClusterId;
 use parking_lot::{Mutex, RwLock};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::effective::{Effective, check_restriction};
@@ -41,11 +42,12 @@ const SLOW_REGION_MS: f64 = 100.0;
 pub(crate) const OF_NO_POLICY: &str = "OF_NO_POLICY";
 
 /// A warning to the customer about an accepted policy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Warning {
     /// Stable name: `few-holders`, `restricted`, `single-country`, `slow-region`.
     pub code: &'static str,
     /// `warning` or `info`.
+    #[schemars(extend("enum" = ["warning", "info"]))]
     pub severity: &'static str,
     /// One sentence.
     pub message: String,

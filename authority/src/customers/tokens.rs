@@ -23,6 +23,7 @@ use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey, ZoneId}
 use cinnabar_daemon::env::RngError;
 use cinnabar_daemon::id::{ClusterId, NodeName, Role, named_data_center};
 use cinnabar_daemon::mtls::issued_ms;
+use cinnabar_daemon::timestamp::rfc3339;
 use cinnabar_daemon::{PeerInfo, Rng};
 use x509_parser::asn1_rs::FromDer as _;
 use x509_parser::certificate::X509Certificate;
@@ -51,6 +52,11 @@ pub const TEXT_BYTES: usize = CHECKSUM_AT + CHECKSUM_DIGITS;
 pub struct TokenText(Zeroizing<String>);
 
 impl TokenText {
+    /// Writes the text into the one answer that shows it.
+    pub(crate) fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.expose())
+    }
+
     /// The text. Give it only to the token's holder.
     pub fn expose(&self) -> &str {
         &self.0
@@ -61,6 +67,11 @@ impl fmt::Debug for TokenText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenText(redacted)")
     }
+}
+
+/// The end of a token in RFC 3339; none for 0, a token that does not expire.
+pub fn expires_on(expires_ms: u64) -> Option<String> {
+    (expires_ms != 0).then(|| rfc3339(expires_ms / 1_000))
 }
 
 /// Reasons why a text is not a token. They repeat nothing of the text.

@@ -27,6 +27,7 @@ use cinnabar_daemon::id::ClusterId;
 use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::{Env, Rng};
 use cinnabar_kv_api::ClientError;
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -78,7 +79,7 @@ pub struct Upload {
 }
 
 /// A certificate as its owner sees it.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct CertView {
     /// Its id.
     pub id: CertId,
@@ -103,6 +104,7 @@ pub struct CertView {
     /// Time of the last change, in milliseconds since 1970.
     pub modified_ms: u64,
     /// Version of its record.
+    #[schemars(range(min = 1))]
     pub version: u64,
     /// The policy as the customer wrote it; `everywhere` if there is none.
     pub policy: String,
@@ -121,7 +123,7 @@ pub struct CertView {
 }
 
 /// Number of machines that have applied a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ActiveOn {
     /// Live machines that hold the key and have reported that they applied the record.
     pub machines: usize,
@@ -130,7 +132,7 @@ pub struct ActiveOn {
 }
 
 /// Result of an upload.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Uploaded {
     /// The certificate.
     #[serde(flatten)]
@@ -155,7 +157,7 @@ pub struct Uploaded {
 }
 
 /// Access to the key before a change.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Before {
     /// Data centres with a machine that could open the key.
     pub could_open: Vec<DataCenterId>,
@@ -167,7 +169,7 @@ const NOTE: &str = "These data centres may have read the key already; this chang
                     at its issuer if one of them must not have it.";
 
 /// Result of a deletion.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Deleted {
     /// The certificate or secret.
     pub id: String,

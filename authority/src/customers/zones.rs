@@ -14,6 +14,7 @@ use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
 use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use cinnabar_daemon::{Env, NodeName};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::Audit;
@@ -57,7 +58,7 @@ pub const LIMITS_DEFAULT: ZoneLimits = ZoneLimits {
 };
 
 /// A zone as operators and its own customers see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ZoneView {
     /// Its id.
     pub id: ZoneId,
@@ -70,24 +71,28 @@ pub struct ZoneView {
 }
 
 /// A token as it is listed, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct TokenView {
     /// Its public id.
     pub id: CertId,
     /// The name that its owner gave it.
     pub name: String,
-    /// Last valid moment, in milliseconds since 1970; 0 if it does not expire.
-    pub expires_ms: u64,
+    /// Last valid moment, RFC 3339; none if it does not expire.
+    pub expires_on: Option<String>,
     /// The operator who created it; none for a token of an older version.
+    #[schemars(with = "Option<String>")]
     pub made_by: Option<NodeName>,
 }
 
 /// A newly created token.
-#[derive(Debug)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct NewToken {
     /// The token as it will be listed.
+    #[serde(flatten)]
     pub view: TokenView,
     /// The text to send with requests; shown only this once.
+    #[serde(rename = "token", serialize_with = "TokenText::reveal")]
+    #[schemars(with = "String")]
     pub text: TokenText,
 }
 

@@ -12,6 +12,7 @@ use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::place::{Point, kilometres, round_trip_ms};
 use cinnabar_authority_api::schema::{REGION, compiled_label};
 use cinnabar_authority_api::{DataCenterId, Generation};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::fleet::inventory::Inventory;
@@ -19,7 +20,7 @@ use crate::records::directory::{Directory, MachineInfo};
 use crate::records::holders::Regions;
 
 /// The data centres that hold a key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Holders {
     /// Number of holders.
     pub count: usize,
@@ -32,7 +33,7 @@ pub struct Holders {
 }
 
 /// Failures after which the key is still held somewhere.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Survives {
     /// The loss of any single data centre.
     pub any_one_data_center: bool,
@@ -41,7 +42,7 @@ pub struct Survives {
 }
 
 /// Additional wait of a new connection.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, JsonSchema)]
 pub struct Wait {
     /// Half of the data centres wait at most this long, in ms.
     pub p50: f64,
@@ -50,7 +51,7 @@ pub struct Wait {
 }
 
 /// The wait in one region.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct RegionWait {
     /// The region.
     pub region: String,
@@ -63,9 +64,10 @@ pub struct RegionWait {
 }
 
 /// Additional waits. Only first connections have them, resumed ones do not.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct Latency {
     /// `measured` if there were round trips and all of them were measured, otherwise `estimated`.
+    #[schemars(extend("enum" = ["measured", "estimated"]))]
     pub basis: &'static str,
     /// By region.
     pub regions: Vec<RegionWait>,
@@ -76,7 +78,7 @@ pub struct Latency {
 }
 
 /// The whole preview.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct Preview {
     /// The holders.
     pub holders: Holders,

@@ -15,6 +15,7 @@ use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::schema::{Facts, Schema};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Inventory;
@@ -81,7 +82,7 @@ pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inv
 }
 
 /// Keys that machines may know but may no longer use.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Lost {
     /// Policies in use whose keys they could open with attributes that they no longer have.
     pub policies: usize,
@@ -142,7 +143,7 @@ pub fn lost(directory: &Directory, machines: &[Compared<'_>]) -> Lost {
 }
 
 /// A label whose value changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ChangedLabel {
     /// The label, compiled.
     pub label: String,
@@ -153,7 +154,7 @@ pub struct ChangedLabel {
 }
 
 /// A machine whose keys have attributes that they should not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ChangedMachine {
     /// Its id.
     pub id: MachineId,
@@ -172,7 +173,7 @@ impl fmt::Display for ChangedMachine {
 }
 
 /// Effects of a new inventory or schema, once machines have the keys that follow from it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Changes {
     /// Machines whose keys have other attributes then.
     pub machines: Vec<ChangedMachine>,

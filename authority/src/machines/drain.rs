@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::fleet::preview::{counted, live_sets};
 use crate::records::directory::{Directory, PolicyInfo};
 
 /// A policy whose holders change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Effect {
     /// Its id, hexadecimal.
     pub policy: String,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, Policy, PolicyId};
 use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::{CertId, DataCenterId, Hostname, MachineId, SecretName, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::issue::World;
@@ -41,7 +42,7 @@ pub enum Selection {
 }
 
 /// A policy that the machines could open.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct OpenPolicy {
     /// Its id, hexadecimal.
     pub id: String,
@@ -54,7 +55,7 @@ pub struct OpenPolicy {
 }
 
 /// A certificate whose key they could read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct OpenCert {
     /// Its zone.
     pub zone: ZoneId,
@@ -65,7 +66,7 @@ pub struct OpenCert {
 }
 
 /// A secret that they could read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct OpenSecret {
     /// Its zone.
     pub zone: ZoneId,
@@ -75,7 +76,7 @@ pub struct OpenSecret {
 
 /// Keys and secrets that machines could open. If the machines are not trusted, the customers must get new ones from
 /// their issuers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BlastRadius {
     /// Policies that the machines could open.
     pub policies: Vec<OpenPolicy>,

@@ -3,6 +3,7 @@
 use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_kv_api::StoreId;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Machines;
@@ -13,7 +14,7 @@ use crate::fleet::reports::Reports;
 pub const PAGE_LEN_MAX: usize = 1_000;
 
 /// A machine's last report.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ReportView {
     /// Log index that it has applied.
     pub applied_index: u64,
@@ -30,7 +31,7 @@ pub struct ReportView {
 }
 
 /// Time and reason of a machine's revocation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RevokedView {
     /// Time, in milliseconds since 1970.
     pub at_ms: u64,
@@ -39,13 +40,14 @@ pub struct RevokedView {
 }
 
 /// A machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct MachineView {
     /// Its id.
     pub id: MachineId,
     /// Its data centre: from its record, otherwise from the inventory.
     pub data_center: Option<DataCenterId>,
     /// `revoked`, `not-enrolled`, `live` or `draining`.
+    #[schemars(extend("enum" = ["revoked", "not-enrolled", "live", "draining"]))]
     pub state: &'static str,
     /// Its revocation; none if it is not revoked.
     pub revoked: Option<RevokedView>,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use cinnabar_abe::Attributes;
 use cinnabar_authority_api::records::{Because, PolicyRef, Rotation};
 use cinnabar_authority_api::{Generation, Hostname, MachineId, RecordKey, SecretName, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::records::directory::{CertInfo, Directory, PolicyInfo};
@@ -27,9 +28,10 @@ pub enum Suspect {
 }
 
 /// A key that may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ExposedKey {
     /// `certificate`, `secret`, or `replaced-certificate`: one that was replaced and can be brought back.
+    #[schemars(extend("enum" = ["certificate", "secret", "replaced-certificate"]))]
     pub kind: &'static str,
     /// Its zone.
     pub zone: ZoneId,
@@ -41,7 +43,7 @@ pub struct ExposedKey {
 }
 
 /// A certificate whose key may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ExposedCertificate {
     /// Its issuer.
     pub issuer: String,
@@ -58,8 +60,8 @@ pub struct ExposedCertificate {
 }
 
 /// One page of the exposed keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Page {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ExposedKeys {
     /// The keys of this page: certificates by zone and id, secrets by zone and name, replaced certificates by zone and
     /// id.
     pub keys: Vec<ExposedKey>,
@@ -215,7 +217,7 @@ impl Gathering<'_> {
 
 /// The exposed keys after this record. The page ends when it has reached this number of names, of keys and hosts
 /// together.
-pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKey>, names_max: usize) -> Page {
+pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKey>, names_max: usize) -> ExposedKeys {
     let mut opened = Opened::new(directory, suspect);
     let mut page = Gathering { after, keys: Vec::new(), names: 0, names_max, total: 0, last: None, is_more: false };
     for ((zone, id), info) in directory.certs() {
@@ -249,7 +251,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
         }
     }
     let next = page.last.filter(|_| page.is_more).map(|key| key.to_string());
-    Page { keys: page.keys, total: page.total, next }
+    ExposedKeys { keys: page.keys, total: page.total, next }
 }
 
 impl From<&CertInfo> for ExposedCertificate {

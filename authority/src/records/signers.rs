@@ -16,6 +16,7 @@ use cinnabar_authority_api::records::{End, Signers as Record};
 use cinnabar_daemon::Env;
 use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::timestamp::rfc3339;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::Audit;
@@ -32,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const FORMAT_LEAST: u8 = 2;
 
 /// The record-signing key as operators see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RecordKeyView {
     /// The key that verifies new records, 64 hexadecimal digits.
     pub key: String,

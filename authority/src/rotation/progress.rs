@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::{PolicyRef, Rotation, State};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::others::Tally;
@@ -22,7 +23,7 @@ use crate::rotation::wrapping::{FORMAT_WITH_EARLIER, Pending};
 
 /// Step of a rotation. The steps follow in this order; a rotation goes back to an earlier step when there is new work
 /// for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
     /// Policy keys are encrypted for the new generation.
@@ -61,7 +62,7 @@ pub enum Next {
 }
 
 /// Part of a total.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, JsonSchema)]
 pub struct Share {
     /// Number of those that are done.
     pub done: usize,
@@ -77,7 +78,7 @@ impl Share {
 }
 
 /// Something that a rotation waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Waiting {
     /// The machine; none if the rotation waits for something else.
     pub machine: Option<MachineId>,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, Policy, PolicyError, PolicyId};
 use cinnabar_authority_api::records::{Content, PolicyRef, Restriction};
 use cinnabar_authority_api::{DataCenterId, RecordKey, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::acts::tell;
@@ -28,7 +29,7 @@ use crate::records::publisher::Plan;
 use crate::rotation::RestrictionView;
 
 /// A region in which new connections wait longer.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct SlowerRegion {
     /// The region.
     pub region: String,
@@ -39,7 +40,7 @@ pub struct SlowerRegion {
 }
 
 /// Effects of a restriction, or of its end.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct Restricted {
     /// The restriction that is in force afterwards, if any.
     pub restriction: Option<RestrictionView>,

@@ -3,6 +3,7 @@
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::records::{Because, Restriction, Rotation};
 use cinnabar_daemon::timestamp::rfc3339;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::named;
@@ -10,9 +11,10 @@ use super::progress::{Progress, Share, Step, Waiting};
 use crate::records::signers::RecordKeyView;
 
 /// The system's generation, the newest rotation and the restriction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RotationStatus {
     /// The active generation; 0 before the first.
+    #[schemars(range(min = 1))]
     pub generation: u32,
     /// The newest rotation, also when it has ended; none before the first.
     pub rotation: Option<RotationView>,
@@ -23,7 +25,7 @@ pub struct RotationStatus {
 }
 
 /// A restriction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RestrictionView {
     /// Text as the operator wrote it.
     pub policy: String,
@@ -34,17 +36,21 @@ pub struct RestrictionView {
 }
 
 /// A rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RotationView {
     /// The new generation.
+    #[schemars(range(min = 2))]
     pub generation: u32,
     /// The generation that it replaces.
+    #[schemars(range(min = 1))]
     pub replaces: u32,
     /// `routine`, `machines` or `compromised`.
+    #[schemars(extend("enum" = ["routine", "machines", "compromised"]))]
     pub because: &'static str,
     /// The lost machines that are the reason for the rotation.
     pub machines: Vec<MachineId>,
     /// `under-way`, `paused`, `ended` or `cancelled`.
+    #[schemars(extend("enum" = ["under-way", "paused", "ended", "cancelled"]))]
     pub state: &'static str,
     /// Present step.
     pub step: Step,

@@ -2,6 +2,8 @@
 //!
 //! Invariant: every error has the format of its address: problem details natively, the envelope under `/client/v4`.
 
+use std::marker::PhantomData;
+
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
@@ -37,35 +39,44 @@ impl Style {
     }
 }
 
-/// A successful answer.
+/// Result of a handler. `openapi.json` has the schema of `T`.
+pub type Reply<T> = Result<Answer<T>, Problem>;
+
+/// A successful answer: a `T`, written as JSON.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Answer<T = ()> {
     status: StatusCode,
     body: Bytes,
     location: Option<String>,
+    of: PhantomData<fn() -> T>,
 }
 
-impl Answer {
+impl<T: Serialize> Answer<T> {
     /// Status 200 with this value.
     ///
     /// # Errors
     /// `internal` for a value that cannot be written as JSON.
-    pub fn ok(value: &impl Serialize) -> Result<Self, Problem> {
+    pub fn ok(value: &T) -> Reply<T> {
         let body = serde_json::to_vec(value).map_err(|error| internal("an answer", &error))?;
         Ok(Self::json(body.into()))
     }
 
     /// Status 200 with JSON that already exists.
     pub fn json(body: Bytes) -> Self {
-        Self { status: StatusCode::OK, body, location: None }
+        Self { status: StatusCode::OK, body, location: None, of: PhantomData }
     }
 
     /// Status 201 with this value and its address.
     ///
     /// # Errors
     /// `internal` for a value that cannot be written as JSON.
-    pub fn created(value: &impl Serialize, location: String) -> Result<Self, Problem> {
+    pub fn created(value: &T, location: String) -> Reply<T> {
         Ok(Self { status: StatusCode::CREATED, location: Some(location), ..Self::ok(value)? })
+    }
+
+    /// The same answer without its type.
+    pub fn untyped(self) -> Answer {
+        Answer { status: self.status, body: self.body, location: self.location, of: PhantomData }
     }
 
     /// Counts the answer's bytes for its client until the last one is sent, unless the answer is small.

@@ -10,9 +10,28 @@ use axum::http::{HeaderMap, header};
 use cinnabar_authority_api::ZoneId;
 use cinnabar_daemon::{NodeName, PeerInfo, Source};
 
-use super::routes::Kind;
 use crate::customers::tokens::{Provisioner, TokenMaker};
 use crate::customers::zones::{Holder, Shown, Zones};
+
+/// Kinds of callers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// A caller without credentials.
+    Anonymous,
+    /// A caller with a zone's token.
+    Zone,
+    /// A caller with an operator's token.
+    Program,
+    /// A caller with an operator's certificate.
+    Operator,
+    /// A caller with a provisioner's certificate.
+    Provisioner,
+}
+
+impl Kind {
+    /// Every kind.
+    pub const ALL: [Self; 5] = [Self::Anonymous, Self::Zone, Self::Program, Self::Operator, Self::Provisioner];
+}
 
 /// A caller.
 #[derive(Debug, Clone, PartialEq, Eq)]

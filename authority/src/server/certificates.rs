@@ -2,13 +2,16 @@
 
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::answers::Answer;
-use super::{Api, Ask};
+use super::answers::{Answer, Reply};
+use super::{Api, Request};
 use crate::customers::expiry;
 use crate::customers::policies::Warning;
-use crate::customers::uploads::{CertView, Upload, Uploads};
+use crate::customers::uploads::deploy::Deployed;
+use crate::customers::uploads::undo::Undone;
+use crate::customers::uploads::{CertView, Deleted, Upload, Uploaded, Uploads};
 use crate::input::fields::Fields;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
@@ -19,8 +22,8 @@ use crate::server::shapes::Paging;
 const DAY_S: u64 = 24 * 3600;
 
 /// A certificate with warnings about what has become worse since it was stored.
-#[derive(Serialize)]
-struct CertificateAnswer {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct CertificateAnswer {
     #[serde(flatten)]
     certificate: CertView,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,11 +46,11 @@ impl CertificateAnswer {
 }
 
 /// One page of a zone's certificates.
-#[derive(Serialize)]
-struct Page {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct CertificatePage {
     certificates: Vec<CertificateAnswer>,
-    page: u32,
-    per_page: u32,
+    #[serde(flatten)]
+    paging: Paging,
     total: usize,
 }
 
@@ -70,12 +73,12 @@ fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
     Ok(upload)
 }
 
-pub(super) async fn create(mut ask: Ask) -> Result<Answer, Problem> {
-    let zone = ask.zone()?;
-    let dry_run = ask.query.flag("dry_run")?;
-    ask.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&ask.body, false)? };
-    let uploaded = ask.api.uploads.create(&ask.caller.actor(), &zone, upload).await?;
+pub(super) async fn create(mut request: Request) -> Reply<Uploaded> {
+    let zone = request.zone()?;
+    let dry_run = request.query.flag("dry_run")?;
+    request.query.finish()?;
+    let upload = Upload { dry_run, ..parse(&request.body, false)? };
+    let uploaded = request.api.uploads.create(&request.actor(), &zone, upload).await?;
     if dry_run {
         return Answer::ok(&uploaded);
     }
@@ -83,60 +86,60 @@ pub(super) async fn create(mut ask: Ask) -> Result<Answer, Problem> {
     Answer::created(&uploaded, location)
 }
 
-pub(super) async fn replace(mut ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id) = (ask.zone()?, ask.name::<CertId>("certificate")?);
-    let dry_run = ask.query.flag("dry_run")?;
-    ask.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&ask.body, true)? };
-    Answer::ok(&ask.api.uploads.replace(&ask.caller.actor(), &zone, &id, upload).await?)
+pub(super) async fn replace(mut request: Request) -> Reply<Uploaded> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    let dry_run = request.query.flag("dry_run")?;
+    request.query.finish()?;
+    let upload = Upload { dry_run, ..parse(&request.body, true)? };
+    Answer::ok(&request.api.uploads.replace(&request.actor(), &zone, &id, upload).await?)
 }
 
-pub(super) async fn deploy(mut ask: Ask) -> Result<Answer, Problem> {
-    let zone = ask.zone()?;
-    let dry_run = ask.query.flag("dry_run")?;
-    ask.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&ask.body, false)? };
-    Answer::ok(&ask.api.uploads.deploy(&ask.caller.actor(), &zone, upload).await?)
+pub(super) async fn deploy(mut request: Request) -> Reply<Deployed> {
+    let zone = request.zone()?;
+    let dry_run = request.query.flag("dry_run")?;
+    request.query.finish()?;
+    let upload = Upload { dry_run, ..parse(&request.body, false)? };
+    Answer::ok(&request.api.uploads.deploy(&request.actor(), &zone, upload).await?)
 }
 
-pub(super) async fn undo(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id, actor) = (ask.zone()?, ask.name::<CertId>("certificate")?, ask.actor());
-    ask.query.finish()?;
-    Answer::ok(&ask.api.uploads.undo(&actor, &zone, &id).await?)
+pub(super) async fn undo(request: Request) -> Reply<Undone> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    request.query.finish()?;
+    Answer::ok(&request.api.uploads.undo(&request.actor(), &zone, &id).await?)
 }
 
-pub(super) async fn get(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id) = (ask.zone()?, ask.name::<CertId>("certificate")?);
-    ask.query.finish()?;
-    let mut view = ask.api.uploads.get(&zone, &id).await?;
-    view.active_on = ask.api.machines.as_ref().and_then(|machines| machines.active_on(&zone, &id));
-    Answer::ok(&CertificateAnswer::of(&ask.api, vec![view]).await?.first())
+pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    request.query.finish()?;
+    let mut view = request.api.uploads.get(&zone, &id).await?;
+    view.active_on = request.api.machines.as_ref().and_then(|machines| machines.active_on(&zone, &id));
+    Answer::ok(&CertificateAnswer::of(&request.api, vec![view]).await?[0])
 }
 
-pub(super) async fn delete(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id, actor) = (ask.zone()?, ask.name::<CertId>("certificate")?, ask.actor());
-    ask.query.finish()?;
-    Answer::ok(&ask.api.uploads.delete(&actor, &zone, &id).await?)
+pub(super) async fn delete(request: Request) -> Reply<Deleted> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    request.query.finish()?;
+    Answer::ok(&request.api.uploads.delete(&request.actor(), &zone, &id).await?)
 }
 
-pub(super) async fn list(ask: Ask) -> Result<Answer, Problem> {
-    let zone = ask.zone()?;
-    answer(ask, Some(&zone)).await
+pub(super) async fn list(request: Request) -> Reply<CertificatePage> {
+    let zone = request.zone()?;
+    answer(request, Some(&zone)).await
 }
 
 /// Lists the certificates of all zones.
-pub(super) async fn list_all(ask: Ask) -> Result<Answer, Problem> {
-    answer(ask, None).await
+pub(super) async fn list_all(request: Request) -> Reply<CertificatePage> {
+    answer(request, None).await
 }
 
-async fn answer(mut ask: Ask, zone: Option<&ZoneId>) -> Result<Answer, Problem> {
-    let paging = ask.query.paging()?;
-    let days = ask.query.number("expiring_days", 0, EXPIRING_DAYS_MAX)?;
-    ask.query.finish()?;
-    let expiring_s = days.map(|days| ask.api.env.clock.unix_ms() / 1000 + days * DAY_S);
-    let (certificates, total) = page_of(&ask.api.uploads, zone, expiring_s, paging).await?;
-    let certificates = CertificateAnswer::of(&ask.api, certificates).await?;
-    Answer::ok(&Page { certificates, page: paging.page, per_page: paging.per_page, total })
+async fn answer(mut request: Request, zone: Option<&ZoneId>) -> Reply<CertificatePage> {
+    let paging = request.query.paging()?;
+    let days = request.query.number("expiring_days", 0, EXPIRING_DAYS_MAX)?;
+    request.query.finish()?;
+    let expiring_s = days.map(|days| request.api.env.clock.unix_ms() / 1000 + days * DAY_S);
+    let (certificates, total) = page_of(&request.api.uploads, zone, expiring_s, paging).await?;
+    let certificates = CertificateAnswer::of(&request.api, certificates).await?;
+    Answer::ok(&CertificatePage { certificates, paging, total })
 }
 
 /// One page of a zone's certificates in the order of their ids, and the total number.

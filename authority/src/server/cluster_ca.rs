@@ -4,43 +4,40 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::CaStep;
 
-use super::answers::Answer;
-use super::{Api, Ask};
+use super::answers::{Answer, Reply};
+use super::{Api, Request};
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-use crate::rotation::cluster_ca::ClusterCa;
+use crate::rotation::cluster_ca::{CaView, ClusterCa};
 
 fn cluster_ca(api: &Api) -> Result<&Arc<ClusterCa>, Problem> {
     api.cluster_ca.get().ok_or_else(|| Problem::new(Code::Unavailable, "The cluster's CA is not served here."))
 }
 
 /// `GET /v1/ca`
-pub(super) fn status(ask: Ask) -> Result<Answer, Problem> {
-    ask.query.finish()?;
-    Answer::ok(&cluster_ca(&ask.api)?.view())
+pub(super) async fn status(request: Request) -> Reply<CaView> {
+    request.query.finish()?;
+    Answer::ok(&cluster_ca(&request.api)?.view())
 }
 
 /// `POST /v1/ca:start`
-pub(super) async fn start(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn start(request: Request) -> Reply<CaView> {
+    let mut fields = Fields::parse(&request.body)?;
     let (hurried, stolen) = (fields.flag("hurried")?, fields.flag("stolen")?);
     fields.finish()?;
-    ask.query.finish()?;
-    Answer::ok(&cluster_ca(&ask.api)?.start(&actor, hurried, stolen).await?)
+    request.query.finish()?;
+    Answer::ok(&cluster_ca(&request.api)?.start(&request.actor(), hurried, stolen).await?)
 }
 
 /// `POST /v1/ca:cancel`
-pub(super) async fn cancel(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    ask.query.finish()?;
-    Answer::ok(&cluster_ca(&ask.api)?.cancel(&actor).await?)
+pub(super) async fn cancel(request: Request) -> Reply<CaView> {
+    request.query.finish()?;
+    Answer::ok(&cluster_ca(&request.api)?.cancel(&request.actor()).await?)
 }
 
 /// `POST /v1/ca:finish`
-pub(super) async fn finish(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn finish(request: Request) -> Reply<CaView> {
+    let mut fields = Fields::parse(&request.body)?;
     let forced = match fields.text("force")?.as_deref() {
         None => None,
         Some("trust") => Some(CaStep::Trust),
@@ -51,6 +48,6 @@ pub(super) async fn finish(ask: Ask) -> Result<Answer, Problem> {
         }
     };
     fields.finish()?;
-    ask.query.finish()?;
-    Answer::ok(&cluster_ca(&ask.api)?.finish(&actor, forced).await?)
+    request.query.finish()?;
+    Answer::ok(&cluster_ca(&request.api)?.finish(&request.actor(), forced).await?)
 }

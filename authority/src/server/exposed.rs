@@ -2,25 +2,26 @@
 
 use cinnabar_authority_api::{MachineId, RecordKey};
 
-use super::Ask;
-use super::answers::Answer;
+use super::Request;
+use super::answers::{Answer, Reply};
 use super::machines::machine_ids;
 use crate::limits::EXPOSED_PAGE_NAMES;
 use crate::problem::{Code, Problem};
-use crate::records::exposed::{Suspect, exposed};
+use crate::records::exposed::{ExposedKeys, Suspect, exposed};
 
 /// `GET /v1/exposed_keys`: keys that may be known to the holder of the machines in the query, to a holder of the system
 /// secret keys, or to anyone because of whom keys were replaced.
-pub(super) fn list(mut ask: Ask) -> Result<Answer, Problem> {
-    let (machines, all, after) = (ask.query.take("machines"), ask.query.flag("all")?, ask.query.take("after"));
-    ask.query.finish()?;
+pub(super) async fn list(mut request: Request) -> Reply<ExposedKeys> {
+    let (machines, all, after) =
+        (request.query.take("machines"), request.query.flag("all")?, request.query.take("after"));
+    request.query.finish()?;
     let after = after.map(|text| {
         let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not one of an earlier answer.");
         RecordKey::parse(text.as_bytes()).map_err(wrong)
     });
     let after = after.transpose()?;
-    let inventory = ask.api.policies().inventory();
-    let directory = ask.api.uploads.publisher.directory().read();
+    let inventory = request.api.policies().inventory();
+    let directory = request.api.uploads.publisher.directory().read();
     let suspect = match (machines, all) {
         (Some(_), true) => {
             let detail = "Name machines, or ask for all keys; not both.";

@@ -7,12 +7,14 @@ use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::records::BundleMethod;
 use cinnabar_daemon::timestamp::rfc3339;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::Ask;
-use super::answers::Answer;
+use super::Request;
+use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::certificates::page;
+use crate::customers::tokens::expires_on;
 use crate::customers::uploads::{Before, CertView, Upload, Uploaded};
 use crate::problem::{Problem, not_found};
 use crate::server::shapes::{
@@ -48,7 +50,7 @@ fn before(before: &Before) -> Message {
     Message { code: BEFORE, message: format!("{} ({names})", before.note) }
 }
 
-fn uploaded(uploaded: Uploaded, now_s: u64) -> Result<Answer, Problem> {
+fn uploaded(uploaded: Uploaded, now_s: u64) -> Reply<Envelope<CertificateResult>> {
     let warnings = uploaded.warnings.iter();
     let remark = |text: &str| Message { code: WARNING, message: text.to_owned() };
     let messages = warnings.map(|warning| remark(&format!("[{}] {}", warning.code, warning.message)));
@@ -64,60 +66,70 @@ fn upload(policy: Option<PolicyText>, bundle_method: Option<BundleMethod>) -> Up
     Upload { policy, policy_pointer, policy_by_label, bundle_method, ..Upload::default() }
 }
 
-fn now_s(ask: &Ask) -> u64 {
-    ask.api.env.clock.unix_ms() / 1_000
+fn now_s(request: &Request) -> u64 {
+    request.api.env.clock.unix_ms() / 1_000
 }
 
-pub(super) async fn create(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, now_s, actor) = (ask.zone()?, now_s(&ask), ask.actor());
-    let CreateRequest { certificate, private_key, policy, bundle_method } = CreateRequest::parse(&ask.body)?;
-    ask.query.finish()?;
+pub(super) async fn create(request: Request) -> Reply<Envelope<CertificateResult>> {
+    let (zone, now_s) = (request.zone()?, now_s(&request));
+    let CreateRequest { certificate, private_key, policy, bundle_method } = CreateRequest::parse(&request.body)?;
+    request.query.finish()?;
     let asked = Upload {
         certificate: Some(certificate),
         private_key: Some(private_key),
         ..upload(policy, Some(bundle_method))
     };
-    uploaded(ask.api.uploads.create(&actor, &zone, asked).await?, now_s)
+    uploaded(request.api.uploads.create(&request.actor(), &zone, asked).await?, now_s)
 }
 
-pub(super) async fn edit(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id) = (ask.zone()?, ask.name::<CertId>("certificate")?);
-    let (now_s, actor) = (now_s(&ask), ask.actor());
-    let EditRequest { certificate, private_key, policy, bundle_method } = EditRequest::parse(&ask.body)?;
-    ask.query.finish()?;
+pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    let now_s = now_s(&request);
+    let EditRequest { certificate, private_key, policy, bundle_method } = EditRequest::parse(&request.body)?;
+    request.query.finish()?;
     let asked = Upload { certificate, private_key, ..upload(policy, bundle_method) };
-    uploaded(ask.api.uploads.replace(&actor, &zone, &id, asked).await?, now_s)
+    uploaded(request.api.uploads.replace(&request.actor(), &zone, &id, asked).await?, now_s)
 }
 
-pub(super) async fn get(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id, now_s) = (ask.zone()?, ask.name::<CertId>("certificate")?, now_s(&ask));
-    ask.query.finish()?;
-    let view = ask.api.uploads.get(&zone, &id).await?;
+pub(super) async fn get(request: Request) -> Reply<Envelope<CertificateResult>> {
+    let (zone, id, now_s) = (request.zone()?, request.name::<CertId>("certificate")?, now_s(&request));
+    request.query.finish()?;
+    let view = request.api.uploads.get(&zone, &id).await?;
     Answer::ok(&Envelope::done(shown(view, now_s)))
 }
 
-pub(super) async fn list(mut ask: Ask) -> Result<Answer, Problem> {
-    let (zone, now_s) = (ask.zone()?, now_s(&ask));
-    let paging = ask.query.paging()?;
-    ask.query.finish()?;
-    let (views, total) = page(&ask.api.uploads, &zone, paging).await?;
+pub(super) async fn list(mut request: Request) -> Reply<Envelope<Vec<CertificateResult>>> {
+    let (zone, now_s) = (request.zone()?, now_s(&request));
+    let paging = request.query.paging()?;
+    request.query.finish()?;
+    let (views, total) = page(&request.api.uploads, &zone, paging).await?;
     let results = views.into_iter().map(|view| shown(view, now_s)).collect();
     Answer::ok(&Envelope::page(results, paging, total))
 }
 
-pub(super) async fn delete(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, id, actor) = (ask.zone()?, ask.name::<CertId>("certificate")?, ask.actor());
-    ask.query.finish()?;
-    let deleted = ask.api.uploads.delete(&actor, &zone, &id).await?;
+pub(super) async fn delete(request: Request) -> Reply<Envelope<DeleteResult>> {
+    let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
+    request.query.finish()?;
+    let deleted = request.api.uploads.delete(&request.actor(), &zone, &id).await?;
     let result = DeleteResult { id: deleted.id };
     Answer::ok(&Envelope { messages: vec![before(&deleted.before)], ..Envelope::done(result) })
 }
 
+/// A valid token.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct TokenStatus {
+    id: CertId,
+    #[schemars(extend("enum" = ["active"]))]
+    status: &'static str,
+    /// RFC 3339; null for never.
+    expires_on: Option<String>,
+}
+
 /// Checks the token; scripts usually call this first.
-pub(super) fn verify_token(ask: Ask) -> Result<Answer, Problem> {
-    let Caller::Zone(holder) = &ask.caller else { return Err(not_found("token")) };
-    let expires_on = (holder.expires_ms != 0).then(|| rfc3339(holder.expires_ms / 1_000));
-    let result = json!({ "id": holder.token, "status": "active", "expires_on": expires_on });
-    ask.query.finish()?;
+pub(super) async fn verify_token(request: Request) -> Reply<Envelope<TokenStatus>> {
+    let Caller::Zone(holder) = &request.caller else { return Err(not_found("token")) };
+    let expires_on = expires_on(holder.expires_ms);
+    let result = TokenStatus { id: holder.token.clone(), status: "active", expires_on };
+    request.query.finish()?;
     Answer::ok(&Envelope::done(result))
 }

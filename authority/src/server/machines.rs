@@ -1,18 +1,21 @@
 //! The operators' calls for machines, data centres and the schema, and the call by which a machine enrols before it has
 //! a certificate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
+use cinnabar_authority_api::schema::Label;
+use cinnabar_authority_api::{CertId, DataCenterId, MachineId, Schema};
 use cinnabar_daemon::timestamp::rfc3339;
-use serde_json::{Map, Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::answers::Answer;
+use super::answers::{Answer, Reply};
 use super::callers::Caller;
-use super::{Api, Ask};
+use super::{Api, Request};
+use crate::customers::tokens::TokenText;
 use crate::input::fields::Fields;
 use crate::limits::UPSTREAMS_MAX;
-use crate::machines::{Machines, Selection};
+use crate::machines::{Drained, MachineView, Machines, Revocation, Selection};
 use crate::problem::{Code, Problem, not_found};
 
 /// Machines on one page of their list.
@@ -32,63 +35,102 @@ pub(super) fn machine_ids<'a>(names: impl Iterator<Item = &'a str>) -> Result<BT
     names.enumerate().map(|(n, name)| machine_id(name, format!("/machines/{n}"))).collect()
 }
 
+/// The first certificate of a machine.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Enrolled {
+    /// PEM.
+    certificate: String,
+    /// PEM.
+    ca: String,
+    #[serde(flatten)]
+    network: Option<Network>,
+}
+
+/// Addresses that a new machine needs, each as host:port.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Network {
+    /// The authority's port for machines; without a host, that of this request.
+    authority: String,
+    /// Nodes of the store, the preferred one first.
+    upstreams: Vec<String>,
+    /// The machine's address for its peers, from the inventory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
+}
+
 /// `POST /v1/enrol`: a token and a signing request for a certificate.
-pub(super) async fn enrol(ask: Ask) -> Result<Answer, Problem> {
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
+    let mut fields = Fields::parse(&request.body)?;
     let token = fields.secret("token")?.ok_or_else(|| fields.missing("token"))?;
-    let request = fields.required_text("csr")?;
+    let csr = fields.required_text("csr")?;
     fields.finish()?;
-    ask.query.finish()?;
-    let (machine, issued) = machines(&ask.api)?.enrol(token.expose(), request.as_bytes()).await?;
-    let mut answer = json!({ "certificate": issued.certificate_pem, "ca": issued.ca_pem });
-    if let (Some(app), Some(fields)) = (ask.api.app.get(), answer.as_object_mut()) {
+    request.query.finish()?;
+    let (machine, issued) = machines(&request.api)?.enrol(token.expose(), csr.as_bytes()).await?;
+    let network = request.api.app.get().map(|app| {
         let inventory = app.inventory.load();
-        let upstreams: Vec<&String> = inventory.upstreams(&machine).iter().chain(&app.conf.voters).collect();
-        fields.insert("authority".to_owned(), app.conf.address().into());
-        fields.insert("upstreams".to_owned(), json!(upstreams[..upstreams.len().min(UPSTREAMS_MAX)]));
-        fields.extend(inventory.address(&machine).map(|address| ("address".to_owned(), address.into())));
-    }
-    Answer::ok(&answer)
+        let upstreams = inventory.upstreams(&machine).iter().chain(&app.conf.voters).take(UPSTREAMS_MAX);
+        let address = inventory.address(&machine).map(String::from);
+        Network { authority: app.conf.address(), upstreams: upstreams.cloned().collect(), address }
+    });
+    Answer::ok(&Enrolled { certificate: issued.certificate_pem, ca: issued.ca_pem, network })
+}
+
+/// An enrolment token.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct MachineToken {
+    id: CertId,
+    machine: MachineId,
+    /// Shown only once.
+    #[serde(serialize_with = "TokenText::reveal")]
+    #[schemars(with = "String")]
+    token: TokenText,
+    /// RFC 3339.
+    expires_on: String,
 }
 
 /// `POST /v1/machine_tokens`
-pub(super) async fn token(ask: Ask) -> Result<Answer, Problem> {
-    let operator = ask.operator();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn token(request: Request) -> Reply<MachineToken> {
+    let operator = request.operator();
+    let mut fields = Fields::parse(&request.body)?;
     let machine = machine_id(&fields.required_text("machine")?, "/machine")?;
     fields.finish()?;
-    ask.query.finish()?;
-    let machines = machines(&ask.api)?;
-    let grant = match &ask.caller {
+    request.query.finish()?;
+    let machines = machines(&request.api)?;
+    let grant = match &request.caller {
         Caller::Provisioner(provisioner) => machines.first_token(provisioner, &machine).await?,
         _ => machines.token(&operator?, &machine).await?,
     };
     let expires_on = rfc3339(grant.expires_ms / 1_000);
-    Answer::ok(&json!({
-        "id": grant.id, "machine": grant.machine, "token": grant.text.expose(), "expires_on": expires_on,
-    }))
+    Answer::ok(&MachineToken { id: grant.id, machine: grant.machine, token: grant.text, expires_on })
+}
+
+/// One page of machines.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct MachinePage {
+    machines: Vec<MachineView>,
+    /// `after` of the next page.
+    next: Option<MachineId>,
 }
 
 /// `GET /v1/machines`
-pub(super) fn list(mut ask: Ask) -> Result<Answer, Problem> {
-    let after = ask.query.take("after");
-    ask.query.finish()?;
+pub(super) async fn list(mut request: Request) -> Reply<MachinePage> {
+    let after = request.query.take("after");
+    request.query.finish()?;
     let after = after.map(|text| machine_id(&text, "")).transpose()?;
-    let page = machines(&ask.api)?.list(after.as_ref(), MACHINES_PAGE);
+    let page = machines(&request.api)?.list(after.as_ref(), MACHINES_PAGE);
     let next = (page.len() == MACHINES_PAGE).then(|| page.last().map(|machine| machine.id.clone()));
-    Answer::ok(&json!({ "machines": page, "next": next.flatten() }))
+    Answer::ok(&MachinePage { machines: page, next: next.flatten() })
 }
 
 /// `POST /v1/machines:revoke`
-pub(super) async fn revoke(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
+    let mut fields = Fields::parse(&request.body)?;
     let ids = fields.texts("machines")?;
     let filter = fields.text("policy")?;
     let reason = fields.required_text("reason")?;
     let dry_run = fields.flag("dry_run")?;
     fields.finish()?;
-    ask.query.finish()?;
+    request.query.finish()?;
     let selection = match (ids.is_empty(), filter) {
         (false, None) => {
             let parsed = ids.iter().enumerate().map(|(n, id)| machine_id(id, format!("/machines/{n}")));
@@ -101,92 +143,125 @@ pub(super) async fn revoke(ask: Ask) -> Result<Answer, Problem> {
         }
         (true, None) => return Err(Problem::new(Code::MissingField, "`machines` is missing.").at("/machines")),
     };
-    Answer::ok(&machines(&ask.api)?.revoke(&actor, &selection, &reason, dry_run).await?)
+    Answer::ok(&machines(&request.api)?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
+}
+
+/// All data centres of the inventory.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct DataCenterList {
+    data_centers: Vec<DataCenterView>,
+}
+
+/// A data centre and the number of its machines.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct DataCenterView {
+    id: DataCenterId,
+    /// ISO 3166-1.
+    country: String,
+    machines: u32,
+    live: u32,
+    silent: bool,
 }
 
 /// `GET /v1/data_centers`
-pub(super) fn data_centers(ask: Ask) -> Result<Answer, Problem> {
-    ask.query.finish()?;
-    let inventory = ask.api.policies().inventory();
-    let directory = ask.api.uploads.publisher.directory().read();
-    let mut counts: std::collections::BTreeMap<&DataCenterId, (u32, u32)> = std::collections::BTreeMap::new();
+pub(super) async fn data_centers(request: Request) -> Reply<DataCenterList> {
+    request.query.finish()?;
+    let inventory = request.api.policies().inventory();
+    let directory = request.api.uploads.publisher.directory().read();
+    let mut counts: BTreeMap<&DataCenterId, (u32, u32)> = BTreeMap::new();
     for (_, machine) in directory.trusted() {
         let count = counts.entry(&machine.data_center).or_default();
         count.0 += 1;
         count.1 += u32::from(machine.state == cinnabar_authority_api::records::MachineState::Live);
     }
     let ids: Vec<DataCenterId> = inventory.data_centers.values().map(|center| center.id.clone()).collect();
-    let silent = ask.api.machines.as_ref().map(|machines| machines.silent(&ids)).unwrap_or_default();
+    let silent = request.api.machines.as_ref().map(|machines| machines.silent(&ids)).unwrap_or_default();
     let rows = inventory.data_centers.values().map(|center| {
         let (machines, live) = counts.get(&center.id).copied().unwrap_or_default();
         let is_silent = machines > 0 && silent.contains(&center.id);
-        json!({ "id": center.id, "country": center.country, "machines": machines, "live": live, "silent": is_silent })
+        DataCenterView { id: center.id.clone(), country: center.country.clone(), machines, live, silent: is_silent }
     });
-    let rows: Vec<Value> = rows.collect();
-    Answer::ok(&json!({ "data_centers": rows }))
+    Answer::ok(&DataCenterList { data_centers: rows.collect() })
 }
 
-async fn set_state(ask: Ask, drains: bool) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+async fn set_state(request: Request, drains: bool) -> Reply<Drained> {
+    let mut fields = Fields::parse(&request.body)?;
     let name = fields.required_text("data_center")?;
     let force = drains && fields.flag("force")?;
     let dry_run = fields.flag("dry_run")?;
     fields.finish()?;
-    ask.query.finish()?;
+    request.query.finish()?;
     let id: DataCenterId = name.parse().map_err(|_| not_found("data centre"))?;
-    let machines = machines(&ask.api)?;
+    let machines = machines(&request.api)?;
     let done = match drains {
-        true => machines.drain(&actor, &id, force, dry_run).await?,
-        false => machines.undrain(&actor, &id, dry_run).await?,
+        true => machines.drain(&request.actor(), &id, force, dry_run).await?,
+        false => machines.undrain(&request.actor(), &id, dry_run).await?,
     };
     Answer::ok(&done)
 }
 
 /// `POST /v1/data_centers:drain`
-pub(super) async fn drain(ask: Ask) -> Result<Answer, Problem> {
-    set_state(ask, true).await
+pub(super) async fn drain(request: Request) -> Reply<Drained> {
+    set_state(request, true).await
 }
 
 /// `POST /v1/data_centers:undrain`
-pub(super) async fn undrain(ask: Ask) -> Result<Answer, Problem> {
-    set_state(ask, false).await
+pub(super) async fn undrain(request: Request) -> Reply<Drained> {
+    set_state(request, false).await
 }
 
-fn shown(schema: &Schema) -> Value {
-    use cinnabar_authority_api::schema::Label;
-    let labels: Map<String, Value> = schema
-        .labels()
-        .iter()
-        .map(|(name, label)| {
-            let label = match label {
-                Label::Country => json!({ "kind": "country" }),
-                Label::DataCenter => json!({ "kind": "data_center" }),
-                Label::Listed { values, default } => json!({ "kind": "values", "values": values, "default": default }),
-                Label::Set(members) => json!({ "kind": "set", "members": members }),
-            };
-            (name.clone(), label)
-        })
-        .collect();
-    labels.into()
+/// The attribute schema in use.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct AttributeSchema {
+    #[schemars(range(min = 1))]
+    version: u32,
+    labels: BTreeMap<String, LabelView>,
+    not_issued_everywhere: Vec<String>,
+}
+
+/// A schema file that would be accepted.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SchemaChecked {
+    labels: BTreeMap<String, LabelView>,
+    changes: bool,
+}
+
+/// A label and its possible values.
+#[derive(Serialize, JsonSchema)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+enum LabelView {
+    Country,
+    DataCenter,
+    Values { values: BTreeSet<String>, default: Option<String> },
+    Set { members: BTreeSet<String> },
+}
+
+fn shown(schema: &Schema) -> BTreeMap<String, LabelView> {
+    let view = |label| match label {
+        Label::Country => LabelView::Country,
+        Label::DataCenter => LabelView::DataCenter,
+        Label::Listed { values, default } => LabelView::Values { values, default },
+        Label::Set(members) => LabelView::Set { members },
+    };
+    schema.labels().iter().map(|(name, label)| (name.clone(), view(label.clone()))).collect()
 }
 
 /// `GET /v1/schema`: the labels, and those that some live machine does not have yet.
-pub(super) fn schema(ask: Ask) -> Result<Answer, Problem> {
-    ask.query.finish()?;
-    let (version, schema, missing) = ask.api.policies().schema()?;
-    Answer::ok(&json!({ "version": version.get(), "labels": shown(&schema), "not_issued_everywhere": missing }))
+pub(super) async fn schema(request: Request) -> Reply<AttributeSchema> {
+    request.query.finish()?;
+    let (version, schema, missing) = request.api.policies().schema()?;
+    Answer::ok(&AttributeSchema { version: version.get(), labels: shown(&schema), not_issued_everywhere: missing })
 }
 
 /// `POST /v1/schema:check`: would this schema file be accepted?
-pub(super) fn check_schema(ask: Ask) -> Result<Answer, Problem> {
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn check_schema(request: Request) -> Reply<SchemaChecked> {
+    let mut fields = Fields::parse(&request.body)?;
     let text = fields.required_text("schema")?;
     fields.finish()?;
-    ask.query.finish()?;
+    request.query.finish()?;
     let refused = |error: &dyn std::fmt::Display| Problem::new(Code::InvalidField, format!("{error}.")).at("/schema");
     let fresh = Schema::from_toml(&text).map_err(|error| refused(&error))?;
-    let (_, old, _) = ask.api.policies().schema()?;
+    let (_, old, _) = request.api.policies().schema()?;
     fresh.extends(&old).map_err(|error| refused(&error))?;
-    Answer::ok(&json!({ "labels": shown(&fresh), "changes": fresh != old }))
+    Answer::ok(&SchemaChecked { labels: shown(&fresh), changes: fresh != old })
 }

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use ::metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 
-use super::routes::{Call, ROUTES, Route};
-
 /// Requests by `route` (the address in the table, or `none`), `method` (or `other`) and `status` class.
 pub const REQUESTS: &str = "cinnabar_authority_requests_total";
 /// Duration of a certificate upload, native or not, from its headers to its answer.
@@ -32,8 +30,8 @@ pub const RESULTS: &[&str] = &["accepted", "failed", "timeout", "evicted"];
 /// Every value of the label `what` of [`EVICTIONS`].
 pub const EVICTED: &[&str] = &["body", "connection"];
 
-/// Describes every metric and starts every label value at zero.
-pub fn describe() {
+/// Describes every metric and starts every label value at zero. `routes`: address and method of every call.
+pub fn describe(routes: impl Iterator<Item = (&'static str, &'static str)>) {
     describe_counter!(REQUESTS, Unit::Count, "Requests by route, method and class of status");
     describe_histogram!(UPLOAD_DURATION, Unit::Seconds, "Time of an upload of a certificate");
     describe_counter!(FAILURES, Unit::Count, "Requests with credentials that are not valid");
@@ -44,8 +42,7 @@ pub fn describe() {
     for what in EVICTED {
         counter!(EVICTIONS, "what" => *what).increment(0);
     }
-    let rows = ROUTES.iter().map(|route| (route.path, route.method)).chain([("none", "other")]);
-    for (route, method) in rows {
+    for (route, method) in routes.chain([("none", "other")]) {
         for status in STATUSES {
             counter!(REQUESTS, "route" => route, "method" => method, "status" => *status).increment(0);
         }
@@ -61,24 +58,19 @@ pub fn describe() {
 }
 
 /// Counts an answered request.
-pub(super) fn count(route: Option<&'static Route>, status: u16, took: Duration) {
-    let (path, method) = route.map_or(("none", "other"), |route| (route.path, route.method));
+pub(super) fn count(route: Option<(&'static str, &'static str)>, status: u16) {
+    let (path, method) = route.unwrap_or(("none", "other"));
     let class = match status {
         200..400 => STATUSES[0],
         400..500 => STATUSES[1],
         _ => STATUSES[2],
     };
     counter!(REQUESTS, "route" => path, "method" => method, "status" => class).increment(1);
-    let upload = [
-        Call::CreateCertificate,
-        Call::ReplaceCertificate,
-        Call::DeployCertificate,
-        Call::FacadeCreate,
-        Call::FacadeEdit,
-    ];
-    if route.is_some_and(|route| upload.contains(&route.call)) {
-        histogram!(UPLOAD_DURATION).record(took.as_secs_f64());
-    }
+}
+
+/// Records the duration of a certificate upload.
+pub(super) fn time_upload(took: Duration) {
+    histogram!(UPLOAD_DURATION).record(took.as_secs_f64());
 }
 
 /// Counts a request with invalid credentials.
@@ -123,14 +115,15 @@ mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
 
     use super::*;
+    use crate::server::routes::{ROUTES, labels};
 
     #[test]
     fn every_label_value_is_there_from_the_start_and_counts() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let page = ::metrics::with_local_recorder(&recorder, || {
-            describe();
-            count(Some(&ROUTES[0]), 304, Duration::ZERO);
-            count(None, 404, Duration::ZERO);
+            describe(labels());
+            count(labels().next(), 304);
+            count(None, 404);
             recorder.handle().render()
         });
         let rows = page.lines().filter(|line| line.starts_with(REQUESTS)).count();

@@ -1,10 +1,11 @@
 //! `POST /v1/policies:check`: the effect of a policy, before anything is stored.
 
 use cinnabar_authority_api::DataCenterId;
+use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::Ask;
-use super::answers::Answer;
+use super::Request;
+use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::FEW_HOLDERS;
@@ -13,9 +14,9 @@ use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
 use crate::problem::{Code, Problem};
 
-/// The answer.
-#[derive(Serialize)]
-struct Check {
+/// The effect of a policy.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct PolicyCheck {
     /// The text from the request; `everywhere` for none.
     policy: String,
     /// Its canonical form.
@@ -25,6 +26,7 @@ struct Check {
     policy_id: String,
     /// `accepted`, `accepted_with_warnings`, or `needs_acknowledgement`: an upload that does not acknowledge is
     /// refused.
+    #[schemars(extend("enum" = ["accepted", "accepted_with_warnings", "needs_acknowledgement"]))]
     verdict: &'static str,
     holders: Holders,
     /// Holders whose machines do not report.
@@ -40,22 +42,22 @@ struct Check {
     matches_new_data_centers: bool,
 }
 
-pub(super) async fn check(ask: Ask) -> Result<Answer, Problem> {
-    let least = match &ask.caller {
-        Caller::Zone(holder) => ask.api.zones.get(&holder.zone)?.limits.data_centers_min,
+pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
+    let least = match &request.caller {
+        Caller::Zone(holder) => request.api.zones.get(&holder.zone)?.limits.data_centers_min,
         _ => DATA_CENTERS_MIN_DEFAULT,
     };
-    let mut fields = Fields::parse(&ask.body)?;
+    let mut fields = Fields::parse(&request.body)?;
     let text = fields.text("policy")?.unwrap_or_default();
     let acknowledged = fields.texts("acknowledge")?;
     fields.finish()?;
-    ask.query.finish()?;
+    request.query.finish()?;
     if let Some(n) = acknowledged.iter().position(|word| word != FEW_HOLDERS) {
         let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
         return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
     }
-    let policies = ask.api.policies().clone();
-    let decided = ask.api.uploads.blocking(move |_| {
+    let policies = request.api.policies().clone();
+    let decided = request.api.uploads.blocking(move |_| {
         let decision = policies.decide(&text, "/policy")?;
         let matches_new = policies.matches_new_data_centers(&decision)?;
         Ok((decision, matches_new))
@@ -68,9 +70,9 @@ pub(super) async fn check(ask: Ask) -> Result<Answer, Problem> {
         Ok(()) => "accepted_with_warnings",
     };
     let holders = &decision.preview.holders;
-    let silent = ask.api.machines.as_ref().map(|machines| machines.silent(&holders.data_centers));
+    let silent = request.api.machines.as_ref().map(|machines| machines.silent(&holders.data_centers));
     let names = holders.data_centers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    Answer::ok(&Check {
+    Answer::ok(&PolicyCheck {
         policy: decision.shown_text().to_owned(),
         canonical: decision.compiled.canonical.clone(),
         compiled: decision.effective.policy.to_string(),

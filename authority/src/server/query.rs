@@ -77,7 +77,7 @@ impl Query {
     ///
     /// # Errors
     /// `invalid-field`, for the first parameter that is left.
-    pub fn finish(self) -> Result<(), Problem> {
+    pub fn finish(&self) -> Result<(), Problem> {
         match self.0.first() {
             None => Ok(()),
             Some((name, _)) => {

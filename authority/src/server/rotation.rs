@@ -4,33 +4,32 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::Because;
 
-use super::answers::Answer;
+use super::answers::{Answer, Reply};
 use super::machines::{machine_id, machine_ids};
-use super::{Api, Ask};
+use super::{Api, Request};
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-use crate::rotation::{Change, Rotations};
+use crate::rotation::{Change, RotationStatus, Rotations};
 
 fn rotations(api: &Api) -> Result<&Arc<Rotations>, Problem> {
     api.rotations.get().ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))
 }
 
 /// `GET /v1/rotation`
-pub(super) fn status(ask: Ask) -> Result<Answer, Problem> {
-    ask.query.finish()?;
-    Answer::ok(&rotations(&ask.api)?.status())
+pub(super) async fn status(request: Request) -> Reply<RotationStatus> {
+    request.query.finish()?;
+    Answer::ok(&rotations(&request.api)?.status())
 }
 
 /// `POST /v1/rotation:start`
-pub(super) async fn start(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn start(request: Request) -> Reply<RotationStatus> {
+    let mut fields = Fields::parse(&request.body)?;
     // An empty request must not replace the system keys.
     let because = fields.required_text("because")?;
     let machines = machine_ids(fields.texts("machines")?.iter().map(String::as_str))?;
     let dry_run = fields.flag("dry_run")?;
     fields.finish()?;
-    ask.query.finish()?;
+    request.query.finish()?;
     let because = match (because.as_str(), machines.is_empty()) {
         ("routine", true) => Because::Routine,
         ("compromised", true) => Because::Compromised,
@@ -47,13 +46,12 @@ pub(super) async fn start(ask: Ask) -> Result<Answer, Problem> {
             return Err(Problem::new(Code::InvalidField, detail).at("/because"));
         }
     };
-    Answer::ok(&rotations(&ask.api)?.start(&actor, because, dry_run).await?)
+    Answer::ok(&rotations(&request.api)?.start(&request.actor(), because, dry_run).await?)
 }
 
 /// `POST /v1/rotation:change`
-pub(super) async fn change(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn change(request: Request) -> Reply<RotationStatus> {
+    let mut fields = Fields::parse(&request.body)?;
     let change = fields.required_text("change")?;
     let change = match change.as_str() {
         "pause" => Change::Pause,
@@ -67,19 +65,18 @@ pub(super) async fn change(ask: Ask) -> Result<Answer, Problem> {
         }
     };
     fields.finish()?;
-    ask.query.finish()?;
-    Answer::ok(&rotations(&ask.api)?.change(&actor, change).await?)
+    request.query.finish()?;
+    Answer::ok(&rotations(&request.api)?.change(&request.actor(), change).await?)
 }
 
 /// `POST /v1/rotation:record_key`
-pub(super) async fn replace_record_key(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn replace_record_key(request: Request) -> Reply<RotationStatus> {
+    let mut fields = Fields::parse(&request.body)?;
     let at_once = fields.flag("at_once")?;
     fields.finish()?;
-    ask.query.finish()?;
-    let signers = ask.api.signers.get();
+    request.query.finish()?;
+    let signers = request.api.signers.get();
     let signers = signers.ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))?;
-    signers.replace(&actor, at_once).await?;
-    Answer::ok(&rotations(&ask.api)?.status())
+    signers.replace(&request.actor(), at_once).await?;
+    Answer::ok(&rotations(&request.api)?.status())
 }

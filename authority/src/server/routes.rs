@@ -1,32 +1,27 @@
-//! The table of calls: method, address, allowed callers and cost. Calls that are not in it do not exist.
+//! The table of calls: method, address, allowed callers, handler and summary. Calls that are not in it do not exist.
 //!
 //! Invariant: default deny. A row names every kind of caller that it allows; a test checks all combinations. Only a
 //! certificate allows calls that create credentials for customers, programs and machines, revoke machines (which cannot
 //! be undone), replace or restrict keys, or accept a restored store. A provisioner's certificate allows one of them:
 //! tokens for new machines.
 
+use std::sync::LazyLock;
+
 use axum::http::Method;
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use percent_encoding::percent_decode_str;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::Serialize;
+use serde_json::{Map, Value};
 
-/// Kinds of callers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// A caller without credentials.
-    Anonymous,
-    /// A caller with a zone's token.
-    Zone,
-    /// A caller with an operator's token.
-    Program,
-    /// A caller with an operator's certificate.
-    Operator,
-    /// A caller with a provisioner's certificate.
-    Provisioner,
-}
-
-impl Kind {
-    /// Every kind.
-    pub const ALL: [Self; 5] = [Self::Anonymous, Self::Zone, Self::Program, Self::Operator, Self::Provisioner];
-}
+use super::answers::{Answer, Reply};
+use super::callers::Kind;
+use super::{
+    Request, certificates, cluster_ca, exposed, facade, machines, policies, restore, restriction, rotation, secrets,
+    watch, zones,
+};
+use crate::problem::Problem;
 
 /// Cost of a call, taken from its zone's limits per minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,88 +34,90 @@ pub enum Cost {
     Change,
 }
 
-/// The operation of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the table says what each is")]
-pub enum Call {
-    OpenApi,
-    CheckPolicy,
-    AddZone,
-    ListZones,
-    GetZone,
-    ChangeZone,
-    RemoveZone,
-    CreateToken,
-    ListTokens,
-    RevokeToken,
-    CreateOperatorToken,
-    ListOperatorTokens,
-    RevokeOperatorToken,
-    CreateCertificate,
-    ListCertificates,
-    GetCertificate,
-    ReplaceCertificate,
-    DeleteCertificate,
-    DeployCertificate,
-    UndoReplacement,
-    ListAllCertificates,
-    PutSecret,
-    ListSecrets,
-    GetSecret,
-    DeleteSecret,
-    FacadeCreate,
-    FacadeList,
-    FacadeGet,
-    FacadeEdit,
-    FacadeDelete,
-    FacadeVerifyToken,
-    Enrol,
-    MachineToken,
-    ListMachines,
-    RevokeMachines,
-    ListDataCenters,
-    Drain,
-    Undrain,
-    GetSchema,
-    CheckSchema,
-    RotationStatus,
-    StartRotation,
-    ChangeRotation,
-    ReplaceRecordKey,
-    CaStatus,
-    ReplaceCa,
-    CancelCa,
-    EndCa,
-    GetRestriction,
-    Restrict,
-    LiftRestriction,
-    ListExposedKeys,
-    TakeStore,
-    GetAlarms,
-    ReloadInventory,
-}
+type Handler = Box<dyn Fn(Request) -> BoxFuture<'static, Result<Answer, Problem>> + Send + Sync>;
 
 /// A row of the table.
-#[derive(Debug)]
 pub struct Route {
     /// The method, in capitals.
     pub method: &'static str,
     /// The address; `{zone}`, and after it `{id}` or `{name}`, stand for one segment each.
     pub path: &'static str,
-    /// The operation.
-    pub call: Call,
-    /// The callers that it allows.
-    pub who: &'static [Kind],
-    /// Its cost.
-    pub cost: Cost,
-    /// Does it read a body?
-    pub body: bool,
+    /// The call's id in `openapi.json`.
+    pub id: &'static str,
+    /// One line about the call.
+    pub summary: &'static str,
+    /// Name of the schema of its body, if it reads one.
+    pub body: Option<&'static str>,
+    /// Parameters of its query.
+    pub query: &'static [&'static str],
+    /// Does it answer 201?
+    pub creates: bool,
+    /// The schema of the type that its handler returns.
+    pub answer: fn(&mut SchemaGenerator) -> Schema,
+    pub(super) handler: Handler,
+    pub(super) cost: Cost,
+    /// Is it refused while the store is a backup that no operator has accepted?
+    pub(super) is_guarded: bool,
+    /// Is its duration measured as that of a certificate upload?
+    pub(super) is_upload: bool,
+    callers: &'static [Kind],
+}
+
+/// A row without body and query. Every method except `GET` costs one change.
+fn route<T, F>(method: &'static str, path: &'static str, callers: &'static [Kind], handler: fn(Request) -> F) -> Route
+where
+    T: Serialize + JsonSchema + 'static,
+    F: Future<Output = Reply<T>> + Send + 'static,
+{
+    Route {
+        method,
+        path,
+        id: "",
+        summary: "",
+        body: None,
+        query: &[],
+        creates: false,
+        answer: SchemaGenerator::subschema_for::<T>,
+        handler: Box::new(move |request| Box::pin(async move { Ok(handler(request).await?.untyped()) })),
+        cost: if method == "GET" { Cost::Read } else { Cost::Change },
+        is_guarded: true,
+        is_upload: false,
+        callers,
+    }
 }
 
 impl Route {
     /// Is this kind of caller allowed?
     pub fn allows(&self, kind: Kind) -> bool {
-        self.who.contains(&kind)
+        self.callers.contains(&kind)
+    }
+
+    fn doc(self, id: &'static str, summary: &'static str) -> Self {
+        Self { id, summary, ..self }
+    }
+
+    fn reads(self, schema: &'static str) -> Self {
+        Self { body: Some(schema), ..self }
+    }
+
+    fn query(self, query: &'static [&'static str]) -> Self {
+        Self { query, ..self }
+    }
+
+    fn creates(self) -> Self {
+        Self { creates: true, ..self }
+    }
+
+    fn costs(self, cost: Cost) -> Self {
+        Self { cost, ..self }
+    }
+
+    fn unguarded(self) -> Self {
+        Self { is_guarded: false, ..self }
+    }
+
+    fn upload(self) -> Self {
+        Self { is_upload: true, ..self }
     }
 }
 
@@ -131,25 +128,9 @@ const OPERATORS: &[Kind] = &[Kind::Program, Kind::Operator];
 const CERTIFIED: &[Kind] = &[Kind::Operator];
 const PROVISIONERS: &[Kind] = &[Kind::Operator, Kind::Provisioner];
 
-const fn read(path: &'static str, call: Call, who: &'static [Kind]) -> Route {
-    Route { method: "GET", path, call, who, cost: Cost::Read, body: false }
-}
-
-const fn send(method: &'static str, path: &'static str, call: Call, who: &'static [Kind]) -> Route {
-    Route { method, path, call, who, cost: Cost::Change, body: true }
-}
-
-const fn remove(path: &'static str, call: Call, who: &'static [Kind]) -> Route {
-    Route { method: "DELETE", path, call, who, cost: Cost::Change, body: false }
-}
-
-const fn act(path: &'static str, call: Call, who: &'static [Kind]) -> Route {
-    Route { method: "POST", path, call, who, cost: Cost::Change, body: false }
-}
-
-const fn check(path: &'static str, call: Call, who: &'static [Kind]) -> Route {
-    Route { method: "POST", path, call, who, cost: Cost::Check, body: true }
-}
+const PAGE: &[&str] = &["page", "per_page"];
+const EXPIRING: &[&str] = &["page", "per_page", "expiring_days"];
+const DRY_RUN: &[&str] = &["dry_run"];
 
 const ZONES: &str = "/v1/zones";
 const ZONE: &str = "/v1/zones/{zone}";
@@ -168,63 +149,160 @@ const FACADE: &str = "/client/v4/zones/{zone}/custom_certificates";
 const FACADE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
 
 /// The table.
-pub const ROUTES: &[Route] = &[
-    read("/v1/openapi.json", Call::OpenApi, EVERYBODY),
-    check("/v1/policies:check", Call::CheckPolicy, CALLERS),
-    send("POST", ZONES, Call::AddZone, OPERATORS),
-    read(ZONES, Call::ListZones, OPERATORS),
-    read(ZONE, Call::GetZone, CALLERS),
-    send("PATCH", ZONE, Call::ChangeZone, OPERATORS),
-    remove(ZONE, Call::RemoveZone, OPERATORS),
-    send("POST", TOKENS, Call::CreateToken, CERTIFIED),
-    read(TOKENS, Call::ListTokens, OPERATORS),
-    remove(TOKEN, Call::RevokeToken, OPERATORS),
-    send("POST", OPERATOR_TOKENS, Call::CreateOperatorToken, CERTIFIED),
-    read(OPERATOR_TOKENS, Call::ListOperatorTokens, OPERATORS),
-    remove(OPERATOR_TOKEN, Call::RevokeOperatorToken, OPERATORS),
-    send("POST", CERTIFICATES, Call::CreateCertificate, CALLERS),
-    read(CERTIFICATES, Call::ListCertificates, CALLERS),
-    read(CERTIFICATE, Call::GetCertificate, CALLERS),
-    send("PUT", CERTIFICATE, Call::ReplaceCertificate, CALLERS),
-    remove(CERTIFICATE, Call::DeleteCertificate, CALLERS),
-    send("POST", DEPLOY, Call::DeployCertificate, CALLERS),
-    act(UNDO, Call::UndoReplacement, CALLERS),
-    read("/v1/certificates", Call::ListAllCertificates, OPERATORS),
-    read(SECRETS, Call::ListSecrets, CALLERS),
-    send("PUT", SECRET, Call::PutSecret, CALLERS),
-    read(SECRET, Call::GetSecret, CALLERS),
-    remove(SECRET, Call::DeleteSecret, CALLERS),
-    send("POST", FACADE, Call::FacadeCreate, CUSTOMERS),
-    read(FACADE, Call::FacadeList, CUSTOMERS),
-    read(FACADE_ONE, Call::FacadeGet, CUSTOMERS),
-    send("PATCH", FACADE_ONE, Call::FacadeEdit, CUSTOMERS),
-    remove(FACADE_ONE, Call::FacadeDelete, CUSTOMERS),
-    read("/client/v4/user/tokens/verify", Call::FacadeVerifyToken, CUSTOMERS),
-    send("POST", "/v1/enrol", Call::Enrol, EVERYBODY),
-    send("POST", "/v1/machine_tokens", Call::MachineToken, PROVISIONERS),
-    read("/v1/machines", Call::ListMachines, OPERATORS),
-    send("POST", "/v1/machines:revoke", Call::RevokeMachines, CERTIFIED),
-    read("/v1/data_centers", Call::ListDataCenters, OPERATORS),
-    send("POST", "/v1/data_centers:drain", Call::Drain, OPERATORS),
-    send("POST", "/v1/data_centers:undrain", Call::Undrain, OPERATORS),
-    read("/v1/schema", Call::GetSchema, CALLERS),
-    send("POST", "/v1/schema:check", Call::CheckSchema, OPERATORS),
-    read("/v1/rotation", Call::RotationStatus, OPERATORS),
-    send("POST", "/v1/rotation:start", Call::StartRotation, CERTIFIED),
-    send("POST", "/v1/rotation:change", Call::ChangeRotation, CERTIFIED),
-    send("POST", "/v1/rotation:record_key", Call::ReplaceRecordKey, CERTIFIED),
-    read("/v1/ca", Call::CaStatus, OPERATORS),
-    send("POST", "/v1/ca:start", Call::ReplaceCa, CERTIFIED),
-    act("/v1/ca:cancel", Call::CancelCa, CERTIFIED),
-    send("POST", "/v1/ca:finish", Call::EndCa, CERTIFIED),
-    read(RESTRICTION, Call::GetRestriction, OPERATORS),
-    send("PUT", RESTRICTION, Call::Restrict, CERTIFIED),
-    remove(RESTRICTION, Call::LiftRestriction, CERTIFIED),
-    read("/v1/exposed_keys", Call::ListExposedKeys, OPERATORS),
-    send("POST", "/v1/history", Call::TakeStore, CERTIFIED),
-    read("/v1/alarms", Call::GetAlarms, OPERATORS),
-    send("POST", "/v1/inventory:reload", Call::ReloadInventory, CERTIFIED),
-];
+pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+    vec![
+        route("GET", "/v1/openapi.json", EVERYBODY, description).doc("openApi", "This description").unguarded(),
+        route("POST", "/v1/policies:check", CALLERS, policies::check)
+            .doc("checkPolicy", "What a policy would mean; stores nothing")
+            .reads("PolicyQuestion")
+            .costs(Cost::Check),
+        route("POST", ZONES, OPERATORS, zones::add).doc("addZone", "Adds a zone").reads("NewZone").creates(),
+        route("GET", ZONES, OPERATORS, zones::list).doc("listZones", "Lists zones").query(PAGE),
+        route("GET", ZONE, CALLERS, zones::get).doc("getZone", "Shows a zone"),
+        route("PATCH", ZONE, OPERATORS, zones::change)
+            .doc("changeZone", "Changes a zone's domains or limits")
+            .reads("ZoneChange"),
+        route("DELETE", ZONE, OPERATORS, zones::remove).doc("removeZone", "Removes an empty zone and its tokens"),
+        route("POST", TOKENS, CERTIFIED, zones::create_token)
+            .doc("createToken", "Makes a token; its text is shown once")
+            .reads("TokenRequest")
+            .creates(),
+        route("GET", TOKENS, OPERATORS, zones::list_tokens).doc("listTokens", "Lists a zone's tokens"),
+        route("DELETE", TOKEN, OPERATORS, zones::revoke_token).doc("revokeToken", "Revokes a token"),
+        route("POST", OPERATOR_TOKENS, CERTIFIED, zones::create_operator_token)
+            .doc("createOperatorToken", "Makes an operator's token; its text is shown once")
+            .reads("OperatorTokenRequest")
+            .creates(),
+        route("GET", OPERATOR_TOKENS, OPERATORS, zones::list_operator_tokens)
+            .doc("listOperatorTokens", "Lists operators' tokens"),
+        route("DELETE", OPERATOR_TOKEN, OPERATORS, zones::revoke_operator_token)
+            .doc("revokeOperatorToken", "Revokes an operator's token"),
+        route("POST", CERTIFICATES, CALLERS, certificates::create)
+            .doc("createCertificate", "Stores a certificate")
+            .reads("Upload")
+            .creates()
+            .query(DRY_RUN)
+            .upload(),
+        route("GET", CERTIFICATES, CALLERS, certificates::list)
+            .doc("listCertificates", "Lists certificates")
+            .query(EXPIRING),
+        route("GET", CERTIFICATE, CALLERS, certificates::get).doc("getCertificate", "Shows a certificate"),
+        route("PUT", CERTIFICATE, CALLERS, certificates::replace)
+            .doc("replaceCertificate", "Replaces a certificate under its id; what is absent stays")
+            .reads("Change")
+            .query(DRY_RUN)
+            .upload(),
+        route("DELETE", CERTIFICATE, CALLERS, certificates::delete).doc("deleteCertificate", "Deletes a certificate"),
+        route("POST", DEPLOY, CALLERS, certificates::deploy)
+            .doc("deployCertificate", "Replaces the certificate that this one renews, or stores it")
+            .reads("Deployment")
+            .query(DRY_RUN)
+            .upload(),
+        route("POST", UNDO, CALLERS, certificates::undo)
+            .doc("undoReplacement", "Brings back the certificate before the last replacement"),
+        route("GET", "/v1/certificates", OPERATORS, certificates::list_all)
+            .doc("listAllCertificates", "Lists certificates of all zones")
+            .query(EXPIRING),
+        route("GET", SECRETS, CALLERS, secrets::list)
+            .doc("listSecrets", "Lists secrets, without what they hold")
+            .query(PAGE),
+        route("PUT", SECRET, CALLERS, secrets::put)
+            .doc("putSecret", "Stores or replaces a secret")
+            .reads("SecretUpload"),
+        route("GET", SECRET, CALLERS, secrets::get).doc("getSecret", "Shows a secret, without what it holds"),
+        route("DELETE", SECRET, CALLERS, secrets::delete).doc("deleteSecret", "Deletes a secret"),
+        route("POST", FACADE, CUSTOMERS, facade::create)
+            .doc("facadeCreate", "Stores a certificate and its key")
+            .reads("FacadeUpload")
+            .upload(),
+        route("GET", FACADE, CUSTOMERS, facade::list).doc("facadeList", "Lists certificates").query(PAGE),
+        route("GET", FACADE_ONE, CUSTOMERS, facade::get).doc("facadeGet", "Shows a certificate"),
+        route("PATCH", FACADE_ONE, CUSTOMERS, facade::edit)
+            .doc("facadeEdit", "Changes a certificate; its id stays")
+            .reads("FacadeChange")
+            .upload(),
+        route("DELETE", FACADE_ONE, CUSTOMERS, facade::delete).doc("facadeDelete", "Deletes a certificate"),
+        route("GET", "/client/v4/user/tokens/verify", CUSTOMERS, facade::verify_token)
+            .doc("facadeVerifyToken", "Says whether the token is good"),
+        route("POST", "/v1/enrol", EVERYBODY, machines::enrol)
+            .doc("enrol", "Gives a machine its first certificate, for its token")
+            .reads("Enrolment"),
+        route("POST", "/v1/machine_tokens", PROVISIONERS, machines::token)
+            .doc("machineToken", "Makes a machine's enrolment token; its text is shown once")
+            .reads("MachineTokenRequest"),
+        route("GET", "/v1/machines", OPERATORS, machines::list).doc("listMachines", "Lists machines").query(&["after"]),
+        route("POST", "/v1/machines:revoke", CERTIFIED, machines::revoke)
+            .doc("revokeMachines", "Revokes machines, and says which keys they could open")
+            .reads("RevocationRequest"),
+        route("GET", "/v1/data_centers", OPERATORS, machines::data_centers)
+            .doc("listDataCenters", "Lists data centres"),
+        route("POST", "/v1/data_centers:drain", OPERATORS, machines::drain)
+            .doc("drain", "Asks a data centre for nothing new")
+            .reads("DrainRequest"),
+        route("POST", "/v1/data_centers:undrain", OPERATORS, machines::undrain)
+            .doc("undrain", "Takes a data centre back")
+            .reads("UndrainRequest"),
+        route("GET", "/v1/schema", CALLERS, machines::schema).doc("getSchema", "Shows the attribute schema"),
+        route("POST", "/v1/schema:check", OPERATORS, machines::check_schema)
+            .doc("checkSchema", "Checks a schema file, without a change")
+            .reads("SchemaFile"),
+        route("GET", "/v1/rotation", OPERATORS, rotation::status).doc("rotationStatus", "Shows how a rotation stands"),
+        route("POST", "/v1/rotation:start", CERTIFIED, rotation::start)
+            .doc("startRotation", "Begins a rotation")
+            .reads("RotationRequest"),
+        route("POST", "/v1/rotation:change", CERTIFIED, rotation::change)
+            .doc("changeRotation", "Changes the rotation under way")
+            .reads("RotationChange"),
+        route("POST", "/v1/rotation:record_key", CERTIFIED, rotation::replace_record_key)
+            .doc("replaceRecordKey", "Replaces the record-signing key")
+            .reads("RecordKeyRequest"),
+        route("GET", "/v1/ca", OPERATORS, cluster_ca::status)
+            .doc("caStatus", "Shows the cluster's CA, and how far its replacement is"),
+        route("POST", "/v1/ca:start", CERTIFIED, cluster_ca::start)
+            .doc("replaceCa", "Begins to replace the cluster's CA")
+            .reads("CaRequest"),
+        route("POST", "/v1/ca:cancel", CERTIFIED, cluster_ca::cancel)
+            .doc("cancelCa", "Gives up the new CA before it issues"),
+        route("POST", "/v1/ca:finish", CERTIFIED, cluster_ca::finish)
+            .doc("endCa", "Ends the CA that was replaced")
+            .reads("CaEnd"),
+        route("GET", RESTRICTION, OPERATORS, restriction::status).doc("getRestriction", "Shows where keys may be used"),
+        route("PUT", RESTRICTION, CERTIFIED, restriction::restrict)
+            .doc("restrict", "Restricts where keys may be used")
+            .reads("RestrictionRequest"),
+        route("DELETE", RESTRICTION, CERTIFIED, restriction::lift)
+            .doc("liftRestriction", "Lifts the restriction")
+            .query(DRY_RUN),
+        route("GET", "/v1/exposed_keys", OPERATORS, exposed::list)
+            .doc("listExposedKeys", "Lists keys that may be known to who has a machine or the system")
+            .query(&["machines", "all", "after"]),
+        route("POST", "/v1/history", CERTIFIED, restore::take)
+            .doc("takeStore", "Takes a store that was restored from a backup, and says what is lost")
+            .reads("StoreRequest")
+            .unguarded(),
+        route("GET", "/v1/alarms", OPERATORS, watch::alarms)
+            .doc("getAlarms", "Alarms about policies in use and machines"),
+        route("POST", "/v1/inventory:reload", CERTIFIED, watch::reload_inventory)
+            .doc("reloadInventory", "Reads inventory and schema again, and lists what they change")
+            .reads("ReloadRequest"),
+    ]
+});
+
+/// Address and method of every row, as labels of metrics.
+pub fn labels() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ROUTES.iter().map(|route| (route.path, route.method))
+}
+
+/// `GET /v1/openapi.json`: the file that `examples/openapi` generates from the table, without its white space.
+async fn description(request: Request) -> Reply<Map<String, Value>> {
+    request.query.finish()?;
+    // Anyone may request it at any rate: it is built once, and all answers share its bytes.
+    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
+        let document: Value = include_str!("../../openapi.json").parse().expect("the file is generated JSON");
+        document.to_string().into()
+    });
+    Ok(Answer::json(DOCUMENT.clone()))
+}
 
 /// Names from the path: decoded, but not validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -236,7 +314,6 @@ pub struct Named {
 }
 
 /// Result of looking up a request.
-#[derive(Debug)]
 pub enum Found {
     /// The row that matches.
     Route(&'static Route, Named),
@@ -250,7 +327,7 @@ pub enum Found {
 pub fn find(method: &Method, path: &str) -> Found {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let mut allow = Vec::new();
-    for route in ROUTES {
+    for route in ROUTES.iter() {
         let Some(named) = fits(route.path, path) else { continue };
         if route.method == method {
             return Found::Route(route, named);
@@ -290,10 +367,11 @@ mod tests {
     fn a_request_means_one_row_or_none() {
         for (n, route) in ROUTES.iter().enumerate() {
             assert!(ROUTES[..n].iter().all(|other| (other.method, other.path) != (route.method, route.path)));
-            assert!(ROUTES[..n].iter().all(|other| other.call != route.call), "{route:?}");
+            assert!(ROUTES[..n].iter().all(|other| other.id != route.id), "{}", route.id);
+            assert!(!route.id.is_empty() && !route.summary.is_empty(), "{}", route.path);
             let path = route.path.replace("{zone}", "z").replace("{id}", "i").replace("{name}", "i");
-            let Found::Route(row, named) = found(route.method, &path) else { panic!("{route:?}") };
-            assert_eq!(row.call, route.call);
+            let Found::Route(row, named) = found(route.method, &path) else { panic!("{}", route.id) };
+            assert_eq!(row.id, route.id);
             assert_eq!(named.zone.is_some(), route.path.contains("{zone}"));
             assert_eq!(named.name.is_some(), ["{id}", "{name}"].iter().any(|name| route.path.contains(name)));
         }
@@ -307,7 +385,7 @@ mod tests {
     fn an_address_says_which_methods_it_takes() {
         let Found::WrongMethod(allow) = found("POST", "/v1/zones/z/certificates/i") else { panic!() };
         assert_eq!(allow, "GET, PUT, DELETE, HEAD");
-        assert!(matches!(found("HEAD", "/v1/zones"), Found::Route(route, _) if route.call == Call::ListZones));
+        assert!(matches!(found("HEAD", "/v1/zones"), Found::Route(route, _) if route.id == "listZones"));
         assert!(matches!(found("BREW", "/v1/zones"), Found::WrongMethod(_)));
     }
 

@@ -5,32 +5,35 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{SecretName, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 use zeroize::Zeroize;
 
-use super::Ask;
-use super::answers::Answer;
+use super::Request;
+use super::answers::{Answer, Reply};
 use crate::customers::policies::Warning;
-use crate::customers::uploads::Upload;
+use crate::customers::uploads::{Deleted, Upload};
 use crate::fleet::preview::{Holders, Latency, Survives};
 use crate::input::fields::{Fields, SecretText};
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
+use crate::server::shapes::Paging;
 
 /// A secret in a list.
-#[derive(Serialize)]
-struct View {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SecretView {
     name: SecretName,
     zone: ZoneId,
     /// The policy in its canonical form.
     policy: String,
     policy_id: String,
+    #[schemars(range(min = 1))]
     version: u64,
 }
 
 /// The result of storing a secret.
-#[derive(Serialize)]
-struct Put {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SecretPut {
     name: SecretName,
     zone: ZoneId,
     policy: String,
@@ -64,11 +67,10 @@ fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
     Ok(secret)
 }
 
-pub(super) async fn put(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, name) = (ask.zone()?, ask.name::<SecretName>("secret")?);
-    let (actor, uploads) = (ask.actor(), ask.api.uploads.clone());
-    ask.query.finish()?;
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn put(request: Request) -> Reply<SecretPut> {
+    let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
+    request.query.finish()?;
+    let mut fields = Fields::parse(&request.body)?;
     let secret = fields.secret("secret")?.ok_or_else(|| fields.missing("secret"))?;
     let upload = Upload {
         policy: fields.text("policy")?,
@@ -78,9 +80,10 @@ pub(super) async fn put(ask: Ask) -> Result<Answer, Problem> {
         ..Upload::default()
     };
     fields.finish()?;
-    let (decision, index) = uploads.put_secret(&actor, &zone, name.clone(), bytes(&secret)?, upload).await?;
-    let least = ask.api.zones.get(&zone)?.limits.data_centers_min;
-    Answer::ok(&Put {
+    let (decision, index) =
+        request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
+    let least = request.api.zones.get(&zone)?.limits.data_centers_min;
+    Answer::ok(&SecretPut {
         name,
         zone,
         policy: decision.shown_text().to_owned(),
@@ -94,10 +97,10 @@ pub(super) async fn put(ask: Ask) -> Result<Answer, Problem> {
     })
 }
 
-fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> View {
+fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {
     let canonical = directory.policy(policy).map(|info| info.record.canonical.clone()).unwrap_or_default();
     let key = cinnabar_authority_api::RecordKey::Secret(zone.clone(), name.clone());
-    View {
+    SecretView {
         name: name.clone(),
         zone: zone.clone(),
         policy: canonical,
@@ -106,29 +109,29 @@ fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &Policy
     }
 }
 
-pub(super) fn get(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, name) = (ask.zone()?, ask.name::<SecretName>("secret")?);
-    let directory = ask.api.uploads.publisher.directory().clone();
-    ask.query.finish()?;
+pub(super) async fn get(request: Request) -> Reply<SecretView> {
+    let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
+    let directory = request.api.uploads.publisher.directory().clone();
+    request.query.finish()?;
     let directory = directory.read();
     let policy = directory.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
     Answer::ok(&view(&directory, &zone, &name, policy))
 }
 
 /// One page of a zone's secrets.
-#[derive(Serialize)]
-struct Page {
-    secrets: Vec<View>,
-    page: u32,
-    per_page: u32,
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SecretPage {
+    secrets: Vec<SecretView>,
+    #[serde(flatten)]
+    paging: Paging,
     total: usize,
 }
 
-pub(super) fn list(mut ask: Ask) -> Result<Answer, Problem> {
-    let zone = ask.zone()?;
-    let paging = ask.query.paging()?;
-    ask.query.finish()?;
-    let directory = ask.api.uploads.publisher.directory().read();
+pub(super) async fn list(mut request: Request) -> Reply<SecretPage> {
+    let zone = request.zone()?;
+    let paging = request.query.paging()?;
+    request.query.finish()?;
+    let directory = request.api.uploads.publisher.directory().read();
     if !directory.zones().contains_key(&zone) {
         return Err(not_found("zone"));
     }
@@ -136,11 +139,11 @@ pub(super) fn list(mut ask: Ask) -> Result<Answer, Problem> {
     let range = paging.range(total);
     let on_page = directory.secrets_of(&zone).skip(range.start).take(range.len());
     let secrets = on_page.map(|(name, policy)| view(&directory, &zone, name, policy)).collect();
-    Answer::ok(&Page { secrets, page: paging.page, per_page: paging.per_page, total })
+    Answer::ok(&SecretPage { secrets, paging, total })
 }
 
-pub(super) async fn delete(ask: Ask) -> Result<Answer, Problem> {
-    let (zone, name, actor) = (ask.zone()?, ask.name::<SecretName>("secret")?, ask.actor());
-    ask.query.finish()?;
-    Answer::ok(&ask.api.uploads.delete_secret(&actor, &zone, &name).await?)
+pub(super) async fn delete(request: Request) -> Reply<Deleted> {
+    let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
+    request.query.finish()?;
+    Answer::ok(&request.api.uploads.delete_secret(&request.actor(), &zone, &name).await?)
 }

@@ -16,6 +16,7 @@
 //! - `null` means absent, so an edit cannot remove a policy with it; the policy for everywhere can only be set
 //!   natively.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::input::fields::{Fields, SecretText};
@@ -214,11 +215,13 @@ fn geo_label(fields: &mut Fields) -> Result<Option<GeoLabel>, Problem> {
 }
 
 /// The requested page of a list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Paging {
     /// From 1.
+    #[schemars(range(min = 1))]
     pub page: u32,
-    /// Entries on a page, 1 to [`PAGE_LEN_MAX`].
+    /// Entries on a page.
+    #[schemars(range(min = 1, max = PAGE_LEN_MAX))]
     pub per_page: u32,
 }
 
@@ -253,7 +256,8 @@ impl Paging {
 // === Answers ===
 
 /// The outer object of every answer.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(inline)]
 pub struct Envelope<T> {
     /// Did the request succeed?
     pub success: bool,
@@ -269,16 +273,16 @@ pub struct Envelope<T> {
 }
 
 /// An error or a message.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Message {
-    /// The number, see [`number`].
+    /// The number; `docs/errors.md` lists those of errors.
     pub code: u32,
     /// The text.
     pub message: String,
 }
 
 /// The position of an answer in its list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ResultInfo {
     /// From 1.
     pub page: u32,
@@ -327,7 +331,7 @@ impl Envelope<()> {
 }
 
 /// The state of a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
     /// In use.
@@ -341,7 +345,7 @@ pub enum Status {
 }
 
 /// One certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CertificateResult {
     /// Its id.
     pub id: String,
@@ -374,7 +378,7 @@ pub struct CertificateResult {
 }
 
 /// The older form of a policy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct GeoRestrictions {
     /// One of `us`, `eu`, `highest_security`.
     pub label: &'static str,
@@ -389,7 +393,7 @@ impl GeoRestrictions {
 }
 
 /// The result of `DELETE`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DeleteResult {
     /// The id of the deleted certificate.
     pub id: String,

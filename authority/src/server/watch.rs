@@ -1,17 +1,18 @@
 //! The operators' calls for alarms, and to reload the inventory.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::Ask;
-use super::answers::Answer;
-use crate::app::reload::reload;
+use super::Request;
+use super::answers::{Answer, Reply};
+use crate::app::reload::{Reloaded, reload};
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 use crate::watch::Alarms;
 
 /// Alarms, as sentences and in detail.
-#[derive(Serialize)]
-struct AlarmsAnswer {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct AlarmsAnswer {
     /// One sentence each.
     alarms: Vec<String>,
     #[serde(flatten)]
@@ -23,20 +24,19 @@ fn unready() -> Problem {
 }
 
 /// `GET /v1/alarms`
-pub(super) fn alarms(ask: Ask) -> Result<Answer, Problem> {
-    ask.query.finish()?;
-    let found = ask.api.watch.get().ok_or_else(unready)?.alarms();
+pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
+    request.query.finish()?;
+    let found = request.api.watch.get().ok_or_else(unready)?.alarms();
     Answer::ok(&AlarmsAnswer { alarms: found.lines(), found })
 }
 
 /// `POST /v1/inventory:reload`
-pub(super) async fn reload_inventory(ask: Ask) -> Result<Answer, Problem> {
-    let actor = ask.actor();
-    let mut fields = Fields::parse(&ask.body)?;
+pub(super) async fn reload_inventory(request: Request) -> Reply<Reloaded> {
+    let mut fields = Fields::parse(&request.body)?;
     let confirm = fields.text("confirm")?;
     let dry_run = fields.flag("dry_run")?;
     fields.finish()?;
-    ask.query.finish()?;
-    let app = ask.api.app.get().ok_or_else(unready)?;
-    Answer::ok(&reload(app, &actor, confirm.as_deref(), dry_run).await?)
+    request.query.finish()?;
+    let app = request.api.app.get().ok_or_else(unready)?;
+    Answer::ok(&reload(app, &request.actor(), confirm.as_deref(), dry_run).await?)
 }

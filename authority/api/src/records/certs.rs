@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, Kind as SecretKind, WrappedSecret};
 use cinnabar_daemon::id::ClusterId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, First, PolicyIdField, bounded};
@@ -100,7 +101,7 @@ pub struct Sent {
 }
 
 /// Way to complete a chain, at the service whose interface the facade has; here it changes nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BundleMethod {
     /// The chain that most clients know.

@@ -7,6 +7,7 @@ use cinnabar_abe::envelope::{PolicyPublicKey, X25519_BYTES};
 use cinnabar_abe::limits::CIPHERTEXT_BYTES_MAX;
 use cinnabar_abe::{Policy, PolicyId};
 use cinnabar_daemon::id::{ClusterId, NodeName, Role};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, PolicyIdField, PolicyRef, State, bounded};
@@ -26,7 +27,7 @@ pub struct Zone {
 }
 
 /// Limits of a zone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ZoneLimits {
     /// Fewest data centres that a key of it should be held by; fewer must be acknowledged.
     pub data_centers_min: u16,

@@ -10,6 +10,7 @@ use std::path::Path;
 use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_daemon::timestamp::rfc3339;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::{Act, AuditError, read_acts};
@@ -60,7 +61,7 @@ pub struct Acts {
 }
 
 /// A change that the backup does not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Lost {
     /// Time of the change, RFC 3339.
     pub time: String,

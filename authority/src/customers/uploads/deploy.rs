@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, Hostname, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{CertView, FEW_HOLDERS, Upload, Uploaded, Uploads};
@@ -19,7 +20,7 @@ use crate::problem::{Code, Problem};
 use crate::records::directory::{CertInfo, Directory};
 
 /// Outcome of a deployment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// The certificate was already stored.
@@ -31,7 +32,7 @@ pub enum Outcome {
 }
 
 /// Result of a deployment.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Deployed {
     /// Its outcome.
     pub outcome: Outcome,

@@ -13,6 +13,7 @@ use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::records::{Cert, Content, PolicyRef, Undo, Zone};
 use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::again::{Unwritten, contended, pause};
@@ -32,7 +33,7 @@ use crate::records::serving;
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Actions that the owner of a certificate should or can take.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Outlook {
     /// Has it expired or does it expire soon, and has one of its names no other certificate that is valid longer?
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -43,7 +44,7 @@ pub struct Outlook {
 }
 
 /// A certificate that was brought back.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Undone {
     /// The certificate as it is now.
     #[serde(flatten)]

@@ -129,7 +129,12 @@ impl Zones {
             Ok::<_, Problem>((plan, ()))
         });
         written.await?;
-        let view = TokenView { id: token.id, name: token.name, expires_ms, made_by: Some(by.name.clone()) };
+        let view = TokenView {
+            id: token.id,
+            name: token.name,
+            expires_on: tokens::expires_on(expires_ms),
+            made_by: Some(by.name.clone()),
+        };
         Ok(NewToken { view, text })
     }
 
@@ -140,7 +145,7 @@ impl Zones {
         let view = |token: &Token| TokenView {
             id: token.id.clone(),
             name: token.name.clone(),
-            expires_ms: token.expires_ms,
+            expires_on: tokens::expires_on(token.expires_ms),
             made_by: directory.maker(&token.id).map(|maker| maker.operator.clone()),
         };
         let mut views: Vec<TokenView> =

@@ -7,13 +7,14 @@ use cinnabar_authority_api::records::{CaChange, CaStep};
 use cinnabar_authority_api::trust::pem;
 use cinnabar_daemon::Role;
 use cinnabar_daemon::timestamp::rfc3339;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::ClusterCa;
 use crate::digest::sha256;
 
 /// Something that a change waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Wait {
     /// The process, as `ROLE/NAME`; none if the change waits for something else.
     pub process: Option<String>,
@@ -31,7 +32,7 @@ impl fmt::Display for Wait {
 }
 
 /// Number of processes that have done the present step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Processes {
     /// Processes that have done it.
     pub done: usize,
@@ -40,9 +41,10 @@ pub struct Processes {
 }
 
 /// The newest change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ChangeView {
     /// `trust`, `cancelled`, `issue` or `ended`.
+    #[schemars(extend("enum" = ["trust", "cancelled", "issue", "ended"]))]
     pub step: &'static str,
     /// SHA-256 of the new CA's certificate, in hexadecimal.
     pub sha256: String,
@@ -65,7 +67,7 @@ pub struct ChangeView {
 }
 
 /// The cluster's CA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaView {
     /// SHA-256 of the certificate of the CA that issues, in hexadecimal.
     pub sha256: String,

@@ -1,7 +1,8 @@
 //! Permissions: every call with every kind of caller.
 
 use super::world::{Who, World, request};
-use crate::server::routes::{Kind, ROUTES};
+use crate::server::callers::Kind;
+use crate::server::routes::ROUTES;
 
 /// The intended table: every call with its permitted callers: `a`nybody, a `z`one's token, an operator's `t`oken, an
 /// `o`perator's certificate, a `p`rovisioner's.

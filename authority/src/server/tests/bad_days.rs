@@ -20,7 +20,7 @@ use crate::records::follow::{Progress, apply};
 use crate::records::head;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::rotation::restriction::Restrictions;
-use crate::server::routes::{Call, ROUTES};
+use crate::server::routes::ROUTES;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -351,10 +351,10 @@ async fn while_the_store_is_another_one_nobody_is_answered_and_nothing_is_writte
     assert!(guard.see(StoreId([1; 16]), None));
     guard.find(StoreId([2; 16]));
     let before = world.touched();
-    for route in ROUTES.iter().filter(|route| route.call != Call::OpenApi) {
+    for route in ROUTES.iter().filter(|route| route.id != "openApi") {
         let path = route.path.replace("{zone}", "shop").replace("{id}", &"0".repeat(32)).replace("{name}", "a");
         let answer = world.call(route.method, &path, Who::Operator, "{}").await;
-        let expected = if route.call == Call::TakeStore { 400 } else { 503 };
+        let expected = if route.id == "takeStore" { 400 } else { 503 };
         assert_eq!(answer.status, expected, "{} {}: {answer:?}", route.method, route.path);
     }
     assert!(head::sign(&world.api.uploads.publisher, &progress(100), NOW_S * 1_000).await.is_err());

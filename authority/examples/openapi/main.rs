@@ -1,0 +1,212 @@
+//! Writes `authority/openapi.json`, the description of the HTTP interface in OpenAPI 3.1:
+//! `cargo run -p cinnabar-authority --example openapi`.
+//!
+//! Calls come from the table of routes. Schemas of answers are derived from the types that the handlers return.
+//!
+//! Invariant: the description has exactly the calls of the table and every problem code; a test compares the file with
+//! it.
+
+mod requests;
+
+use cinnabar_authority::limits::EXPIRING_DAYS_MAX;
+use cinnabar_authority::problem::{CONTENT_TYPE, ProblemDetails};
+use cinnabar_authority::server::answers::Style;
+use cinnabar_authority::server::callers::Kind;
+use cinnabar_authority::server::routes::{ROUTES, Route};
+use cinnabar_authority::server::shapes::Envelope;
+use schemars::generate::SchemaSettings;
+use schemars::{Schema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
+
+fn main() -> std::io::Result<()> {
+    std::fs::write(FILE, text())
+}
+
+/// The whole description, as it is in the file.
+fn text() -> String {
+    format!("{:#}\n", document())
+}
+
+/// The whole description.
+fn document() -> Value {
+    let settings = SchemaSettings::draft2020_12().for_serialize();
+    let mut generator =
+        settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator();
+    let mut paths = Map::new();
+    for route in ROUTES.iter() {
+        let entry = paths.entry(route.path).or_insert_with(|| json!({}));
+        entry[route.method.to_lowercase()] = operation(route, &mut generator);
+    }
+    let native = refusal(CONTENT_TYPE, generator.subschema_for::<ProblemDetails>());
+    let facade = refusal("application/json", generator.subschema_for::<Envelope<()>>());
+    let mut schemas = generator.take_definitions(true);
+    for (name, schema) in requests::all() {
+        assert!(schemas.insert(name.to_owned(), schema).is_none(), "two schemas are named {name}");
+    }
+    schemas.sort_keys();
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Cinnabar authority",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Certificates and secrets of zones, each under a policy that says which machines may open \
+                            it. Refusals are problem details (RFC 9457); under /client/v4 they come in that \
+                            interface's envelope. docs/errors.md lists every code.",
+        },
+        "paths": paths,
+        "components": {
+            "securitySchemes": {
+                "zoneToken": { "type": "http", "scheme": "bearer", "description": "a token of a zone" },
+                "authKey": { "type": "apiKey", "in": "header", "name": "X-Auth-Key", "description": "the same token" },
+                "authEmail": { "type": "apiKey", "in": "header", "name": "X-Auth-Email", "description": "any address" },
+                "provisioner": { "type": "mutualTLS", "description": "a provisioner's certificate" },
+                "operatorToken": { "type": "http", "scheme": "bearer", "description": "an operator's token" },
+                "operator": { "type": "mutualTLS", "description": "a certificate with the role operator" },
+            },
+            "schemas": schemas,
+            "responses": { "Problem": native, "FacadeProblem": facade },
+        },
+    })
+}
+
+fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
+    let Route { id, summary, body, answer, creates, query, .. } = *route;
+    let style = Style::of(route.path);
+    let mut parameters: Vec<Value> = ["zone", "id", "name"]
+        .iter()
+        .filter(|name| route.path.contains(&format!("{{{name}}}")))
+        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }))
+        .collect();
+    parameters.extend(query.iter().map(|name| {
+        let schema = match *name {
+            "dry_run" | "all" => json!({ "type": "boolean" }),
+            "after" | "machines" => json!({ "type": "string" }),
+            "expiring_days" => requests::number(0, Some(EXPIRING_DAYS_MAX)),
+            _ => requests::number(1, None),
+        };
+        json!({ "name": name, "in": "query", "required": false, "schema": schema })
+    }));
+    let answered = json!({
+        "description": summary,
+        "headers": { "x-request-id": { "schema": { "type": "string" } } },
+        "content": { "application/json": { "schema": answer(generator) } },
+    });
+    let mut responses = Map::new();
+    if creates {
+        responses.insert("201".to_owned(), answered.clone());
+    }
+    if !creates || query.contains(&"dry_run") {
+        responses.insert("200".to_owned(), answered);
+    }
+    let refused = if style == Style::Native { "Problem" } else { "FacadeProblem" };
+    for status in statuses(route) {
+        responses.insert(status.to_string(), json!({ "$ref": format!("#/components/responses/{refused}") }));
+    }
+    let mut operation = json!({
+        "operationId": id,
+        "summary": summary,
+        "tags": [if style == Style::Native { "native" } else { "facade" }],
+        "security": security(route),
+        "parameters": parameters,
+    });
+    if let Some(name) = body {
+        let schema = json!({ "$ref": format!("#/components/schemas/{name}") });
+        operation["requestBody"] = json!({ "required": true, "content": { "application/json": { "schema": schema } } });
+    }
+    operation["responses"] = responses.into();
+    operation
+}
+
+/// The statuses of refusals that a call may give, ascending.
+fn statuses(route: &Route) -> Vec<u16> {
+    let mut statuses = vec![400, 404, 405, 413, 500, 503];
+    // An enrolling machine has its credentials in the body.
+    if !route.allows(Kind::Anonymous) || route.body.is_some() {
+        statuses.extend([401, 403, 429]);
+    }
+    if route.body.is_some() {
+        statuses.extend([408, 415, 422]);
+    }
+    if route.method != "GET" {
+        statuses.push(409);
+    }
+    statuses.sort_unstable();
+    statuses
+}
+
+fn security(route: &Route) -> Value {
+    let mut security = Vec::new();
+    if route.allows(Kind::Anonymous) {
+        security.push(json!({}));
+    }
+    if route.allows(Kind::Zone) {
+        security.push(json!({ "zoneToken": [] }));
+        security.push(json!({ "authKey": [], "authEmail": [] }));
+    }
+    if route.allows(Kind::Operator) {
+        security.push(json!({ "operator": [] }));
+    }
+    if route.allows(Kind::Provisioner) && !route.allows(Kind::Anonymous) {
+        security.push(json!({ "provisioner": [] }));
+    }
+    if route.allows(Kind::Program) {
+        security.push(json!({ "operatorToken": [] }));
+    }
+    security.into()
+}
+
+fn refusal(media_type: &str, schema: Schema) -> Value {
+    json!({
+        "description": "Refused; nothing was changed unless the code is `unavailable`",
+        "headers": {
+            "x-request-id": { "schema": { "type": "string" } },
+            "retry-after": { "description": "seconds; with 429 and 503", "schema": { "type": "integer" } },
+            "allow": { "description": "with 405", "schema": { "type": "string" } },
+        },
+        "content": { media_type: { "schema": schema } },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use cinnabar_authority::problem::Code;
+
+    use super::*;
+
+    #[test]
+    fn the_file_is_what_the_table_says() {
+        let kept = std::fs::read_to_string(FILE).unwrap();
+        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi writes it anew");
+    }
+
+    #[test]
+    fn every_route_and_every_code_is_described() {
+        let document = document();
+        let paths = document["paths"].as_object().unwrap();
+        let described: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
+        assert_eq!(described, ROUTES.len());
+        for route in ROUTES.iter() {
+            let operation = &paths[route.path][route.method.to_lowercase()];
+            assert_eq!(operation["requestBody"].is_object(), route.body.is_some(), "{}", route.id);
+            assert!(operation["responses"].as_object().unwrap().len() > 5, "{}", route.id);
+        }
+        let types = document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"].as_array().unwrap();
+        assert_eq!(types.len(), Code::ALL.len());
+        let statuses: BTreeSet<u16> = ROUTES.iter().flat_map(statuses).collect();
+        assert!(Code::ALL.iter().all(|code| statuses.contains(&code.status())));
+    }
+
+    #[test]
+    fn every_reference_leads_somewhere() {
+        let document = document();
+        let text = text();
+        for part in text.split("\"$ref\": \"#").skip(1) {
+            let pointer = part.split('"').next().unwrap();
+            assert!(document.pointer(pointer).is_some(), "{pointer}");
+        }
+    }
+}
