@@ -45,183 +45,98 @@ use crate::names::{
 /// Digits of a number in a key: all of 32 bits.
 const NUMBER_DIGITS: usize = 10;
 
-/// The key of a record, parsed.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum RecordKey {
+/// Declares the kinds of records in one table: name with the parts of its key, word, prefix.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident $(($($part:ty),+))? = $word:literal, $prefix:literal;)*) => {
+        /// The key of a record, parsed.
+        #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub enum RecordKey {
+            $($(#[$doc])* $name $(($($part),+))?,)*
+        }
+
+        impl RecordKey {
+            /// The kind.
+            pub fn kind(&self) -> Kind {
+                match self { $(Self::$name { .. } => Kind::$name,)* }
+            }
+        }
+
+        /// The kind of a record.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub enum Kind {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Kind {
+            /// Every kind, in the order in which a reader needs them: what verifies the others comes first.
+            pub const ALL: [Self; [$($word),*].len()] = [$(Self::$name),*];
+
+            /// The word of metrics, logs and the start of the key.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$name => $word,)* }
+            }
+
+            /// Prefix of all keys of the kind; the whole key where there is only one of the kind. Policies and their
+            /// ciphertexts share one.
+            pub const fn prefix(self) -> &'static str {
+                match self { $(Self::$name => $prefix,)* }
+            }
+        }
+    };
+}
+
+// The order of the rows is that of `Kind::ALL`.
+kinds! {
     /// The keys that sign records.
-    Signers,
+    Signers = "signers", "signers";
     /// The newest change of the cluster's CA.
-    Ca,
+    Ca = "ca", "ca";
     /// A generation of the system key pair.
-    System(Generation),
+    System(Generation) = "system", "system/";
     /// A version of the attribute schema.
-    Schema(SchemaVersion),
+    Schema(SchemaVersion) = "schema", "schema/";
     /// A zone.
-    Zone(ZoneId),
+    Zone(ZoneId) = "zone", "zone/";
     /// A version of a policy's key.
-    Policy(PolicyId, PolicyKeyVersion),
+    Policy(PolicyId, PolicyKeyVersion) = "policy", "policy/";
     /// The private half of a policy's key under one generation.
-    PolicyCiphertext(PolicyId, PolicyKeyVersion, Generation),
+    PolicyCiphertext(PolicyId, PolicyKeyVersion, Generation) = "policy_ciphertext", "policy/";
     /// A certificate.
-    Cert(ZoneId, CertId),
+    Cert(ZoneId, CertId) = "cert", "cert/";
     /// Another secret.
-    Secret(ZoneId, SecretName),
+    Secret(ZoneId, SecretName) = "secret", "secret/";
     /// A key pair that waits for the certificate of this id.
-    Request(ZoneId, CertId),
+    Request(ZoneId, CertId) = "request", "request/";
     /// A certificate as it was before it was replaced.
-    Undo(ZoneId, CertId),
+    Undo(ZoneId, CertId) = "undo", "undo/";
     /// The certificates that serve a hostname.
-    Sni(Hostname),
+    Sni(Hostname) = "sni", "sni/";
     /// A machine.
-    Machine(MachineId),
+    Machine(MachineId) = "machine", "machine/";
     /// The attributes in a machine's key of a past generation.
-    PastIssued(MachineId, Generation),
+    PastIssued(MachineId, Generation) = "issued", "issued/";
     /// A revoked machine.
-    Revoked(MachineId),
+    Revoked(MachineId) = "revoked", "revoked/";
     /// The key that a machine enrolled with last.
-    Enrolled(MachineId),
+    Enrolled(MachineId) = "enrolled", "enrolled/";
     /// A token's digest and scope.
-    Token(CertId),
+    Token(CertId) = "token", "token/";
     /// The certificate that a token was made with.
-    Maker(CertId),
+    Maker(CertId) = "maker", "maker/";
     /// The number of new policies that a zone had recently.
-    Minted(ZoneId),
+    Minted(ZoneId) = "minted", "minted/";
     /// The availability that a zone accepted with its last upload under a policy.
-    Accepted(ZoneId, PolicyId),
+    Accepted(ZoneId, PolicyId) = "accepted", "accepted/";
     /// A change of the system's generation.
-    Rotation(Generation),
+    Rotation(Generation) = "rotation", "rotation/";
     /// The additional condition of every policy.
-    Restriction,
+    Restriction = "restriction", "restriction";
     /// The policy that a restriction narrowed to this one.
-    Narrowed(PolicyId),
+    Narrowed(PolicyId) = "narrowed", "narrowed/";
     /// The newest log entry that the authority has verified.
-    Head,
+    Head = "head", "head";
     /// The store that a restore began.
-    History,
-}
-
-/// The kind of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "the kinds are the rows of the table above")]
-pub enum Kind {
-    Signers,
-    Ca,
-    System,
-    Schema,
-    Zone,
-    Policy,
-    PolicyCiphertext,
-    Cert,
-    Secret,
-    Request,
-    Undo,
-    Sni,
-    Machine,
-    PastIssued,
-    Revoked,
-    Enrolled,
-    Token,
-    Maker,
-    Minted,
-    Accepted,
-    Rotation,
-    Restriction,
-    Narrowed,
-    Head,
-    History,
-}
-
-impl Kind {
-    /// Every kind, in the order in which a reader needs them: what verifies the others comes first.
-    pub const ALL: [Self; 25] = [
-        Self::Signers,
-        Self::Ca,
-        Self::System,
-        Self::Schema,
-        Self::Zone,
-        Self::Policy,
-        Self::PolicyCiphertext,
-        Self::Cert,
-        Self::Secret,
-        Self::Request,
-        Self::Undo,
-        Self::Sni,
-        Self::Machine,
-        Self::PastIssued,
-        Self::Revoked,
-        Self::Enrolled,
-        Self::Token,
-        Self::Maker,
-        Self::Minted,
-        Self::Accepted,
-        Self::Rotation,
-        Self::Restriction,
-        Self::Narrowed,
-        Self::Head,
-        Self::History,
-    ];
-
-    /// The word of metrics, logs and the start of the key.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Signers => "signers",
-            Self::Ca => "ca",
-            Self::System => "system",
-            Self::Schema => "schema",
-            Self::Zone => "zone",
-            Self::Policy => "policy",
-            Self::PolicyCiphertext => "policy_ciphertext",
-            Self::Cert => "cert",
-            Self::Secret => "secret",
-            Self::Request => "request",
-            Self::Undo => "undo",
-            Self::Sni => "sni",
-            Self::Machine => "machine",
-            Self::PastIssued => "issued",
-            Self::Revoked => "revoked",
-            Self::Enrolled => "enrolled",
-            Self::Token => "token",
-            Self::Maker => "maker",
-            Self::Minted => "minted",
-            Self::Accepted => "accepted",
-            Self::Rotation => "rotation",
-            Self::Restriction => "restriction",
-            Self::Narrowed => "narrowed",
-            Self::Head => "head",
-            Self::History => "history",
-        }
-    }
-
-    /// Prefix of all keys of the kind; the whole key where there is only one of the kind. Policies and their
-    /// ciphertexts share one.
-    pub const fn prefix(self) -> &'static str {
-        match self {
-            Self::Signers => "signers",
-            Self::Ca => "ca",
-            Self::System => "system/",
-            Self::Schema => "schema/",
-            Self::Zone => "zone/",
-            Self::Policy | Self::PolicyCiphertext => "policy/",
-            Self::Cert => "cert/",
-            Self::Secret => "secret/",
-            Self::Request => "request/",
-            Self::Undo => "undo/",
-            Self::Sni => "sni/",
-            Self::Machine => "machine/",
-            Self::PastIssued => "issued/",
-            Self::Revoked => "revoked/",
-            Self::Enrolled => "enrolled/",
-            Self::Token => "token/",
-            Self::Maker => "maker/",
-            Self::Minted => "minted/",
-            Self::Accepted => "accepted/",
-            Self::Rotation => "rotation/",
-            Self::Restriction => "restriction",
-            Self::Narrowed => "narrowed/",
-            Self::Head => "head",
-            Self::History => "history",
-        }
-    }
+    History = "history", "history";
 }
 
 /// The reason why bytes are not the key of a record.
@@ -245,37 +160,6 @@ pub enum KeyError {
 }
 
 impl RecordKey {
-    /// The kind.
-    pub fn kind(&self) -> Kind {
-        match self {
-            Self::Signers => Kind::Signers,
-            Self::Ca => Kind::Ca,
-            Self::System(_) => Kind::System,
-            Self::Schema(_) => Kind::Schema,
-            Self::Zone(_) => Kind::Zone,
-            Self::Policy(..) => Kind::Policy,
-            Self::PolicyCiphertext(..) => Kind::PolicyCiphertext,
-            Self::Cert(..) => Kind::Cert,
-            Self::Secret(..) => Kind::Secret,
-            Self::Request(..) => Kind::Request,
-            Self::Undo(..) => Kind::Undo,
-            Self::Sni(_) => Kind::Sni,
-            Self::Machine(_) => Kind::Machine,
-            Self::PastIssued(..) => Kind::PastIssued,
-            Self::Revoked(_) => Kind::Revoked,
-            Self::Enrolled(_) => Kind::Enrolled,
-            Self::Token(_) => Kind::Token,
-            Self::Maker(_) => Kind::Maker,
-            Self::Minted(_) => Kind::Minted,
-            Self::Accepted(..) => Kind::Accepted,
-            Self::Rotation(_) => Kind::Rotation,
-            Self::Restriction => Kind::Restriction,
-            Self::Narrowed(_) => Kind::Narrowed,
-            Self::Head => Kind::Head,
-            Self::History => Kind::History,
-        }
-    }
-
     /// The store's key.
     pub fn to_bytes(&self) -> Bytes {
         self.to_string().into()
@@ -333,14 +217,9 @@ fn number(part: &str) -> Option<NonZeroU32> {
 
 fn policy_id(part: &str) -> Option<PolicyId> {
     let mut bytes = [0; 32];
-    let lower = part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    if part.len() != 2 * bytes.len() || !lower {
-        return None;
-    }
-    for (n, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&part[2 * n..2 * n + 2], 16).ok()?;
-    }
-    Some(PolicyId::from_bytes(bytes))
+    hex::decode_to_slice(part, &mut bytes).ok()?;
+    let is_lower = !part.bytes().any(|byte| byte.is_ascii_uppercase());
+    is_lower.then(|| PolicyId::from_bytes(bytes))
 }
 
 impl fmt::Display for RecordKey {
