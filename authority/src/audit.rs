@@ -239,7 +239,7 @@ impl AuditHead {
 
 impl fmt::Display for AuditHead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.seq, to_hex(&self.hash))
+        write!(f, "{}:{}", self.seq, hex::encode(self.hash))
     }
 }
 
@@ -284,7 +284,7 @@ impl Line {
             act: entry.act.to_owned(),
             subject: entry.subject.to_owned(),
             details: details.collect(),
-            previous: to_hex(&previous.hash),
+            previous: hex::encode(previous.hash),
         }
     }
 
@@ -293,7 +293,7 @@ impl Line {
         let mut bytes = serde_json::to_vec(self).expect("texts and numbers are JSON");
         let hash = *blake3::hash(&bytes).as_bytes();
         bytes.pop();
-        bytes.extend_from_slice(format!(",\"hash\":\"{}\"}}\n", to_hex(&hash)).as_bytes());
+        bytes.extend_from_slice(format!(",\"hash\":\"{}\"}}\n", hex::encode(hash)).as_bytes());
         if bytes.len() > LINE_BYTES_MAX {
             return Err(AuditError::Entry { what: "line", problem: "longer than 16 KiB" });
         }
@@ -319,15 +319,11 @@ impl Line {
         if previous.seq.checked_add(1) != Some(self.seq) {
             return Err("its number is not the next");
         }
-        if self.previous != to_hex(&previous.hash) {
+        if self.previous != hex::encode(previous.hash) {
             return Err("it follows another line");
         }
         Ok(())
     }
-}
-
-fn to_hex(hash: &[u8; HASH_BYTES]) -> String {
-    blake3::Hash::from(*hash).to_hex().to_string()
 }
 
 // === Audit ===

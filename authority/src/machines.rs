@@ -45,12 +45,13 @@ use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
 pub use self::view::MachineView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
-use crate::customers::tokens::{self, ENROLMENT_MS, Pins, Presented, Provisioner, TokenMaker, TokenText, mint};
+use crate::customers::tokens::{self, ENROLMENT_MS, Pins, Presented, Provisioner, TokenMaker, mint};
 use crate::customers::uploads::ActiveOn;
 use crate::digest::sha256;
 use crate::failpoint;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
+use crate::input::fields::SecretText;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::{self, Certifier};
 use crate::limits::ISSUED_AT_ONCE;
@@ -106,7 +107,7 @@ pub struct Grant {
     /// The machine.
     pub machine: MachineId,
     /// The text, shown once.
-    pub text: TokenText,
+    pub text: SecretText,
     /// End of its validity, in milliseconds since 1970.
     pub expires_ms: u64,
 }

@@ -9,7 +9,6 @@
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use cinnabar_abe::limits::{CIPHERTEXT_BYTES_MAX, Limits};
 use cinnabar_abe::{Attributes, Part, Places, Policy, PolicyError, PolicyId, Span, caret};
@@ -33,7 +32,8 @@ pub struct Vocabulary<'a> {
 }
 
 /// An error in a policy text. `Display` prints code and message, the line with a caret, and the hint.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("error[{code}]: {message}\n{}", caret(.text, *.span, .hint))]
 pub struct PolicyProblem {
     /// Stable name, for programs.
     pub code: &'static str,
@@ -46,14 +46,6 @@ pub struct PolicyProblem {
     /// The text.
     pub text: String,
 }
-
-impl fmt::Display for PolicyProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}\n{}", self.code, self.message, caret(&self.text, self.span, &self.hint))
-    }
-}
-
-impl std::error::Error for PolicyProblem {}
 
 /// A policy text that passed every check.
 #[derive(Debug, Clone)]

@@ -31,6 +31,7 @@ use x509_parser::extensions::GeneralName;
 use zeroize::Zeroizing;
 
 use crate::digest::sha256;
+use crate::input::fields::SecretText;
 use crate::limits::REVOKED_KEPT_MS;
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
@@ -47,27 +48,6 @@ const SECRET_AT: usize = PREFIX.len() + CERT_ID_BYTES + 1;
 const CHECKSUM_AT: usize = SECRET_AT + 2 * SECRET_BYTES + 1;
 /// Bytes of a token's text.
 pub const TEXT_BYTES: usize = CHECKSUM_AT + CHECKSUM_DIGITS;
-
-/// The text of a token or an enrolment token. `Debug` does not show it; it is wiped when dropped.
-pub struct TokenText(Zeroizing<String>);
-
-impl TokenText {
-    /// Writes the text into the one answer that shows it.
-    pub(crate) fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.expose())
-    }
-
-    /// The text. Give it only to the token's holder.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for TokenText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TokenText(redacted)")
-    }
-}
 
 /// The end of a token in RFC 3339; none for 0, a token that does not expire.
 pub fn expires_on(expires_ms: u64) -> Option<String> {
@@ -90,7 +70,7 @@ pub enum TokenError {
 ///
 /// # Errors
 /// [`RngError`].
-pub fn mint(rng: &dyn Rng, scope: TokenScope, name: &str, expires_ms: u64) -> Result<(TokenText, Token), RngError> {
+pub fn mint(rng: &dyn Rng, scope: TokenScope, name: &str, expires_ms: u64) -> Result<(SecretText, Token), RngError> {
     let mut id = [0; CERT_ID_BYTES / 2];
     rng.fill(&mut id)?;
     let mut secret = Zeroizing::new([0; SECRET_BYTES]);
@@ -109,7 +89,7 @@ pub fn mint(rng: &dyn Rng, scope: TokenScope, name: &str, expires_ms: u64) -> Re
     text.push_str(&format!("_{checksum:08x}"));
     let id = id.parse().expect("16 bytes are 32 hexadecimal digits");
     let token = Token { id, digest: sha256(text.as_bytes()), scope, name: name.to_owned(), expires_ms };
-    Ok((TokenText(text), token))
+    Ok((SecretText(text), token))
 }
 
 /// A certificate that can create tokens: an operator's, or a provisioner's within [`Provisioner`].
@@ -323,7 +303,7 @@ pub struct Pins {
 
 impl Pins {
     /// The text that an operator copies to a machine.
-    pub fn enrolment_text(&self, machine: &MachineId, secret: &TokenText) -> TokenText {
+    pub fn enrolment_text(&self, machine: &MachineId, secret: &SecretText) -> SecretText {
         let token = EnrolmentToken {
             cluster: self.cluster.clone(),
             machine: machine.clone(),
@@ -331,7 +311,7 @@ impl Pins {
             record_key: self.record_key,
             secret: secret.0.clone(),
         };
-        TokenText(token.to_text())
+        SecretText(token.to_text())
     }
 }
 
@@ -355,7 +335,7 @@ mod tests {
         TokenScope::Machine("fra-1".parse().unwrap())
     }
 
-    fn minted(scope: TokenScope, expires_ms: u64) -> (TokenText, Token) {
+    fn minted(scope: TokenScope, expires_ms: u64) -> (SecretText, Token) {
         mint(&SystemRng, scope, "ci", expires_ms).unwrap()
     }
 

@@ -24,7 +24,6 @@ use cinnabar_authority_api::records::{
 };
 use cinnabar_authority_api::{CertId, DataCenterId, Hostname, Kind, PolicyKeyVersion, RecordKey, ZoneId};
 use cinnabar_daemon::id::ClusterId;
-use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::{Env, Rng};
 use cinnabar_kv_api::ClientError;
 use schemars::JsonSchema;
@@ -33,15 +32,17 @@ use tokio::sync::Semaphore;
 
 use self::again::Unwritten;
 use self::undo::Outlook;
-use crate::audit::{Audit, acts};
+use crate::audit::Audit;
+use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::{Decision, Policies, PolicyKey, Warning, shown};
 use crate::digest::sha256;
-use crate::fleet::preview::{Holders, Latency, Survives};
+use crate::fleet::preview::Preview;
 use crate::input::certificate::{self, Checked};
 use crate::input::fields::SecretText;
 use crate::input::hostname::first_outside;
+use crate::issuer::keys::on_core;
 use crate::limits::{ENDED_PER_KEY, NAME_CERTS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::directory::{CertInfo, Directory};
@@ -137,23 +138,36 @@ pub struct Uploaded {
     /// The certificate.
     #[serde(flatten)]
     pub certificate: CertView,
-    /// The policy in canonical form.
-    pub canonical: String,
-    /// The policy's id, hexadecimal.
-    pub policy_id: String,
-    /// The data centres that hold the key.
-    pub holders: Holders,
-    /// The failures that these holders survive.
-    pub survives: Survives,
-    /// Additional latency of new connections.
-    pub latency: Latency,
-    /// Warnings for the customer.
-    pub warnings: Vec<Warning>,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
     /// The log entry; 0 for a dry run.
     pub index: u64,
     /// The data centres that could open the key under the previous policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<Before>,
+}
+
+/// The effect of a policy on a key.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Placement {
+    /// The policy in canonical form.
+    pub canonical: String,
+    /// The policy's id, hexadecimal.
+    pub policy_id: String,
+    /// The holders, and the consequences for redundancy and latency.
+    #[serde(flatten)]
+    pub preview: Preview,
+    /// Warnings for the customer.
+    pub warnings: Vec<Warning>,
+}
+
+impl Placement {
+    /// The effect of a decision in a zone that wants `least` holders.
+    pub fn new(decision: Decision, least: u16) -> Self {
+        let (policy_id, warnings) = (decision.id.to_string(), decision.warnings(least));
+        Self { canonical: decision.compiled.canonical, policy_id, preview: decision.preview, warnings }
+    }
 }
 
 /// Access to the key before a change.
@@ -246,13 +260,8 @@ impl Uploads {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
-        let permit = self.cores.clone().acquire_owned().await.map_err(|error| internal("no core", &error))?;
         let this = self.clone();
-        let done = blocking(move || {
-            let _permit = permit;
-            work(&this)
-        });
-        done.await.map_err(|error| internal("a check ended early", &error))?
+        on_core(&self.cores, move || work(&this)).await?
     }
 
     fn zone(&self, id: &ZoneId) -> Result<Zone, Problem> {
@@ -292,12 +301,9 @@ impl Uploads {
     }
 
     fn decide(&self, zone: &Zone, upload: &Upload, policy: &str) -> Result<Decision, Problem> {
-        if let Some(n) = upload.acknowledge.iter().position(|word| word != FEW_HOLDERS) {
-            let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
-            return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
-        }
+        let acknowledged = acknowledged(&upload.acknowledge)?;
         let decision = self.policies.decide(policy, upload.policy_pointer)?;
-        decision.redundancy(zone.limits.data_centers_min, !upload.acknowledge.is_empty(), upload.policy_pointer)?;
+        decision.redundancy(zone.limits.data_centers_min, acknowledged, upload.policy_pointer)?;
         Ok(decision)
     }
 
@@ -416,24 +422,15 @@ impl Uploads {
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
             let (policy, spki) = (decision.compiled.canonical.as_str(), view.key_fingerprint.as_str());
             let details = [("names", names.as_str()), ("policy", policy), ("served_by", &served_by), ("key", spki)];
-            self.tell(actor, act, &fresh.key(), &details).await?;
+            tell(&self.audit, actor, act, &fresh.key(), &details).await?;
             let secret = checked.private_key_pkcs8.as_ref();
             index = self.publish_settled(zone, &fresh, secret, (&mut decision, key), &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
         }
-        Ok(Uploaded {
-            certificate: view,
-            canonical: decision.compiled.canonical.clone(),
-            policy_id: decision.id.to_string(),
-            warnings: decision.warnings(zone.limits.data_centers_min),
-            holders: decision.preview.holders,
-            survives: decision.preview.survives,
-            latency: decision.preview.latency,
-            index,
-            before,
-        })
+        let placement = Placement::new(decision, zone.limits.data_centers_min);
+        Ok(Uploaded { certificate: view, placement, index, before })
     }
 
     async fn publish(
@@ -508,7 +505,7 @@ impl Uploads {
         };
         let found: CertInfo = info(&self.publisher.directory().read())?;
         let before = self.before(&found.policy);
-        self.tell(actor, "delete certificate", &key, &[]).await?;
+        tell(&self.audit, actor, "delete certificate", &key, &[]).await?;
         let written = self.publisher.transact(|directory| {
             let found = info(directory)?;
             let mut plan = Plan::new();
@@ -573,16 +570,6 @@ impl Uploads {
         let could_open = compiled.map(|compiled| self.policies.could_open(&compiled)).unwrap_or_default();
         Before { could_open, note: NOTE }
     }
-
-    async fn tell(
-        &self,
-        actor: &str,
-        act: &'static str,
-        key: &RecordKey,
-        details: &[(&'static str, &str)],
-    ) -> Result<(), Problem> {
-        acts::tell(&self.audit, actor, act, key, details).await
-    }
 }
 
 /// A certificate as it is in the store.
@@ -592,6 +579,18 @@ struct Stored {
     time_ms: u64,
     /// Can it be brought back after it was replaced?
     may_return: bool,
+}
+
+/// Did the caller acknowledge that few data centres will hold a key?
+///
+/// # Errors
+/// `invalid-field` for any other word.
+pub fn acknowledged(words: &[String]) -> Result<bool, Problem> {
+    if let Some(n) = words.iter().position(|word| word != FEW_HOLDERS) {
+        let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
+        return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
+    }
+    Ok(!words.is_empty())
 }
 
 fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {

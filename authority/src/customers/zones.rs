@@ -20,7 +20,8 @@ use serde::Serialize;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens as texts;
-use crate::customers::tokens::{Presented, TokenText};
+use crate::customers::tokens::Presented;
+use crate::input::fields::SecretText;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
 use crate::problem::{Code, Problem, echo, not_found};
@@ -91,9 +92,9 @@ pub struct NewToken {
     #[serde(flatten)]
     pub view: TokenView,
     /// The text to send with requests; shown only this once.
-    #[serde(rename = "token", serialize_with = "TokenText::reveal")]
+    #[serde(rename = "token", serialize_with = "SecretText::reveal")]
     #[schemars(with = "String")]
-    pub text: TokenText,
+    pub text: SecretText,
 }
 
 /// The holder of a zone's token.

@@ -8,14 +8,14 @@
 use std::fmt;
 
 use serde::de::{Deserializer as _, MapAccess, Visitor};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::limits::JSON_FIELDS_MAX;
 use crate::problem::{Code, Problem, echo, pointer};
 
 /// A text that must not be shown. It is wiped when it is dropped.
-pub struct SecretText(Zeroizing<String>);
+pub struct SecretText(pub(crate) Zeroizing<String>);
 
 impl SecretText {
     /// Wraps a text.
@@ -28,6 +28,11 @@ impl SecretText {
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
+    }
+
+    /// Writes the text into the one answer that shows it.
+    pub(crate) fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.expose())
     }
 }
 
@@ -224,13 +229,6 @@ impl<'de> Visitor<'de> for ObjectVisitor {
             fields.left.push((name, map.next_value()?));
         }
         Ok(std::mem::take(&mut fields.left))
-    }
-}
-
-/// Converts an object that was parsed elsewhere.
-impl From<Map<String, Value>> for Fields {
-    fn from(map: Map<String, Value>) -> Self {
-        Self { pointer: String::new(), left: map.into_iter().collect() }
     }
 }
 

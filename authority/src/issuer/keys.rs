@@ -144,9 +144,7 @@ impl Keys {
             Self::Elsewhere(remote) => remote.destroy_generation(generation).await,
         }
     }
-}
 
-impl Keys {
     /// Asks the issuer's process whether the authority may continue with a restored store. Without such a process, no
     /// approval is needed.
     ///
@@ -287,7 +285,7 @@ pub async fn on_core<T: Send + 'static>(
         let _permit = permit;
         work()
     });
-    done.await.map_err(|error| internal("the issuer's work ended early", &error))
+    done.await.map_err(|error| internal("a blocking task ended early", &error))
 }
 
 /// Error for a system secret key that cannot be used, with advice for operators.

@@ -568,16 +568,6 @@ impl Directory {
         }
     }
 
-    /// The zone with a domain that overlaps with this one, and that domain.
-    pub fn overlapping(&self, domain: &Hostname) -> Option<(&ZoneId, &str)> {
-        if let Some(found) = self.owner(domain) {
-            return Some(found);
-        }
-        let below =
-            |(name, _): &(&String, &ZoneId)| name.strip_suffix(domain.base()).is_some_and(|rest| rest.ends_with('.'));
-        self.domains.iter().find(below).map(|(name, zone)| (zone, name.as_str()))
-    }
-
     /// All certificates.
     pub fn certs(&self) -> &BTreeMap<(ZoneId, CertId), CertInfo> {
         &self.certs

@@ -51,7 +51,7 @@ fn before(before: &Before) -> Message {
 }
 
 fn uploaded(uploaded: Uploaded, now_s: u64) -> Reply<Envelope<CertificateResult>> {
-    let warnings = uploaded.warnings.iter();
+    let warnings = uploaded.placement.warnings.iter();
     let remark = |text: &str| Message { code: WARNING, message: text.to_owned() };
     let messages = warnings.map(|warning| remark(&format!("[{}] {}", warning.code, warning.message)));
     let messages = messages.chain(uploaded.before.iter().map(before)).collect();

@@ -12,8 +12,7 @@ use serde::Serialize;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::{Api, Request};
-use crate::customers::tokens::TokenText;
-use crate::input::fields::Fields;
+use crate::input::fields::{Fields, SecretText};
 use crate::limits::UPSTREAMS_MAX;
 use crate::machines::{Drained, MachineView, Machines, Revocation, Selection};
 use crate::problem::{Code, Problem, not_found};
@@ -81,9 +80,9 @@ pub(super) struct MachineToken {
     id: CertId,
     machine: MachineId,
     /// Shown only once.
-    #[serde(serialize_with = "TokenText::reveal")]
+    #[serde(serialize_with = "SecretText::reveal")]
     #[schemars(with = "String")]
-    token: TokenText,
+    token: SecretText,
     /// RFC 3339.
     expires_on: String,
 }

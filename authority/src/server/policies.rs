@@ -8,7 +8,7 @@ use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use crate::customers::policies::Warning;
-use crate::customers::uploads::FEW_HOLDERS;
+use crate::customers::uploads::acknowledged;
 use crate::fleet::preview::{Holders, Latency, Survives};
 use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
@@ -49,13 +49,10 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     };
     let mut fields = Fields::parse(&request.body)?;
     let text = fields.text("policy")?.unwrap_or_default();
-    let acknowledged = fields.texts("acknowledge")?;
+    let acknowledge = fields.texts("acknowledge")?;
     fields.finish()?;
     request.query.finish()?;
-    if let Some(n) = acknowledged.iter().position(|word| word != FEW_HOLDERS) {
-        let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
-        return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
-    }
+    let acknowledged = acknowledged(&acknowledge)?;
     let policies = request.api.policies().clone();
     let decided = request.api.uploads.blocking(move |_| {
         let decision = policies.decide(&text, "/policy")?;
@@ -64,7 +61,7 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     });
     let (decision, matches_new_data_centers) = decided.await?;
     let warnings = decision.warnings(least);
-    let verdict = match decision.redundancy(least, !acknowledged.is_empty(), "/policy") {
+    let verdict = match decision.redundancy(least, acknowledged, "/policy") {
         Err(_) => "needs_acknowledgement",
         Ok(()) if warnings.is_empty() => "accepted",
         Ok(()) => "accepted_with_warnings",

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
-use crate::customers::uploads::FEW_HOLDERS;
+use crate::customers::uploads::acknowledged;
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 use crate::rotation::RestrictionView;
@@ -41,11 +41,8 @@ pub(super) async fn restrict(request: Request) -> Reply<Restricted> {
     let dry_run = fields.flag("dry_run")?;
     fields.finish()?;
     request.query.finish()?;
-    if let Some(n) = acknowledge.iter().position(|word| word != FEW_HOLDERS) {
-        let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
-        return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
-    }
-    Answer::ok(&restrictions(&request.api)?.set(&request.actor(), &text, !acknowledge.is_empty(), dry_run).await?)
+    let acknowledged = acknowledged(&acknowledge)?;
+    Answer::ok(&restrictions(&request.api)?.set(&request.actor(), &text, acknowledged, dry_run).await?)
 }
 
 /// `DELETE /v1/restriction`

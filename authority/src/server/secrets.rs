@@ -11,9 +11,7 @@ use zeroize::Zeroize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::customers::policies::Warning;
-use crate::customers::uploads::{Deleted, Upload};
-use crate::fleet::preview::{Holders, Latency, Survives};
+use crate::customers::uploads::{Deleted, Placement, Upload};
 use crate::input::fields::{Fields, SecretText};
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
@@ -37,12 +35,8 @@ pub(super) struct SecretPut {
     name: SecretName,
     zone: ZoneId,
     policy: String,
-    canonical: String,
-    policy_id: String,
-    holders: Holders,
-    survives: Survives,
-    latency: Latency,
-    warnings: Vec<Warning>,
+    #[serde(flatten)]
+    placement: Placement,
     index: u64,
 }
 
@@ -83,18 +77,8 @@ pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     let (decision, index) =
         request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
     let least = request.api.zones.get(&zone)?.limits.data_centers_min;
-    Answer::ok(&SecretPut {
-        name,
-        zone,
-        policy: decision.shown_text().to_owned(),
-        canonical: decision.compiled.canonical.clone(),
-        policy_id: decision.id.to_string(),
-        warnings: decision.warnings(least),
-        holders: decision.preview.holders,
-        survives: decision.preview.survives,
-        latency: decision.preview.latency,
-        index,
-    })
+    let policy = decision.shown_text().to_owned();
+    Answer::ok(&SecretPut { name, zone, policy, placement: Placement::new(decision, least), index })
 }
 
 fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {

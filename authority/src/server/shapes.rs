@@ -100,7 +100,7 @@ impl CreateRequest {
     /// `malformed-json`, `missing-field`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
         let mut fields = Fields::parse(body)?;
-        let shared = Shared::take(&mut fields)?;
+        let shared = EditRequest::take(&mut fields)?;
         let certificate = shared.certificate.ok_or_else(|| fields.missing("certificate"))?;
         let private_key = shared.private_key.ok_or_else(|| fields.missing("private_key"))?;
         fields.finish()?;
@@ -129,21 +129,12 @@ impl EditRequest {
     /// `malformed-json`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
         let mut fields = Fields::parse(body)?;
-        let Shared { certificate, private_key, policy, bundle_method } = Shared::take(&mut fields)?;
+        let request = Self::take(&mut fields)?;
         fields.finish()?;
-        Ok(Self { certificate, private_key, policy, bundle_method })
+        Ok(request)
     }
-}
 
-/// Fields of both requests.
-struct Shared {
-    certificate: Option<String>,
-    private_key: Option<SecretText>,
-    policy: Option<PolicyText>,
-    bundle_method: Option<BundleMethod>,
-}
-
-impl Shared {
+    /// Takes the fields of both requests.
     fn take(fields: &mut Fields) -> Result<Self, Problem> {
         // The key first: from here on it is wiped in every case.
         let private_key = fields.secret("private_key")?;

@@ -47,8 +47,8 @@ pub struct Deployed {
 
 impl Deployed {
     fn new(outcome: Outcome, uploaded: Uploaded) -> Self {
-        let Uploaded { certificate, warnings, index, .. } = uploaded;
-        Self { outcome, certificate, warnings, index }
+        let Uploaded { certificate, placement, index, .. } = uploaded;
+        Self { outcome, certificate, warnings: placement.warnings, index }
     }
 }
 

@@ -9,6 +9,7 @@ use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
 use super::again::{Unwritten, contended, pause};
 use super::{Deleted, Upload, Uploads, check_ended, check_quota, wrapped};
+use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_bounded;
 use crate::customers::policies::{Decision, PolicyKey};
@@ -47,7 +48,7 @@ impl Uploads {
             created_ms: self.env.clock.unix_ms(),
             earlier: Vec::new(),
         };
-        self.tell(actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)]).await?;
+        tell(&self.audit, actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)]).await?;
         for n in 0..TRIES_MAX {
             match self.publish_secret(&zone, (&fresh, is_other), &secret, &key).await {
                 Ok(index) => {
@@ -103,7 +104,7 @@ impl Uploads {
         let key = RecordKey::Secret(zone.clone(), name.clone());
         let policy = self.publisher.directory().read().secrets().get(&(zone.clone(), name.clone())).copied();
         let before = self.before(&policy.ok_or_else(|| not_found("secret"))?);
-        self.tell(actor, "delete secret", &key, &[]).await?;
+        tell(&self.audit, actor, "delete secret", &key, &[]).await?;
         let written = self.publisher.transact(|directory| {
             let mut plan = Plan::new();
             if !directory.standing(&key).live {

@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::again::{Unwritten, contended, pause};
 use super::{CertView, Ready, Stored, Upload, Uploads, check_earlier, check_room};
+use crate::audit::acts::tell;
 use crate::customers::expiry;
 use crate::customers::policies::effective::Own;
 use crate::customers::policies::exposure::{Exposure, earlier};
@@ -219,7 +220,7 @@ impl Uploads {
         let (mut cert, mut version) = self.copy(zone, id).await?;
         let names = cert.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("names", names.as_str()), ("key", &hex::encode(cert.spki_sha256))];
-        self.tell(actor, "undo replacement", &key, &details).await?;
+        tell(&self.audit, actor, "undo replacement", &key, &details).await?;
         for n in 0..TRIES_MAX {
             let written = self.publisher.transact(|directory| {
                 if directory.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {

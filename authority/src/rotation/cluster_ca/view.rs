@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::ClusterCa;
 use crate::digest::sha256;
+use crate::rotation::Share;
 
 /// Something that a change waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -29,15 +30,6 @@ impl fmt::Display for Wait {
             None => f.write_str(&self.reason),
         }
     }
-}
-
-/// Number of processes that have done the present step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Processes {
-    /// Processes that have done it.
-    pub done: usize,
-    /// All live processes.
-    pub of: usize,
 }
 
 /// The newest change.
@@ -61,7 +53,7 @@ pub struct ChangeView {
     /// May the old CA's key be stolen?
     pub stolen: bool,
     /// Progress of the step.
-    pub processes: Processes,
+    pub processes: Share,
     /// Waits of the next step.
     pub waits_for: Vec<Wait>,
 }
@@ -107,7 +99,7 @@ impl ClusterCa {
             ended_on: time(change.ended_ms),
             hurried: change.hurried,
             stolen: change.stolen,
-            processes: Processes { done: all.values().filter(|missing| missing.is_none()).count(), of: all.len() },
+            processes: Share { done: all.values().filter(|missing| missing.is_none()).count(), of: all.len() },
             waits_for,
         }
     }
