@@ -46,7 +46,7 @@ pub use self::view::MachineView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens::{self, ENROLMENT_MS, Pins, Presented, Provisioner, TokenMaker, mint};
-use crate::customers::uploads::ActiveOn;
+use crate::customers::uploads::certificates::ActiveOn;
 use crate::digest::sha256;
 use crate::failpoint;
 use crate::fleet::inventory::Inventory;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cinnabar_abe::{Attributes, Policy};
 use tokio::time::Instant;
 
-use crate::customers::uploads::ActiveOn;
+use crate::customers::uploads::certificates::ActiveOn;
 use crate::fleet::reports::Reports;
 use crate::records::directory::Directory;
 

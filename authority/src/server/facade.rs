@@ -15,8 +15,9 @@ use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::certificates::page;
 use crate::customers::tokens::expires_on;
-use crate::customers::uploads::{Before, CertView, Upload, Uploaded};
-use crate::problem::{Problem, not_found};
+use crate::customers::uploads::certificates::{CertView, Uploaded};
+use crate::customers::uploads::{Before, Upload};
+use crate::problem::not_found;
 use crate::server::shapes::{
     CertificateResult, CreateRequest, DeleteResult, EditRequest, Envelope, GeoRestrictions, LABEL_POINTER, Message,
     PolicyText, Status,

@@ -12,7 +12,6 @@ use crate::customers::uploads::acknowledged;
 use crate::fleet::preview::{Holders, Latency, Survives};
 use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
-use crate::problem::{Code, Problem};
 
 /// The effect of a policy.
 #[derive(Serialize, JsonSchema)]

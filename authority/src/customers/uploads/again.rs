@@ -7,14 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::RecordKey;
-use cinnabar_authority_api::records::{Cert, Content, Zone};
+use cinnabar_authority_api::records::Zone;
 
-use super::{Stored, Uploads};
+use super::Uploads;
 use crate::customers::policies::{Decision, PolicyKey};
 use crate::problem::{Code, Problem};
-use crate::records::publisher::{PublishError, TRIES_MAX};
+use crate::records::publisher::PublishError;
 
 /// Pause that lets another process's changes arrive, from the second attempt on.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -45,37 +44,6 @@ pub(super) fn contended() -> Problem {
 }
 
 impl Uploads {
-    /// Publishes a certificate; decides again as long as only its wrapping or its policy's key has changed in the
-    /// meantime. `key` is the policy key that the secret is wrapped to; `old` is the certificate that it replaces, as
-    /// last read.
-    ///
-    /// # Errors
-    /// Those of publishing; `conflict` if the owner changed the certificate in the meantime.
-    pub(super) async fn publish_settled(
-        self: &Arc<Self>,
-        zone: &Zone,
-        fresh: &Cert,
-        secret: Option<&SecretBytes>,
-        (decision, mut key): (&mut Decision, Option<PolicyKey>),
-        old: &mut Option<Stored>,
-    ) -> Result<u64, Problem> {
-        for n in 0..TRIES_MAX {
-            match self.publish(zone, fresh, secret.zip(key.as_ref()), old.as_ref()).await {
-                Ok(index) => return Ok(index),
-                Err(Unwritten::Refused(problem)) => return Err(problem),
-                Err(Unwritten::Outdated) => {}
-            }
-            pause(n).await;
-            if let Some(before) = old {
-                self.look_again(before).await?;
-            }
-            if key.is_some() {
-                key = Some(self.decide_again(zone, fresh.key(), decision).await?);
-            }
-        }
-        Err(contended())
-    }
-
     /// Decides about the same policy again.
     pub(super) async fn decide_again(
         self: &Arc<Self>,
@@ -92,23 +60,6 @@ impl Uploads {
         let (again, key) = decided.await?;
         *decision = again;
         Ok(key)
-    }
-
-    /// Reads a certificate's record again, and accepts it if only its wrapping has changed.
-    async fn look_again(&self, before: &mut Stored) -> Result<(), Problem> {
-        let changed = || Problem::new(Code::Conflict, "The certificate was changed meanwhile; look at it again.");
-        let (zone, id) = (&before.content.zone, &before.content.id);
-        let now = self.cert(zone, id).await.map_err(|problem| match problem.code() {
-            Code::NotFound => changed(),
-            _ => problem,
-        })?;
-        let Cert { policy, wrapped_key, earlier, .. } = now.content.clone();
-        let same = Cert { policy, wrapped_key, earlier, ..before.content.clone() };
-        if same != now.content {
-            return Err(changed());
-        }
-        (before.content, before.version, before.time_ms) = (now.content, now.version, now.time_ms);
-        Ok(())
     }
 }
 

@@ -20,7 +20,8 @@ use serde_json::json;
 use super::world::{NOW_S, Who, World, upload};
 use crate::customers::policies::PolicyKey;
 use crate::customers::policies::retirement::Retirement;
-use crate::customers::uploads::{Upload, Uploaded};
+use crate::customers::uploads::Upload;
+use crate::customers::uploads::certificates::Uploaded;
 use crate::input::fields::SecretText;
 use crate::limits::{POLICY_REPLACED_MS, POLICY_UNUSED_MS};
 use crate::machines::revoke::blast_radius;
@@ -464,7 +465,7 @@ async fn a_certificate_is_replaced_while_it_is_wrapped_again() {
     let key = serde_json::from_value(body["private_key"].clone()).unwrap();
     let with_key = Upload { private_key: Some(SecretText::new(key)), ..served_by("NL") };
     let replaced = replace_meanwhile(&world, &id, with_key, lift).await.unwrap();
-    assert_eq!((replaced.certificate.version, replaced.holders.count), (5, 6));
+    assert_eq!((replaced.certificate.version, replaced.placement.preview.holders.count), (5, 6));
     let cert = cert(&world, &id).await;
     assert!(Machine::new(&world, "par-1", Generation::FIRST).reads(&world, &cert).await);
     assert!(cert.served_by.unwrap().to_string().contains("NL"));

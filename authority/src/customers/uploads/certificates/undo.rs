@@ -16,13 +16,13 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::again::{Unwritten, contended, pause};
 use super::{CertView, Ready, Stored, Upload, Uploads, check_earlier, check_room};
 use crate::audit::acts::tell;
 use crate::customers::expiry;
 use crate::customers::policies::effective::Own;
 use crate::customers::policies::exposure::{Exposure, earlier};
 use crate::customers::policies::{OF_NO_POLICY, has_room};
+use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::input::certificate::validity;
 use crate::limits::{COMPARED_SETS_MAX, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
 use crate::problem::{Code, Problem, not_found};

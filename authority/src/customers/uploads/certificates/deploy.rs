@@ -12,8 +12,9 @@ use cinnabar_authority_api::{CertId, Hostname, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{CertView, FEW_HOLDERS, Upload, Uploaded, Uploads};
+use super::{CertView, Uploaded};
 use crate::customers::policies::Warning;
+use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
 use crate::problem::{Code, Problem};

@@ -1,0 +1,528 @@
+//! Customers' certificates: upload, replacement and deletion.
+//!
+//! Flow: the request is parsed; chain and key are checked; the zone must own every name; the policy is decided; the
+//! private key is wrapped to the policy's key. Certificate, `sni/` records and, for a new policy, its key are written
+//! to the store as one log entry.
+
+pub mod deploy;
+pub mod undo;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cinnabar_abe::SecretBytes;
+use cinnabar_authority_api::compile::EVERYWHERE;
+use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
+use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, PolicyIdField, PolicyRef, Sent, Zone};
+use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use self::undo::Outlook;
+use super::again::{Unwritten, contended, pause};
+use super::{Before, Deleted, Placement, Upload, Uploads, check_ended, check_quota, wrapped};
+use crate::audit::acts::tell;
+use crate::customers::accepted::accept;
+use crate::customers::policies::exposure::earlier_of_key;
+use crate::customers::policies::{Decision, PolicyKey, shown};
+use crate::digest::sha256;
+use crate::input::certificate::{self, Checked};
+use crate::input::fields::SecretText;
+use crate::input::hostname::first_outside;
+use crate::limits::NAME_CERTS_MAX;
+use crate::problem::{Code, Problem, internal, not_found};
+use crate::records::directory::{CertInfo, Directory};
+use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::serving;
+
+/// A certificate as its owner sees it.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct CertView {
+    /// Its id.
+    pub id: CertId,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// Its names.
+    pub hostnames: Vec<Hostname>,
+    /// Kind of its key.
+    pub key_type: String,
+    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    pub key_fingerprint: String,
+    /// Its issuer.
+    pub issuer: String,
+    /// Its signature algorithm.
+    pub signature: String,
+    /// First second of its validity, since 1970.
+    pub not_before: u64,
+    /// Last second of its validity, since 1970.
+    pub not_after: u64,
+    /// Time of the first upload, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// Time of the last change, in milliseconds since 1970.
+    pub modified_ms: u64,
+    /// Version of its record.
+    #[schemars(range(min = 1))]
+    pub version: u64,
+    /// The policy as the customer wrote it; `everywhere` if there is none.
+    pub policy: String,
+    /// Fields that are returned as they were sent.
+    #[serde(skip)]
+    pub sent: Sent,
+    /// The compiled policy of the machines that may request signatures; none for all machines.
+    pub served_by: Option<String>,
+    /// Actions that its owner should or can take.
+    #[serde(flatten)]
+    pub outlook: Outlook,
+    /// The machines on which it is active; only for a request for a single certificate, on a server that machines
+    /// report to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active_on: Option<ActiveOn>,
+}
+
+/// Number of machines that have applied a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ActiveOn {
+    /// Live machines that hold the key and have reported that they applied the record.
+    pub machines: usize,
+    /// Live machines that hold the key.
+    pub of: usize,
+}
+
+/// Result of an upload.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Uploaded {
+    /// The certificate.
+    #[serde(flatten)]
+    pub certificate: CertView,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// The log entry; 0 for a dry run.
+    pub index: u64,
+    /// The data centres that could open the key under the previous policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<Before>,
+}
+
+/// An upload that passed every check and can be stored.
+struct Ready {
+    checked: Checked,
+    decision: Decision,
+    /// The policy key that the private key is wrapped to; none for a renewal without a private key.
+    key: Option<PolicyKey>,
+    served_by: Option<CompiledPolicy>,
+    sent: Sent,
+    /// Did this request contain the chain?
+    is_new_chain: bool,
+}
+
+/// A certificate as it is in the store.
+struct Stored {
+    content: Cert,
+    version: u64,
+    time_ms: u64,
+    /// Can it be brought back after it was replaced?
+    may_return: bool,
+}
+
+impl Uploads {
+    fn check_names(&self, zone: &Zone, names: &[Hostname]) -> Result<(), Problem> {
+        match first_outside(names, &zone.domains) {
+            None => Ok(()),
+            Some(name) => {
+                let domains = zone.domains.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                let detail = format!("`{name}` is not inside zone {} ({domains}).", zone.id);
+                Err(Problem::new(Code::HostnameOutsideZone, detail).at("/certificate"))
+            }
+        }
+    }
+
+    /// Makes all checks that need no request to the store.
+    fn ready(&self, zone: &Zone, id: &CertId, upload: &Upload, policy: &str) -> Result<Ready, Problem> {
+        let certificate = upload.certificate.as_deref();
+        let certificate = certificate
+            .ok_or_else(|| Problem::new(Code::MissingField, "`certificate` is missing.").at("/certificate"))?;
+        let key = upload.private_key.as_ref().map(SecretText::expose);
+        let now_s = self.env.clock.unix_ms() / 1_000;
+        let checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
+        self.check_names(zone, &checked.hostnames)?;
+        let decision = self.decide(zone, upload, policy)?;
+        let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
+        let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
+        let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
+        let new_key = checked.private_key_pkcs8.is_some();
+        let key = new_key.then(|| self.policies.key(zone, user, &decision, now_ms)).transpose()?;
+        let sent =
+            Sent { bundle_method: upload.bundle_method.unwrap_or_default(), policy_by_label: upload.policy_by_label };
+        Ok(Ready { checked, decision, key, served_by, sent, is_new_chain: true })
+    }
+
+    /// Stores a new certificate of a zone. `actor` is the caller.
+    ///
+    /// # Errors
+    /// Every code of uploads, policies and zones.
+    pub async fn create(self: &Arc<Self>, actor: &str, zone: &ZoneId, upload: Upload) -> Result<Uploaded, Problem> {
+        let zone = self.zone(zone)?;
+        if upload.private_key.is_none() {
+            return Err(Problem::new(Code::MissingField, "`private_key` is missing.").at("/private_key"));
+        }
+        let mut id = [0; 16];
+        self.env.rng.fill(&mut id).map_err(|error| internal("no randomness", &error))?;
+        let id = hex::encode(id).parse::<CertId>().map_err(|error| internal("an id", &error))?;
+        let (owner, fresh, dry_run) = (zone.clone(), id.clone(), upload.dry_run);
+        let ready = self.blocking(move |this| {
+            let policy = upload.policy.clone().unwrap_or_default();
+            this.ready(&owner, &fresh, &upload, &policy)
+        });
+        let ready = ready.await?;
+        self.store(actor, &zone, id, ready, None, dry_run).await
+    }
+
+    /// Replaces a certificate under its id.
+    ///
+    /// # Errors
+    /// As [`Uploads::create`]; `not-found`; `key-required` if the policy or the key pair changes and the private key is
+    /// missing.
+    pub async fn replace(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &ZoneId,
+        id: &CertId,
+        mut upload: Upload,
+    ) -> Result<Uploaded, Problem> {
+        let zone = self.zone(zone)?;
+        let mut old = self.cert(&zone.id, id).await?;
+        let is_new_chain = upload.certificate.is_some();
+        if !is_new_chain {
+            upload.certificate = Some(to_pem(&old.content.chain));
+        }
+        let policy = upload.policy.clone().unwrap_or_else(|| old.content.policy_text.clone());
+        let (owner, dry_run) = (zone.clone(), upload.dry_run);
+        let kept = old.content.clone();
+        let ready = self.blocking(move |this| {
+            let mut ready = this.ready(&owner, &kept.id, &upload, &policy)?;
+            ready.is_new_chain = is_new_chain;
+            let may_return = this.may_return(&upload, &kept, &ready)?;
+            if upload.served_by.is_none() {
+                ready.served_by = kept.served_by;
+            }
+            if upload.bundle_method.is_none() {
+                ready.sent.bundle_method = kept.sent.bundle_method;
+            }
+            if upload.policy.is_none() {
+                ready.sent.policy_by_label = kept.sent.policy_by_label;
+            }
+            let same = ready.checked.spki_sha256 == kept.spki_sha256 && this.is_under(&ready.decision, &kept.policy);
+            if ready.checked.private_key_pkcs8.is_none() && !same {
+                let detail = "The key is closed to its policy: another policy or another key pair needs it again.";
+                return Err(Problem::new(Code::KeyRequired, detail)
+                    .at("/private_key")
+                    .hint("Send `private_key` with this change."));
+            }
+            Ok((ready, may_return))
+        });
+        let (ready, may_return) = ready.await?;
+        old.may_return = may_return;
+        self.store(actor, &zone, id.clone(), ready, Some(old), dry_run).await
+    }
+
+    async fn store(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &Zone,
+        id: CertId,
+        ready: Ready,
+        mut old: Option<Stored>,
+        dry_run: bool,
+    ) -> Result<Uploaded, Problem> {
+        let Ready { checked, mut decision, key, served_by, sent, is_new_chain } = ready;
+        let now_ms = self.env.clock.unix_ms();
+        let old_policy = old.as_ref().map(|old| old.content.policy);
+        let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
+        view.sent = sent;
+        view.served_by = served_by.as_ref().map(ToString::to_string);
+        if let Some(old) = &old {
+            (view.created_ms, view.version) = (old.content.created_ms, old.version + 1);
+        }
+        let before = old_policy.filter(|policy| !self.is_under(&decision, policy)).map(|policy| self.before(&policy));
+        let mut index = 0;
+        if !dry_run {
+            let chain: Vec<Bytes> = checked.chain.iter().cloned().map(Bytes::from).collect();
+            let policy_text = decision.compiled.text.clone();
+            let fresh = Cert {
+                zone: zone.id.clone(),
+                id: id.clone(),
+                hostnames: checked.hostnames.clone(),
+                key_type: checked.key_type,
+                spki_sha256: checked.spki_sha256,
+                // The final value is set inside the change, together with the wrapped key.
+                policy: PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST },
+                policy_text,
+                wrapped_key: Bytes::new(),
+                served_by,
+                created_ms: view.created_ms,
+                // The final value is set inside the change, later than every other upload for its names.
+                uploaded_ms: old.as_ref().filter(|_| !is_new_chain).map_or(0, |old| old.content.uploaded_ms),
+                sent,
+                earlier: Vec::new(),
+                chain,
+            };
+            let act = if old.is_some() { "replace certificate" } else { "store certificate" };
+            let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
+            let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
+            let (policy, spki) = (decision.compiled.canonical.as_str(), view.key_fingerprint.as_str());
+            let details = [("names", names.as_str()), ("policy", policy), ("served_by", &served_by), ("key", spki)];
+            tell(&self.audit, actor, act, &fresh.key(), &details).await?;
+            let secret = checked.private_key_pkcs8.as_ref();
+            index = self.publish_settled(zone, &fresh, secret, (&mut decision, key), &mut old).await?;
+            view.version = old.map_or(1, |old| old.version + 1);
+            accept(&self.publisher, &zone.id, &decision).await;
+            view.outlook = self.outlook(&zone.id, &id);
+        }
+        let placement = Placement::new(decision, zone.limits.data_centers_min);
+        Ok(Uploaded { certificate: view, placement, index, before })
+    }
+
+    /// Publishes a certificate; decides again as long as only its wrapping or its policy's key has changed in the
+    /// meantime. `key` is the policy key that the secret is wrapped to; `old` is the certificate that it replaces, as
+    /// last read.
+    ///
+    /// # Errors
+    /// Those of publishing; `conflict` if the owner changed the certificate in the meantime.
+    async fn publish_settled(
+        self: &Arc<Self>,
+        zone: &Zone,
+        fresh: &Cert,
+        secret: Option<&SecretBytes>,
+        (decision, mut key): (&mut Decision, Option<PolicyKey>),
+        old: &mut Option<Stored>,
+    ) -> Result<u64, Problem> {
+        for n in 0..TRIES_MAX {
+            match self.publish(zone, fresh, secret.zip(key.as_ref()), old.as_ref()).await {
+                Ok(index) => return Ok(index),
+                Err(Unwritten::Refused(problem)) => return Err(problem),
+                Err(Unwritten::Outdated) => {}
+            }
+            pause(n).await;
+            if let Some(before) = old {
+                self.look_again(before).await?;
+            }
+            if key.is_some() {
+                key = Some(self.decide_again(zone, fresh.key(), decision).await?);
+            }
+        }
+        Err(contended())
+    }
+
+    /// Reads a certificate's record again, and accepts it if only its wrapping has changed.
+    async fn look_again(&self, before: &mut Stored) -> Result<(), Problem> {
+        let changed = || Problem::new(Code::Conflict, "The certificate was changed meanwhile; look at it again.");
+        let (zone, id) = (&before.content.zone, &before.content.id);
+        let now = self.cert(zone, id).await.map_err(|problem| match problem.code() {
+            Code::NotFound => changed(),
+            _ => problem,
+        })?;
+        let Cert { policy, wrapped_key, earlier, .. } = now.content.clone();
+        let same = Cert { policy, wrapped_key, earlier, ..before.content.clone() };
+        if same != now.content {
+            return Err(changed());
+        }
+        (before.content, before.version, before.time_ms) = (now.content, now.version, now.time_ms);
+        Ok(())
+    }
+
+    async fn publish(
+        &self,
+        zone: &Zone,
+        fresh: &Cert,
+        secret: Option<(&SecretBytes, &PolicyKey)>,
+        old: Option<&Stored>,
+    ) -> Result<u64, Unwritten> {
+        let (zone_key, cert_key) = (zone.key(), fresh.key());
+        let written = self.publisher.transact(|directory| {
+            let mut plan = Plan::new();
+            plan.rest_on(zone_key.clone());
+            let owner = directory.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+            self.check_names(owner, &fresh.hostnames)?;
+            check_room(directory, fresh)?;
+            let standing = directory.standing(&cert_key);
+            if standing.version != old.map_or(0, |old| old.version) {
+                return Err(Unwritten::Outdated);
+            }
+            if old.is_none() {
+                check_new(directory, owner, fresh)?;
+            }
+            let mut cert = fresh.clone();
+            if let Some((secret, key)) = secret {
+                let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
+                let policy = policy.ok_or(Unwritten::Outdated)?;
+                cert.policy = policy.reference();
+                cert.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &cert.context(&self.cluster), secret)?;
+            } else {
+                // The certificate keeps the policy key that it is wrapped to, even if nothing new may be wrapped to
+                // that key.
+                let opens = |old: &&Stored| {
+                    directory.policy(&old.content.policy).is_some_and(|info| info.record.state.decrypts())
+                };
+                let detail = "The key that the private key is wrapped to is destroyed.";
+                let old =
+                    old.filter(opens).ok_or_else(|| Problem::new(Code::KeyRequired, detail).at("/private_key"))?;
+                cert.policy = old.content.policy;
+                cert.wrapped_key.clone_from(&old.content.wrapped_key);
+                plan.rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
+            }
+            cert.earlier = earlier_of_key(directory, &cert);
+            check_earlier(&cert.earlier)?;
+            let now_ms = self.env.clock.unix_ms();
+            // In format 1, the record's time is used in place of this field.
+            if cert.uploaded_ms == 0 || directory.format() == 1 {
+                cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
+                plan.not_before(cert.uploaded_ms);
+            }
+            let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
+            serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
+            if let Some(old) = old {
+                undo::keep(directory, &mut plan, owner, old, &cert, now_ms);
+            }
+            plan.put(cert);
+            check_ended(directory, &plan, owner)?;
+            Ok((plan, ()))
+        });
+        Ok(written.await?.1)
+    }
+
+    /// Deletes a certificate; the zone's other certificates for its names take over.
+    ///
+    /// # Errors
+    /// `not-found`, `unavailable`.
+    pub async fn delete(self: &Arc<Self>, actor: &str, zone: &ZoneId, id: &CertId) -> Result<Deleted, Problem> {
+        let key = RecordKey::Cert(zone.clone(), id.clone());
+        let info = |directory: &Directory| {
+            let found = directory.certs().get(&(zone.clone(), id.clone())).cloned();
+            found.ok_or_else(|| not_found("certificate"))
+        };
+        let found: CertInfo = info(&self.publisher.directory().read())?;
+        let before = self.before(&found.policy);
+        tell(&self.audit, actor, "delete certificate", &key, &[]).await?;
+        let written = self.publisher.transact(|directory| {
+            let found = info(directory)?;
+            let mut plan = Plan::new();
+            serving::end(directory, &mut plan, id, &found.hostnames, self.env.clock.unix_ms() / 1000);
+            undo::end(directory, &mut plan, zone, id);
+            plan.end::<Cert>(key.clone());
+            Ok::<_, Problem>((plan, ()))
+        });
+        let (_, index) = written.await?;
+        Ok(Deleted { id: id.to_string(), deleted: true, index, before })
+    }
+
+    /// Reads a certificate.
+    ///
+    /// # Errors
+    /// `not-found`, `unavailable`.
+    pub async fn get(&self, zone: &ZoneId, id: &CertId) -> Result<CertView, Problem> {
+        let Stored { content, version, time_ms, .. } = self.cert(zone, id).await?;
+        let described = certificate::describe(&content.chain[0]).map_err(|error| error.problem())?;
+        Ok(CertView {
+            id: content.id.clone(),
+            zone: content.zone.clone(),
+            hostnames: content.hostnames.clone(),
+            key_type: content.key_type.to_string(),
+            key_fingerprint: hex::encode(content.spki_sha256),
+            issuer: described.issuer,
+            signature: described.signature_algorithm.to_owned(),
+            not_before: described.not_before_s,
+            not_after: described.not_after_s,
+            created_ms: content.created_ms,
+            modified_ms: time_ms,
+            version,
+            policy: shown(&content.policy_text).to_owned(),
+            sent: content.sent,
+            served_by: content.served_by.as_ref().map(ToString::to_string),
+            outlook: self.outlook(zone, id),
+            active_on: None,
+        })
+    }
+
+    async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<Stored, Problem> {
+        let key = RecordKey::Cert(zone.clone(), id.clone());
+        // The store's nodes may be a moment behind. A certificate that is not in the directory was never confirmed to a
+        // customer.
+        if !self.publisher.directory().read().standing(&key).live {
+            return Err(not_found("certificate"));
+        }
+        let found = self.publisher.read::<Cert>(&key).await?.ok_or_else(|| not_found("certificate"))?;
+        let (version, time_ms) = (found.version(), found.time_ms());
+        let content = found.into_content().ok_or_else(|| not_found("certificate"))?;
+        Ok(Stored { content, version, time_ms, may_return: false })
+    }
+
+    /// Is a policy key under the policy of this decision, regardless of restrictions that began or ended since?
+    fn is_under(&self, decision: &Decision, policy: &PolicyRef) -> bool {
+        self.publisher.directory().read().rotations().own(&policy.id.0) == decision.effective.own
+    }
+}
+
+/// Refuses another certificate for a name that has reached its limit.
+fn check_room(directory: &Directory, fresh: &Cert) -> Result<(), Problem> {
+    let is_full = |name: &&Hostname| {
+        let held = directory.names().of(name);
+        held.len() >= NAME_CERTS_MAX && held.iter().all(|one| one.id != fresh.id)
+    };
+    let Some(name) = fresh.hostnames.iter().find(is_full) else { return Ok(()) };
+    let detail = format!("`{name}` has {NAME_CERTS_MAX} certificates, as many as it may.");
+    Err(Problem::new(Code::Quota, detail).at("/certificate").hint("Delete those that are not used any more."))
+}
+
+/// Refuses another policy for a private key that has had too many: the authority remembers for each of them who could
+/// open it.
+fn check_earlier(earlier: &[PolicyRef]) -> Result<(), Problem> {
+    if earlier.len() <= EARLIER_POLICIES_MAX {
+        return Ok(());
+    }
+    let detail = format!("This private key has had {EARLIER_POLICIES_MAX} other policies, as many as it may.");
+    Err(Problem::new(Code::Quota, detail).hint("Replace the certificate with one for a new key pair."))
+}
+
+fn check_new(directory: &Directory, zone: &Zone, fresh: &Cert) -> Result<(), Problem> {
+    let leaf = sha256(&fresh.chain[0]);
+    if let Some(id) = directory.cert_with_leaf(&zone.id, &leaf) {
+        return Err(Problem::new(Code::CertificateStored, format!("It is stored as {id}."))
+            .at("/certificate")
+            .hint("PUT to that id changes it."));
+    }
+    check_quota(directory, zone)
+}
+
+fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, now_ms: u64) -> CertView {
+    CertView {
+        id: id.clone(),
+        zone: zone.clone(),
+        hostnames: checked.hostnames.clone(),
+        key_type: checked.key_type.to_string(),
+        key_fingerprint: hex::encode(checked.spki_sha256),
+        issuer: checked.issuer.clone(),
+        signature: checked.signature_algorithm.to_owned(),
+        not_before: checked.not_before_s,
+        not_after: checked.not_after_s,
+        created_ms: now_ms,
+        modified_ms: now_ms,
+        version: 1,
+        policy: decision.shown_text().to_owned(),
+        sent: Sent::default(),
+        served_by: None,
+        outlook: Outlook::default(),
+        active_on: None,
+    }
+}
+
+/// Converts a chain to PEM.
+fn to_pem(chain: &[Bytes]) -> String {
+    use base64ct::{Base64, Encoding};
+    let block = |der: &Bytes| {
+        let text = Base64::encode_string(der);
+        let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    };
+    chain.iter().map(block).collect()
+}
