@@ -21,11 +21,11 @@ use crate::issuer::Issuer;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::rotation::wrapping::Wrapping;
 
-fn config(error: impl std::fmt::Display) -> ProcessError {
+pub(crate) fn config(error: impl std::fmt::Display) -> ProcessError {
     ProcessError::config(error)
 }
 
-fn failed(error: impl std::fmt::Display) -> ProcessError {
+pub(crate) fn failed(error: impl std::fmt::Display) -> ProcessError {
     ProcessError::failed(error)
 }
 

@@ -29,7 +29,7 @@ use tower::util::MapRequest;
 
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
-use crate::app::{App, Build, put_what_is_missing};
+use crate::app::{App, Build, config, failed, put_what_is_missing};
 use crate::audit::{Audit, acts};
 use crate::config::{AuthorityConfig, VOTERS_MAX};
 use crate::custody::{Custody, Opener, Secret};
@@ -85,14 +85,6 @@ const HEAD_POLL: Duration = Duration::from_millis(20);
 const REVOKED_LOOK: Duration = Duration::from_secs(10);
 /// Maximum age of a voter's last checkpoint while the authority reports that it is ready.
 const STORE_SILENT_MAX: Duration = Duration::from_secs(10);
-
-fn config(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::config(error)
-}
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// Serves until it is asked to stop. `passphrase` opens the record-signing key, and the CA key if it is in this
 /// process.

@@ -39,14 +39,8 @@ pub struct Checked {
     pub key_type: KeyType,
     /// SHA-256 of the leaf's SubjectPublicKeyInfo.
     pub spki_sha256: [u8; 32],
-    /// First second of the leaf's validity, since 1970.
-    pub not_before_s: u64,
-    /// Last second of the leaf's validity, since 1970.
-    pub not_after_s: u64,
-    /// Issuer of the leaf: the organisation, otherwise the common name, otherwise the whole name.
-    pub issuer: String,
-    /// Signature algorithm of the leaf, such as `SHA256WithRSA`.
-    pub signature_algorithm: &'static str,
+    /// The fields of the leaf that are shown.
+    pub leaf: Described,
     /// The private key as PKCS #8 (RFC 5208, version 1) DER, regardless of the format that was sent; none if no key was
     /// sent.
     pub private_key_pkcs8: Option<SecretBytes>,
@@ -71,10 +65,7 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
         hostnames,
         key_type,
         spki_sha256: sha256(leaf.public_key().raw),
-        not_before_s,
-        not_after_s,
-        issuer: chain::issuer(leaf),
-        signature_algorithm,
+        leaf: Described { not_before_s, not_after_s, issuer: chain::issuer(leaf), signature_algorithm },
         private_key_pkcs8,
         chain: blocks,
     })
@@ -83,14 +74,14 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
 /// The fields of a certificate that are shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    /// As in [`Checked`].
-    pub issuer: String,
-    /// As in [`Checked`].
-    pub signature_algorithm: &'static str,
-    /// As in [`Checked`].
+    /// First second of the leaf's validity, since 1970.
     pub not_before_s: u64,
-    /// As in [`Checked`].
+    /// Last second of the leaf's validity, since 1970.
     pub not_after_s: u64,
+    /// Issuer of the leaf: the organisation, otherwise the common name, otherwise the whole name.
+    pub issuer: String,
+    /// Signature algorithm of the leaf, such as `SHA256WithRSA`.
+    pub signature_algorithm: &'static str,
 }
 
 /// Describes a leaf that was already checked when it was stored.

@@ -154,10 +154,7 @@ impl Remote {
     pub async fn destroy_generation(&self, generation: Generation) -> Result<(), Problem> {
         let done = self.call(&Call::DestroyGeneration { generation }).await?;
         self.refresh().await;
-        match done {
-            Answer::Done => Ok(()),
-            _ => Err(unexpected()),
-        }
+        expect_done(&done)
     }
 
     /// Issues a machine's certificate.
@@ -190,10 +187,7 @@ impl Remote {
     /// # Errors
     /// As [`Remote::policy_key`]; `approval-needed`.
     pub async fn take_store(&self, store: StoreId) -> Result<(), Problem> {
-        match self.call(&Call::TakeStore { store }).await? {
-            Answer::Done => Ok(()),
-            _ => Err(unexpected()),
-        }
+        expect_done(&self.call(&Call::TakeStore { store }).await?)
     }
 
     /// Makes the CA that can replace the present one. Returns the one that was made earlier, if any, unless it must be
@@ -213,10 +207,7 @@ impl Remote {
     /// # Errors
     /// As [`Remote::policy_key`].
     pub async fn use_ca(&self, certificate_pem: &str, act: CaAct) -> Result<(), Problem> {
-        match self.call(&Call::UseCa { certificate_pem: certificate_pem.to_owned(), act }).await? {
-            Answer::Done => Ok(()),
-            _ => Err(unexpected()),
-        }
+        expect_done(&self.call(&Call::UseCa { certificate_pem: certificate_pem.to_owned(), act }).await?)
     }
 
     async fn call(&self, call: &Call) -> Result<Answer, Problem> {
@@ -247,6 +238,10 @@ impl Remote {
 fn silent(why: &dyn Display) -> Problem {
     Problem::new(Code::Unavailable, format!("The issuer's process does not answer: {why}."))
         .hint("An operator starts `cinnabar-authority issuer`, or corrects `[issuer]` in the configuration.")
+}
+
+fn expect_done(answer: &Answer) -> Result<(), Problem> {
+    if matches!(answer, Answer::Done) { Ok(()) } else { Err(unexpected()) }
 }
 
 fn unexpected() -> Problem {

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unattended::Unattended;
+use crate::app::failed;
 use crate::audit::Audit;
 use crate::audit::acts::{resume, tell};
 use crate::config::{IssuerConfig, IssuerLimits};
@@ -51,10 +52,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The period in which calls are counted.
 const HOUR: Duration = Duration::from_secs(3600);
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// Serves calls until it is asked to stop. `passphrase` opens the CA key.
 ///

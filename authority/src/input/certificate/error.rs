@@ -38,10 +38,11 @@ impl std::fmt::Display for Field {
 }
 
 /// Errors in the order of a chain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OrderFault {
     /// A block is in the wrong position.
+    #[error("block {block} must stand in place {place}")]
     Misplaced {
         /// The block.
         block: usize,
@@ -49,11 +50,13 @@ pub enum OrderFault {
         place: usize,
     },
     /// No block issued this one, although others follow it.
+    #[error("block {} did not issue block {block}, and no other block did", block + 1)]
     NoIssuer {
         /// The block whose issuer is missing.
         block: usize,
     },
     /// A block occurs twice.
+    #[error("block {block} is block {first} again")]
     Repeated {
         /// The second occurrence.
         block: usize,
@@ -61,29 +64,11 @@ pub enum OrderFault {
         first: usize,
     },
     /// A block is in the position of an issuer, but is not permitted to issue certificates.
+    #[error("block {block} is not an authority's certificate, so it cannot have issued block {}", block - 1)]
     NotAuthority {
         /// The block.
         block: usize,
     },
-}
-
-impl std::fmt::Display for OrderFault {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Misplaced { block, place } => write!(f, "block {block} must stand in place {place}"),
-            Self::NoIssuer { block } => {
-                write!(f, "block {} did not issue block {block}, and no other block did", block + 1)
-            }
-            Self::Repeated { block, first } => write!(f, "block {block} is block {first} again"),
-            Self::NotAuthority { block } => {
-                write!(
-                    f,
-                    "block {block} is not an authority's certificate, so it cannot have issued block {}",
-                    block - 1
-                )
-            }
-        }
-    }
 }
 
 /// Reasons why an upload is refused. Always the sender's fault.

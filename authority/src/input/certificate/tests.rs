@@ -132,8 +132,8 @@ fn a_chain_with_its_key_is_taken_and_says_what_it_is() {
     let names: Vec<&str> = checked.hostnames.iter().map(Hostname::as_str).collect();
     assert_eq!(names, ["www.example.com"]);
     assert_eq!(checked.key_type, KeyType::P256);
-    assert_eq!((checked.not_before_s, checked.not_after_s), (NOW_S - DAY_S, NOW_S + 90 * DAY_S));
-    assert_eq!((checked.issuer.as_str(), checked.signature_algorithm), ("middle", "ECDSAWithSHA256"));
+    assert_eq!((checked.leaf.not_before_s, checked.leaf.not_after_s), (NOW_S - DAY_S, NOW_S + 90 * DAY_S));
+    assert_eq!((checked.leaf.issuer.as_str(), checked.leaf.signature_algorithm), ("middle", "ECDSAWithSHA256"));
     assert!(
         EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, checked.private_key_pkcs8.as_ref().unwrap().expose())
             .is_ok()
@@ -161,7 +161,7 @@ fn a_chain_may_end_anywhere_after_the_leaf() {
 fn every_format_of_one_key_gives_the_same_stored_key() {
     let rsa = [fixture!("rsa2048.key"), fixture!("rsa2048-pkcs8.key")].map(|key| taken(fixture!("rsa2048.pem"), key));
     assert_eq!(rsa[0].private_key_pkcs8, rsa[1].private_key_pkcs8);
-    assert_eq!((rsa[0].key_type, rsa[0].signature_algorithm), (KeyType::Rsa(2048), "SHA256WithRSA"));
+    assert_eq!((rsa[0].key_type, rsa[0].leaf.signature_algorithm), (KeyType::Rsa(2048), "SHA256WithRSA"));
     // With OpenSSL's parameters before the key, without the public half, and with that as a compressed point.
     let sec1 = [fixture!("p256.key"), fixture!("p256-no-public.key"), fixture!("p256-compressed.key")]
         .map(|key| taken(fixture!("p256.pem"), key));
@@ -183,7 +183,7 @@ fn keys_of_any_kind_that_clients_verify_may_have_signed() {
         taken(&format!("{leaf}{}", authority.pem), &key.serialize_pem());
     }
     let pss = taken(fixture!("rsa2048-pss-signed.pem"), fixture!("rsa2048.key"));
-    assert_eq!(pss.signature_algorithm, "RSASSA-PSS");
+    assert_eq!(pss.leaf.signature_algorithm, "RSASSA-PSS");
     taken(concat!(fixture!("v1-leaf.pem"), fixture!("v1-root.pem")), fixture!("p384.key"));
 }
 
