@@ -20,8 +20,8 @@ use cinnabar_authority::digest::sha256;
 use cinnabar_authority::fleet::inventory::Inventory;
 use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::records::{
-    Cert, Content, Issued, KeyType, Machine, MachineState, PolicyCiphertext, PolicyIdField, PolicyRecord, PolicyRef,
-    Sent, Signer, Sni, SniCert, State, Zone, ZoneLimits,
+    Cert, Content, EchoedOptions, Issued, KeyType, Machine, MachineState, PolicyCiphertext, PolicyIdField,
+    PolicyRecord, PolicyRef, Signer, Sni, SniCert, State, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{DataCenterId, Generation, Hostname, PolicyKeyVersion, Schema, SchemaVersion, ZoneId};
 use cinnabar_daemon::random::generator;
@@ -215,7 +215,7 @@ impl Certificates {
             served_by: None,
             created_ms: self.maker.env.clock.unix_ms(),
             uploaded_ms: self.maker.env.clock.unix_ms(),
-            sent: Sent::default(),
+            sent: EchoedOptions::default(),
             earlier: Vec::new(),
         };
         let public = PolicyPublicKey::from_bytes(policy.public_key)?;

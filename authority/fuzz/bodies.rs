@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use cinnabar_abe::signature::RecordSigningKey;
-use cinnabar_authority::customers::tokens::Presented;
+use cinnabar_authority::customers::tokens::PresentedToken;
 use cinnabar_authority::input::certificate;
 use cinnabar_authority::issuer::calls::{CALL_BYTES_MAX, Call, VERSION};
 use cinnabar_authority_api::compile::{Vocabulary, compile};
@@ -179,7 +179,7 @@ pub fn policy_text(data: &[u8]) -> bool {
 /// A token of a request, or one that a machine enrols with.
 pub fn token(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    let presented = Presented::parse(text);
+    let presented = PresentedToken::parse(text);
     let enrolment = EnrolmentToken::parse(text);
     if let Ok(enrolment) = &enrolment {
         assert_eq!(enrolment.to_text().as_str(), text.trim(), "one token, one text");

@@ -25,9 +25,9 @@ use self::hosts::{HostFolder, in_tree, machines, put};
 use self::plan::{Folder, Host, HostRole, MACHINES, OPERATORS, Plan, Port};
 use self::web::{WEB_DAYS, WebCertificate};
 use crate::audit::{AUDIT_FILE, Audit};
-use crate::custody::issue::{self, Wanted};
+use crate::custody::issue::{self, CertificateSpec};
 use crate::custody::passphrase::{PassphraseArgs, Source};
-use crate::custody::{Fresh, folders};
+use crate::custody::{NewCustody, folders};
 use crate::new_system::{self, Openers};
 
 /// An example plan.
@@ -148,7 +148,7 @@ struct System<'a> {
     out: &'a Path,
     plan: &'a Plan,
     env: &'a Env,
-    fresh: Fresh,
+    fresh: NewCustody,
     audit: Audit,
 }
 
@@ -163,7 +163,8 @@ impl<'a> System<'a> {
     }
 
     fn issue(&self, role: Role, name: &NodeName) -> Result<Issued, String> {
-        let wanted = Wanted { role, name: name.clone(), dns: Vec::new(), ip: Vec::new(), days: CERTIFICATE_DAYS };
+        let wanted =
+            CertificateSpec { role, name: name.clone(), dns: Vec::new(), ip: Vec::new(), days: CERTIFICATE_DAYS };
         issue::issue_by(&self.fresh.ca, &self.audit, "local user", &wanted, self.env)
     }
 

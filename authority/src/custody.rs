@@ -197,7 +197,7 @@ pub struct NewSystem<'a> {
 }
 
 /// Result of [`Custody::init`], with its keys open, so that the first records can be signed without another passphrase.
-pub struct Fresh {
+pub struct NewCustody {
     /// The folder.
     pub custody: Custody,
     /// The cluster's CA.
@@ -235,7 +235,7 @@ impl Custody {
         system: &NewSystem<'_>,
         rng: &dyn Rng,
         clock: Arc<dyn Clock>,
-    ) -> Result<Fresh, CustodyError> {
+    ) -> Result<NewCustody, CustodyError> {
         // Checked before the work, and again by the last step.
         files::refuse_if_there(folder)?;
         let random = &mut generator(rng)?;
@@ -266,7 +266,7 @@ impl Custody {
         let signed_key = files::sign_system_public(system.cluster, first, &system_public, &records)?;
         let written = Folder::create(folder, &public, ca.certificate_pem(), (first, &signed_key), &sealed)?;
         let custody = Self::over(written, public, clock);
-        Ok(Fresh { custody, ca, records, system_public })
+        Ok(NewCustody { custody, ca, records, system_public })
     }
 
     /// Reads the public files of a folder. Every secret stays sealed, and the public files are not trusted yet.
@@ -657,9 +657,9 @@ impl fmt::Debug for Custody {
     }
 }
 
-impl fmt::Debug for Fresh {
+impl fmt::Debug for NewCustody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fresh").field("custody", &self.custody).finish_non_exhaustive()
+        f.debug_struct("NewCustody").field("custody", &self.custody).finish_non_exhaustive()
     }
 }
 

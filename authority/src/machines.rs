@@ -45,7 +45,7 @@ use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
 pub use self::view::MachineView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
-use crate::customers::tokens::{self, ENROLMENT_MS, Pins, Presented, Provisioner, TokenMaker, mint};
+use crate::customers::tokens::{self, ENROLMENT_MS, Pins, PresentedToken, Provisioner, TokenMaker, mint};
 use crate::customers::uploads::certificates::ActiveOn;
 use crate::digest::sha256;
 use crate::failpoint;
@@ -69,8 +69,8 @@ const DRAIN_BYTES_MAX: usize = 900 * 1024;
 const _: () = assert!(DRAIN_OPS_MAX <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
 const _: () = assert!(DRAIN_BYTES_MAX < cinnabar_kv_api::limits::BATCH_BYTES_MAX);
 
-/// Parts of the service.
-pub struct Parts {
+/// Services that this one uses.
+pub struct Dependencies {
     /// Writes and reads records.
     pub publisher: Arc<Publisher>,
     /// The operator's inventory.
@@ -89,7 +89,7 @@ pub struct Parts {
 
 /// Service that enrols, drains and revokes machines, and issues their certificates and attribute keys.
 pub struct Machines {
-    parts: Parts,
+    deps: Dependencies,
     pins: Pins,
     /// One drain at a time: each counts the holders that the others leave.
     draining: tokio::sync::Mutex<()>,
@@ -141,14 +141,14 @@ impl Machines {
     ///
     /// # Errors
     /// `internal` when the CA's certificate cannot be read.
-    pub fn new(parts: Parts) -> Result<Self, Problem> {
+    pub fn new(deps: Dependencies) -> Result<Self, Problem> {
         let pins = Pins {
-            cluster: parts.ca.cluster(),
-            ca_sha256: ca_sha256(&parts.ca)?,
-            record_key: parts.publisher.record_key().verifying_key(),
+            cluster: deps.ca.cluster(),
+            ca_sha256: ca_sha256(&deps.ca)?,
+            record_key: deps.publisher.record_key().verifying_key(),
         };
         let (draining, issuing) = (tokio::sync::Mutex::default(), Semaphore::new(ISSUED_AT_ONCE));
-        Ok(Self { parts, pins, draining, issuing, arrivals: Mutex::default() })
+        Ok(Self { deps, pins, draining, issuing, arrivals: Mutex::default() })
     }
 
     /// The cluster.
@@ -157,15 +157,15 @@ impl Machines {
     }
 
     fn directory(&self) -> RwLockReadGuard<'_, Directory> {
-        self.parts.publisher.directory().read()
+        self.deps.publisher.directory().read()
     }
 
     fn rng(&self) -> &dyn Rng {
-        &*self.parts.env.rng
+        &*self.deps.env.rng
     }
 
     fn now_ms(&self) -> u64 {
-        self.parts.env.clock.unix_ms()
+        self.deps.env.clock.unix_ms()
     }
 
     // === Enrolment ===
@@ -193,7 +193,7 @@ impl Machines {
         only_in: Option<&BTreeSet<DataCenterId>>,
         machine: &MachineId,
     ) -> Result<Grant, Problem> {
-        let inventory = self.parts.inventory.load_full();
+        let inventory = self.deps.inventory.load_full();
         let check = |directory: &Directory| {
             let facts = World { cluster: self.cluster(), directory, inventory: &inventory }.facts(machine)?;
             only_in.map_or(Ok(()), |own| check_newcomer(directory, machine, &facts.data_center, own))
@@ -206,8 +206,8 @@ impl Machines {
             mint(self.rng(), scope, machine.as_str(), expires_ms).map_err(|error| internal("no randomness", &error))?;
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", token.id.as_str())];
-        tell(&self.parts.audit, &by.actor(), "create enrolment token", &subject, &details).await?;
-        let written = self.parts.publisher.transact(|directory| {
+        tell(&self.deps.audit, &by.actor(), "create enrolment token", &subject, &details).await?;
+        let written = self.deps.publisher.transact(|directory| {
             check(directory)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
@@ -221,9 +221,9 @@ impl Machines {
             Ok::<_, Problem>((plan, ()))
         });
         written.await?;
-        let record_key = self.parts.publisher.record_key().verifying_key();
+        let record_key = self.deps.publisher.record_key().verifying_key();
         // The record key and the CA may be replaced while this process runs.
-        let pins = Pins { record_key, ca_sha256: ca_sha256(&self.parts.ca)?, ..self.pins.clone() };
+        let pins = Pins { record_key, ca_sha256: ca_sha256(&self.deps.ca)?, ..self.pins.clone() };
         let text = pins.enrolment_text(machine, &secret);
         Ok(Grant { id: token.id, machine: machine.clone(), text, expires_ms })
     }
@@ -235,8 +235,8 @@ impl Machines {
     /// `unauthenticated`, `forbidden`, `certificate-request`, `machine-unknown`, `machine-revoked`, `unavailable`.
     pub async fn enrol(&self, token: &str, request: &[u8]) -> Result<(MachineId, Certificate), Problem> {
         let refused = |_| Problem::new(Code::Unauthenticated, "This is no token.").at("/token");
-        let presented = Presented::parse(token.trim()).map_err(refused)?;
-        let inventory = self.parts.inventory.load_full();
+        let presented = PresentedToken::parse(token.trim()).map_err(refused)?;
+        let inventory = self.deps.inventory.load_full();
         let now_ms = self.now_ms();
         let admit = |directory: &Directory| {
             let machine = presented.machine(directory, now_ms)?;
@@ -250,8 +250,8 @@ impl Machines {
         let key = hex::encode(key_sha256);
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", presented.id().as_str()), ("key", key.as_str())];
-        tell(&self.parts.audit, &identity.to_string(), "enrol machine", &subject, &details).await?;
-        let written = self.parts.publisher.transact(|directory| {
+        tell(&self.deps.audit, &identity.to_string(), "enrol machine", &subject, &details).await?;
+        let written = self.deps.publisher.transact(|directory| {
             let record = admit(directory)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
@@ -274,7 +274,7 @@ impl Machines {
     pub async fn renew(&self, caller: &MachineCaller, request: &[u8]) -> Result<Certificate, Problem> {
         self.check_time(caller)?;
         let machine = &caller.id;
-        let inventory = self.parts.inventory.load_full();
+        let inventory = self.deps.inventory.load_full();
         let check = |directory: &Directory| {
             World { cluster: self.cluster(), directory, inventory: &inventory }.admitted(caller).map(drop)
         };
@@ -284,13 +284,13 @@ impl Machines {
             let problem = Problem::new(Code::RequestUnusable, detail).at("/certificate_request");
             return Err(problem.hint("A machine gets a new key by enrolling again."));
         }
-        self.parts.reports.count_issue(machine)?;
+        self.deps.reports.count_issue(machine)?;
         let (certificate, identity) = self.certify(machine, request).await?;
         let key = hex::encode(caller.key_sha256);
         let subject = RecordKey::Machine(machine.clone());
-        tell(&self.parts.audit, &identity.to_string(), "renew certificate", &subject, &[("key", &key)]).await?;
+        tell(&self.deps.audit, &identity.to_string(), "renew certificate", &subject, &[("key", &key)]).await?;
         // Checked again, against the store: the machine may have been revoked meanwhile.
-        let confirmed = self.parts.publisher.transact(|directory| {
+        let confirmed = self.deps.publisher.transact(|directory| {
             check(directory)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
@@ -309,7 +309,7 @@ impl Machines {
     /// Refuses an expired certificate: a connection stays open after its certificate has expired. Also refuses every
     /// machine while the store is not confirmed as the authority's.
     fn check_time(&self, caller: &MachineCaller) -> Result<(), Problem> {
-        self.parts.publisher.guard().check()?;
+        self.deps.publisher.guard().check()?;
         if i64::try_from(self.now_ms() / 1000).is_ok_and(|now_s| now_s <= caller.not_after_s) {
             return Ok(());
         }
@@ -319,7 +319,7 @@ impl Machines {
 
     async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<(Certificate, Identity), Problem> {
         let identity = certifier::identity(self.cluster(), machine)?;
-        Ok((self.parts.ca.certify(machine, request).await?, identity))
+        Ok((self.deps.ca.certify(machine, request).await?, identity))
     }
 
     // === Attribute keys ===
@@ -333,14 +333,14 @@ impl Machines {
     pub async fn keys(&self, caller: &MachineCaller) -> Result<Vec<MachineKey>, Problem> {
         self.check_time(caller)?;
         let machine = &caller.id;
-        let inventory = self.parts.inventory.load_full();
+        let inventory = self.deps.inventory.load_full();
         World { cluster: self.cluster(), directory: &self.directory(), inventory: &inventory }.admitted(caller)?;
         // A machine that gives up while it waits has caused no work yet. A machine whose turn it is gets all its keys
         // at once.
         let turn = self.issuing.acquire().await;
         let _turn = turn.map_err(|error| internal("no turn for a machine's keys", &error))?;
-        let inventory = self.parts.inventory.load_full();
-        self.parts.issuer.refresh().await;
+        let inventory = self.deps.inventory.load_full();
+        self.deps.issuer.refresh().await;
         let (open, newest) = self.open_generations();
         let decide = |directory: &Directory| {
             let world = World { cluster: self.cluster(), directory, inventory: &inventory };
@@ -349,18 +349,18 @@ impl Machines {
         };
         let issue = decide(&self.directory())?;
         if issue.keys.is_empty() {
-            return Err(self.parts.issuer.closed(newest));
+            return Err(self.deps.issuer.closed(newest));
         }
-        self.parts.reports.count_issue(machine)?;
+        self.deps.reports.count_issue(machine)?;
         let details = [("generations", issue.generations()), ("attributes", issue.attributes())];
         let details = details.each_ref().map(|(name, text)| (*name, text.as_str()));
-        tell(&self.parts.audit, &format!("machine {machine}"), "issue machine keys", &issue.key(), &details).await?;
+        tell(&self.deps.audit, &format!("machine {machine}"), "issue machine keys", &issue.key(), &details).await?;
         let mut keys = Vec::with_capacity(issue.keys.len());
         for (generation, pairs) in &issue.keys {
-            let key = self.parts.issuer.machine_key(machine, *generation, pairs).await?;
+            let key = self.deps.issuer.machine_key(machine, *generation, pairs).await?;
             keys.push(MachineKey { generation: *generation, key });
         }
-        let written = self.parts.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|directory| {
             let again = decide(directory)?;
             if again.keys != issue.keys {
                 return Err(Problem::new(Code::Conflict, "What the machine may hold changed meanwhile; ask again."));
@@ -388,8 +388,7 @@ impl Machines {
     fn open_generations(&self) -> (BTreeSet<Generation>, Generation) {
         let directory = self.directory();
         let all = directory.systems().keys().copied();
-        let open =
-            all.clone().filter(|generation| self.parts.issuer.serves_machines(&directory, *generation)).collect();
+        let open = all.clone().filter(|generation| self.deps.issuer.serves_machines(&directory, *generation)).collect();
         (open, all.max().unwrap_or(Generation::FIRST))
     }
 
@@ -403,7 +402,7 @@ impl Machines {
     pub async fn report(&self, caller: &MachineCaller, report: Report) -> Result<(), Problem> {
         self.check_time(caller)?;
         let machine = &caller.id;
-        let inventory = self.parts.inventory.load_full();
+        let inventory = self.deps.inventory.load_full();
         let read = |directory: &Directory| {
             let world = World { cluster: self.cluster(), directory, inventory: &inventory };
             world.admitted(caller).map(|info| info.record(machine))
@@ -412,7 +411,7 @@ impl Machines {
         let listed = inventory.address(machine);
         let address = listed.unwrap_or(report.address()).to_owned();
         let refused_at = report.refuses_record().then_some(report.applied_index());
-        self.parts
+        self.deps
             .reports
             .take(machine, &known.data_center, report, |other| inventory.data_centers.contains_key(other))?;
         if let Some(index) = refused_at {
@@ -426,10 +425,10 @@ impl Machines {
             let detail = format!("Machine {machine} reports the address {address} and calls from {from}.");
             return Err(Problem::new(Code::Forbidden, detail).hint("Write its `address` into the inventory."));
         }
-        if !self.parts.reports.may_move(machine) {
+        if !self.deps.reports.may_move(machine) {
             return Ok(());
         }
-        let written = self.parts.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|directory| {
             let mut record = read(directory)?;
             record.address.clone_from(&address);
             let mut plan = Plan::new();
@@ -439,7 +438,7 @@ impl Machines {
             Ok::<_, Problem>((plan, ()))
         });
         // Peers request no signatures from a machine without an address: its next report tries again.
-        written.await.map(drop).inspect_err(|_| self.parts.reports.did_not_move(machine))
+        written.await.map(drop).inspect_err(|_| self.deps.reports.did_not_move(machine))
     }
 
     /// Marks a machine's record to be written again, because the machine refused it at this log index: it knows a newer
@@ -447,8 +446,8 @@ impl Machines {
     fn write_again(&self, machine: &MachineId, index: u64) {
         let key = RecordKey::Machine(machine.clone());
         let is_seen = self.directory().standing(&key).mod_index <= index;
-        if is_seen && self.parts.reports.may_move(machine) {
-            self.parts.publisher.directory().write().doubt(&key);
+        if is_seen && self.deps.reports.may_move(machine) {
+            self.deps.publisher.directory().write().doubt(&key);
         }
     }
 
@@ -469,7 +468,7 @@ impl Machines {
             let detail = format!("A reason has 1 to {REASON_BYTES_MAX} bytes.");
             return Err(Problem::new(Code::InvalidField, detail).at("/reason"));
         }
-        let inventory = self.parts.inventory.load_full();
+        let inventory = self.deps.inventory.load_full();
         let mut revocation = {
             let directory = self.directory();
             plan_revocation(World { cluster: self.cluster(), directory: &directory, inventory: &inventory }, selection)?
@@ -484,9 +483,9 @@ impl Machines {
         let names = revocation.machines.iter().map(MachineId::as_str).collect::<Vec<_>>().join(" ");
         let details = [("machines", names.as_str()), ("reason", reason), ("where", filter)];
         let subject = format!("{} machines", revocation.machines.len());
-        tell(&self.parts.audit, actor, "revoke machines", &subject, &details).await?;
+        tell(&self.deps.audit, actor, "revoke machines", &subject, &details).await?;
         let at_ms = self.now_ms();
-        let written = self.parts.publisher.transact_urgently(|directory| {
+        let written = self.deps.publisher.transact_urgently(|directory| {
             let mut plan = Plan::new();
             let left = revocation.machines.iter().filter(|id| !directory.revoked().contains_key(*id));
             for id in left {
@@ -495,7 +494,7 @@ impl Machines {
             Ok::<_, Problem>((plan, ()))
         });
         revocation.index = written.await?.1;
-        revocation.machines.iter().for_each(|id| self.parts.reports.forget(id));
+        revocation.machines.iter().for_each(|id| self.deps.reports.forget(id));
         Ok(revocation)
     }
 
@@ -533,7 +532,7 @@ impl Machines {
         let (effects, pieces) = {
             let directory = self.directory();
             let known = directory.machines().values().any(|machine| machine.data_center == *data_center);
-            if !known && !self.parts.inventory.load().data_centers.contains_key(data_center) {
+            if !known && !self.deps.inventory.load().data_centers.contains_key(data_center) {
                 return Err(Problem::new(Code::NotFound, format!("There is no data centre {data_center}.")));
             }
             let pieces = pieces(&directory, data_center, to, DRAIN_OPS_MAX, DRAIN_BYTES_MAX);
@@ -549,10 +548,10 @@ impl Machines {
         let act = if to == MachineState::Draining { "drain data centre" } else { "undrain data centre" };
         let (count, forced) = (machines.to_string(), force.to_string());
         let details = [("machines", count.as_str()), ("forced", forced.as_str())];
-        tell(&self.parts.audit, actor, act, data_center, &details).await?;
+        tell(&self.deps.audit, actor, act, data_center, &details).await?;
         let mut index = 0;
         for piece in &pieces {
-            let written = self.parts.publisher.transact_urgently(|directory| {
+            let written = self.deps.publisher.transact_urgently(|directory| {
                 let mut plan = Plan::new();
                 for id in piece {
                     if let Some(info) = directory.machines().get(id).filter(|info| info.state != to) {
@@ -581,19 +580,19 @@ impl Machines {
     }
 
     fn arrivals(&self) -> Arc<Arrivals> {
-        let now = self.parts.env.clock.now();
+        let now = self.deps.env.clock.now();
         let mut kept = self.arrivals.lock();
         match kept.as_ref().filter(|kept| kept.is_fresh(now)) {
             Some(fresh) => fresh.clone(),
-            None => kept.insert(Arc::new(Arrivals::new(&self.directory(), &self.parts.reports, now))).clone(),
+            None => kept.insert(Arc::new(Arrivals::new(&self.directory(), &self.deps.reports, now))).clone(),
         }
     }
 
     /// One page of machines in order of their ids, starting after the id `after`.
     pub fn list(&self, after: Option<&MachineId>, len: usize) -> Vec<MachineView> {
-        let (directory, inventory) = (self.directory(), self.parts.inventory.load());
+        let (directory, inventory) = (self.directory(), self.deps.inventory.load());
         let world = World { cluster: self.cluster(), directory: &directory, inventory: &inventory };
-        view::page(world, &self.parts.reports, after, len)
+        view::page(world, &self.deps.reports, after, len)
     }
 
     /// State of one machine.
@@ -601,10 +600,10 @@ impl Machines {
     /// # Errors
     /// `machine-unknown`.
     pub fn status(&self, machine: &MachineId) -> Result<MachineView, Problem> {
-        let (directory, inventory) = (self.directory(), self.parts.inventory.load());
+        let (directory, inventory) = (self.directory(), self.deps.inventory.load());
         let world = World { cluster: self.cluster(), directory: &directory, inventory: &inventory };
         let unknown = || Problem::new(Code::MachineUnknown, format!("There is no machine {machine}."));
-        view::view(world, &self.parts.reports, machine).ok_or_else(unknown)
+        view::view(world, &self.deps.reports, machine).ok_or_else(unknown)
     }
 }
 

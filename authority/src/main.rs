@@ -17,14 +17,14 @@ use cinnabar_authority::app::reload::Files;
 use cinnabar_authority::audit::{self, AUDIT_FILE, AuditHead};
 use cinnabar_authority::bootstrap::{self, Bootstrap};
 use cinnabar_authority::config::{AuthorityConfig, IssuerConfig};
-use cinnabar_authority::custody::issue::{self, Wanted};
-use cinnabar_authority::custody::opening::{Hidden, With};
+use cinnabar_authority::custody::issue::{self, CertificateSpec};
+use cinnabar_authority::custody::opening::{Credential, EncodedSecret};
 use cinnabar_authority::custody::operator_keys::{self, Shares, with_ending};
 use cinnabar_authority::custody::passphrase::{PassphraseArgs, Source};
 use cinnabar_authority::custody::{CaSource, Custody, Opener, UNSEAL_USUAL, folders};
 use cinnabar_authority::issuer::approvals::Approval;
 use cinnabar_authority::issuer::control::{self, Answer, Request};
-use cinnabar_authority::issuer::recipients::{self, Which};
+use cinnabar_authority::issuer::recipients::{self, KeySelection};
 use cinnabar_authority::new_system::{self, Openers};
 use cinnabar_authority::process;
 use cinnabar_authority_api::records::{FORMAT, Mode};
@@ -71,12 +71,12 @@ struct OpeningArgs {
 }
 
 impl OpeningArgs {
-    fn read(self, what: &str) -> Result<With, ProcessError> {
+    fn read(self, what: &str) -> Result<Credential, ProcessError> {
         if let Some(key) = operator_key_of(self.operator_key_file, &self.share_file)? {
             return Ok(key);
         }
         let passphrase = self.passphrase.source().read(what).map_err(failed)?;
-        text_of(&passphrase).map(Hidden::new).map(With::Passphrase)
+        text_of(&passphrase).map(EncodedSecret::new).map(Credential::Passphrase)
     }
 }
 
@@ -148,7 +148,7 @@ struct RecipientsArgs {
     dir: PathBuf,
     /// Keys to seal to other recipients; without this option, the command only shows who can open each key.
     #[arg(long, value_enum)]
-    key: Option<Which>,
+    key: Option<KeySelection>,
     /// Public key of an operator who can open them from now on; may be repeated.
     #[arg(long, value_name = "KEY", requires = "key")]
     to_operator_key: Vec<OperatorPublicKey>,
@@ -376,7 +376,7 @@ fn run(command: Command) -> Result<Value, ProcessError> {
         }
         Command::Issue { dir, role, name, mut dns, ip, data_center, days, out, force, passphrase } => {
             dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
-            issue(&folders::issuer(&dir), &Wanted { role, name, dns, ip, days }, &out, force, &passphrase)
+            issue(&folders::issuer(&dir), &CertificateSpec { role, name, dns, ip, days }, &out, force, &passphrase)
         }
         Command::Issuer(args) => issuer(&args),
         Command::Split { dir } => split(&dir),
@@ -476,7 +476,7 @@ fn opened(dir: &Path, passphrase: &PassphraseArgs, env: &Env) -> Result<(Custody
 /// is.
 fn issue(
     dir: &Path,
-    wanted: &Wanted,
+    wanted: &CertificateSpec,
     out: &Path,
     force: bool,
     passphrase: &PassphraseArgs,
@@ -484,7 +484,7 @@ fn issue(
     let env = Env::system();
     let (custody, secret) = opened(dir, passphrase, &env)?;
     let identity = Identity { cluster: custody.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
-    let text = Hidden::new(text_of(&secret)?);
+    let text = EncodedSecret::new(text_of(&secret)?);
     let (certificate, key, ca) = match ask_process(dir, &Request::Issue { passphrase: text, wanted: wanted.clone() }) {
         Ok(Answer { issued: Some(issued), .. }) => (issued.certificate, issued.key, issued.ca),
         Ok(answer) => return Err(failed(answer.error)),
@@ -493,7 +493,7 @@ fn issue(
                 audit::Audit::open(&dir.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(failed)?;
             let opener = Opener::Passphrase(&secret);
             let (ca, mut issued) = issue::issue(&custody, &log, opener, "local user", wanted, &env).map_err(failed)?;
-            let key = Hidden::new(std::mem::take(&mut *issued.key_pem));
+            let key = EncodedSecret::new(std::mem::take(&mut *issued.key_pem));
             (issued.certificate_pem.clone(), key, ca.certificate_pem().to_owned())
         }
     };
@@ -517,10 +517,10 @@ fn issue(
 }
 
 /// An operator's key from a file, or combined from shares in files; `None` without any file.
-fn operator_key_of(file: Option<PathBuf>, shares: &[PathBuf]) -> Result<Option<With>, ProcessError> {
+fn operator_key_of(file: Option<PathBuf>, shares: &[PathBuf]) -> Result<Option<Credential>, ProcessError> {
     if let Some(file) = file {
         let key = Source::File(file).read("an operator's key").map_err(failed)?;
-        return text_of(&key).map(|text| Some(With::OperatorKey(Hidden::new(text))));
+        return text_of(&key).map(|text| Some(Credential::OperatorKey(EncodedSecret::new(text))));
     }
     if shares.is_empty() {
         return Ok(None);
@@ -531,19 +531,20 @@ fn operator_key_of(file: Option<PathBuf>, shares: &[PathBuf]) -> Result<Option<W
         cinnabar_abe::Error::Malformed { problem, .. } => failed(format!("--share-file: {problem}")),
         other => failed(other),
     })?;
-    text_of(&key.to_text()).map(|text| Some(With::OperatorKey(Hidden::new(text))))
+    text_of(&key.to_text()).map(|text| Some(Credential::OperatorKey(EncodedSecret::new(text))))
 }
 
 /// Shows who can open the sealed keys; before that, seals them to new recipients if there are any.
 fn recipients_of(args: RecipientsArgs) -> Result<Value, ProcessError> {
     let dir = args.dir;
     if let Some(which) = args.key {
-        let folder = if which == Which::Records { folders::serve(&dir) } else { folders::issuer(&dir) };
+        let folder = if which == KeySelection::Records { folders::serve(&dir) } else { folders::issuer(&dir) };
         let with = args.with.read("what they are sealed to now")?;
         let new = args.to_passphrase_file.map(|path| Source::File(path).read("what they are sealed to next"));
-        let passphrase = new.transpose().map_err(failed)?.map(|new| text_of(&new).map(Hidden::new)).transpose()?;
+        let passphrase =
+            new.transpose().map_err(failed)?.map(|new| text_of(&new).map(EncodedSecret::new)).transpose()?;
         let operators = args.to_operator_key.iter().map(ToString::to_string).collect();
-        change_recipients(&folder, with, recipients::Wanted { which, operators, passphrase })?;
+        change_recipients(&folder, with, recipients::NewRecipients { which, operators, passphrase })?;
     }
     list_recipients(&dir)
 }
@@ -559,7 +560,7 @@ fn list_recipients(dir: &Path) -> Result<Value, ProcessError> {
 }
 
 /// Sends the change to the process that is running in the folder, or changes the sealed files itself if none is.
-fn change_recipients(folder: &Path, with: With, wanted: recipients::Wanted) -> Result<(), ProcessError> {
+fn change_recipients(folder: &Path, with: Credential, wanted: recipients::NewRecipients) -> Result<(), ProcessError> {
     let request = Request::Recipients { with, wanted };
     match ask_process(folder, &request) {
         Ok(answer) if answer.error.is_empty() => return Ok(()),

@@ -8,7 +8,7 @@ use cinnabar_authority_api::records::Mode;
 use cinnabar_daemon::pki::Validity;
 use cinnabar_daemon::{ClusterId, Env};
 
-use crate::custody::{CaSource, Custody, CustodyError, Fresh, NewSystem, folders};
+use crate::custody::{CaSource, Custody, CustodyError, NewCustody, NewSystem, folders};
 use crate::issuer::approvals::Approvals;
 use crate::limits::CA_DAYS;
 
@@ -35,7 +35,7 @@ pub fn make(
     existing: Option<CaSource<'_>>,
     openers: &Openers<'_>,
     env: &Env,
-) -> Result<Fresh, CustodyError> {
+) -> Result<NewCustody, CustodyError> {
     let recipients = |passphrase| {
         let cost = PassphraseCost::default();
         let operators = openers.operators.iter().map(|key| Recipient::Operator(*key));

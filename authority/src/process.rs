@@ -46,7 +46,7 @@ use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
 use crate::issuer::control::Control;
 use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{Keys, Local};
+use crate::issuer::keys::{Keys, LocalKeys};
 use crate::issuer::remote::Remote;
 use crate::issuer::start::{cores, open_folder};
 use crate::limits::{
@@ -219,7 +219,7 @@ fn open_issuer(
     );
     let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
-    let keys = Local { custody: custody.clone(), env: env.clone(), cores: cores.clone() };
+    let keys = LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() };
     let ca = Arc::new(IssuingCa::of(ca, custody.clone(), env.clone()));
     Ok((Keys::Here(keys), Arc::new(Certifier::Here { ca })))
 }
@@ -385,7 +385,7 @@ fn serve_callers(
     let rotations = Rotations::new(&process, app.issuer.clone(), reports.clone(), app.inventory.clone());
     let rotations = Arc::new(rotations);
     until_shutdown(shutdown, rotations.clone().run());
-    let machines = Machines::new(machines::Parts {
+    let machines = Machines::new(machines::Dependencies {
         publisher: app.publisher.clone(),
         inventory: app.inventory.clone(),
         issuer: app.issuer.clone(),
@@ -449,8 +449,8 @@ fn replace_ca(
     let (tls, follower) = (app.tls.clone(), CaFollower::new(app.tls.clone(), known).map_err(config)?);
     let (publisher, audit, env) = (app.publisher.clone(), app.audit.clone(), app.env.clone());
     let (follower, reports) = (Arc::new(follower), reports.clone());
-    let parts = cluster_ca::Parts { publisher, certifier, audit, tls, follower, reports, env };
-    let cluster_ca = Arc::new(ClusterCa::new(&process_name(&app.conf), parts));
+    let deps = cluster_ca::Dependencies { publisher, certifier, audit, tls, follower, reports, env };
+    let cluster_ca = Arc::new(ClusterCa::new(&process_name(&app.conf), deps));
     let _ = renewals.cluster_ca.set(cluster_ca.clone());
     until_shutdown(shutdown, cluster_ca.clone().run());
     Ok(cluster_ca)

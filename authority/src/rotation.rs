@@ -28,15 +28,15 @@ use cinnabar_authority_api::{Generation, MachineId};
 use cinnabar_daemon::Env;
 use parking_lot::Mutex;
 
-use self::others::{Others, Tally};
-use self::progress::Seen;
-pub use self::progress::{Next, Progress, Share, Step, Waiting};
+use self::others::{PeerTallies, Tally};
+use self::progress::Observations;
+pub use self::progress::{Blocker, Next, Progress, Share, Step};
 pub use self::view::{RestrictionView, RotationStatus, RotationView};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::custody::CustodyError;
 use crate::fleet::inventory::Inventory;
-use crate::fleet::reports::{Hearing, Reports};
+use crate::fleet::reports::{GenerationReports, Reports};
 use crate::issuer::keys::of_custody;
 use crate::issuer::{Access, Issuer};
 use crate::machines::issue::World;
@@ -78,7 +78,7 @@ pub struct Rotations {
     audit: Arc<Audit>,
     env: Env,
     /// Reports of machines to other processes of the authority.
-    others: Others,
+    others: PeerTallies,
     /// Error of the last piece of work; none if it succeeded.
     fault: Mutex<Option<Problem>>,
 }
@@ -88,7 +88,7 @@ impl Rotations {
     /// get. `process` is the name of this process of the authority: unique, and the same after a restart.
     pub fn new(process: &str, issuer: Arc<Issuer>, reports: Arc<Reports>, inventory: Arc<ArcSwap<Inventory>>) -> Self {
         let (publisher, audit, env) = (issuer.publisher.clone(), issuer.audit.clone(), issuer.env.clone());
-        let (others, fault) = (Others::new(others::ROTATION, process), Mutex::default());
+        let (others, fault) = (PeerTallies::new(others::ROTATION, process), Mutex::default());
         Self { publisher, issuer, reports, inventory, audit, env, others, fault }
     }
 
@@ -150,7 +150,7 @@ impl Rotations {
     }
 
     /// The rotation that is under way.
-    fn current(&self, hearing: &Hearing) -> Option<(Rotation, Progress)> {
+    fn current(&self, hearing: &GenerationReports) -> Option<(Rotation, Progress)> {
         let directory = self.publisher.directory().read();
         let active = directory.active_system().map(|system| system.generation);
         let rotation = directory.rotations().current().cloned();
@@ -159,10 +159,13 @@ impl Rotations {
         rotation.zip(progress)
     }
 
-    fn progress(&self, directory: &Directory, rotation: &Rotation, hearing: &Hearing) -> Progress {
+    fn progress(&self, directory: &Directory, rotation: &Rotation, hearing: &GenerationReports) -> Progress {
         let access = |generation| self.issuer.access(directory, generation);
         let others = self.others.tally(rotation.generation.get(), self.env.clock.now());
-        Progress::of(rotation, &Seen { directory, hearing, others, pending: pending(directory), access: &access })
+        Progress::of(
+            rotation,
+            &Observations { directory, hearing, others, pending: pending(directory), access: &access },
+        )
     }
 
     /// The newest rotation, what it waits for, and the restriction.
@@ -183,7 +186,7 @@ impl Rotations {
         let fault = self.fault.lock().clone().filter(|problem| problem.code() != Code::Sealed);
         if let (Some(rotation), Some(problem)) = (status.rotation.as_mut().filter(|one| one.state != "ended"), fault) {
             let reason = problem.detail().to_owned();
-            rotation.waits_for.insert(0, Waiting { machine: None, reason, advice: String::new() });
+            rotation.waits_for.insert(0, Blocker { machine: None, reason, advice: String::new() });
         }
         status
     }
@@ -281,7 +284,7 @@ impl Rotations {
     fn foresee(&self, directory: &Directory, rotation: &Rotation) -> Result<RotationStatus, Problem> {
         let (hearing, access) = (self.reports.hearing(), |_: Generation| Access::Open);
         let (pending, others) = (Pending::default(), Tally::default());
-        let seen = Seen { directory, hearing: &hearing, others, pending, access: &access };
+        let seen = Observations { directory, hearing: &hearing, others, pending, access: &access };
         Ok(RotationStatus {
             generation: rotation.replaces.get(),
             rotation: Some(RotationView::new(rotation, Progress::of(rotation, &seen))),

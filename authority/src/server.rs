@@ -54,7 +54,7 @@ use self::callers::{Caller, Client, Failure, Kind};
 use self::connections::Authentication;
 use self::query::Query;
 use self::rates::Rates;
-use self::routes::{Cost, Found, Named, Route};
+use self::routes::{Cost, PathNames, Route, RouteMatch};
 use crate::app::App;
 use crate::app::restore::Restore;
 use crate::customers::policies::Policies;
@@ -105,7 +105,7 @@ pub struct Api {
 struct Request {
     api: Arc<Api>,
     caller: Caller,
-    named: Named,
+    named: PathNames,
     query: Query,
     body: Zeroizing<Vec<u8>>,
 }
@@ -163,7 +163,7 @@ async fn answer(api: Arc<Api>, request: extract::Request) -> Response {
     let style = Style::of(parts.uri.path());
     let head = parts.method == Method::HEAD;
     let found = routes::find(&parts.method, parts.uri.path());
-    let route = if let Found::Route(route, _) = &found { Some(*route) } else { None };
+    let route = if let RouteMatch::Route(route, _) = &found { Some(*route) } else { None };
     let span = tracing::info_span!(
         "request",
         id = %id,
@@ -196,17 +196,17 @@ async fn serve(
     api: Arc<Api>,
     parts: Parts,
     body: Body,
-    found: Found,
+    found: RouteMatch,
     client: oneshot::Sender<()>,
 ) -> Result<Answer, Refusal> {
     let body = Unread::new(&parts, body);
     let (route, named) = match found {
-        Found::Route(route, named) => (route, named),
-        Found::WrongMethod(allow) => {
+        RouteMatch::Route(route, named) => (route, named),
+        RouteMatch::WrongMethod(allow) => {
             let detail = format!("This address takes {allow}.");
             return Err(Refusal::from(Problem::new(Code::MethodNotAllowed, detail)).allow(allow));
         }
-        Found::Nothing => return Err(Problem::new(Code::NotFound, "There is no such address.").into()),
+        RouteMatch::Nothing => return Err(Problem::new(Code::NotFound, "There is no such address.").into()),
     };
     if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > TARGET_BYTES_MAX) {
         let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
@@ -260,7 +260,7 @@ async fn serve(
 fn admit(
     api: &Api,
     route: &Route,
-    named: &Named,
+    named: &PathNames,
     headers: &HeaderMap,
     peer: Option<&PeerInfo>,
 ) -> Result<Caller, Refusal> {

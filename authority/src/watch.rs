@@ -28,12 +28,12 @@ use tokio::sync::watch;
 
 use self::webhook::Notice;
 use crate::customers::accepted::slower;
-use crate::customers::expiry::{self, Ending};
+use crate::customers::expiry::{self, ExpiryCounts};
 use crate::customers::policies::Warning;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{Latency, RoundTrips, latency};
 use crate::fleet::reports::Reports;
-use crate::machines::changes::{Lost, compare, lost};
+use crate::machines::changes::{LostAccess, compare, lost};
 use crate::metrics;
 use crate::records::directory::Directory;
 use crate::records::holders::HolderIndex;
@@ -87,10 +87,10 @@ pub struct Alarms {
     /// Machines that have keys and are not in the inventory.
     pub unlisted: usize,
     /// Keys that machines may know but may no longer use.
-    pub lost: Lost,
+    pub lost: LostAccess,
     /// Customers' certificates that expire soon, and those that have expired.
     #[serde(flatten)]
-    pub ending: Ending,
+    pub ending: ExpiryCounts,
 }
 
 /// Sets the metrics of policies in use and their holders.

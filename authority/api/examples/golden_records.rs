@@ -96,7 +96,7 @@ fn secrets(golden: &Golden) {
         served_by: Some((&Policy::parse("region_EU: 1").expect("a policy")).into()),
         created_ms: TIME_MS,
         uploaded_ms: TIME_MS + 1,
-        sent: Sent { bundle_method: BundleMethod::Force, policy_by_label: false },
+        sent: EchoedOptions { bundle_method: BundleMethod::Force, policy_by_label: false },
         earlier: vec![PolicyRef { id: PolicyIdField(PolicyId::from_bytes([4; 32])), version: policy.version }],
     };
     let key = b"a private key";

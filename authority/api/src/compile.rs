@@ -122,7 +122,7 @@ impl From<cinnabar_abe::Error> for Refused {
 }
 
 /// A condition whose words are known.
-struct Known {
+struct KnownCondition {
     label: String,
     value: String,
     compiled_label: String,
@@ -138,7 +138,7 @@ struct Fault {
 }
 
 impl Vocabulary<'_> {
-    fn look_up(&self, label: &str, value: &str) -> Result<Known, Fault> {
+    fn look_up(&self, label: &str, value: &str) -> Result<KnownCondition, Fault> {
         if label.eq_ignore_ascii_case(CLUSTER) {
             let hint = "leave the policy out to have a key everywhere".to_owned();
             return Err(Fault {
@@ -186,7 +186,7 @@ impl Vocabulary<'_> {
             let hint = "wait until `cinnabar schema show` does not list it any more".to_owned();
             return Err(Fault { code: "not-issued-yet", at_label: false, message, hint });
         }
-        Ok(Known { label: name, value, compiled_label, compiled_value })
+        Ok(KnownCondition { label: name, value, compiled_label, compiled_value })
     }
 
     fn country(&self, value: &str) -> Result<String, String> {

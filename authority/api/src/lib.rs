@@ -38,6 +38,6 @@ pub use names::{
     CertId, DataCenterId, Generation, Hostname, MachineId, NameError, PolicyKeyVersion, SchemaVersion, SecretName,
     ZoneId,
 };
-pub use place::Place;
+pub use place::Coordinates;
 pub use schema::Schema;
 pub use verify::{Checked, Fingerprint, RecordError, Verifier};

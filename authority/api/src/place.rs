@@ -18,14 +18,14 @@ const FAR_MS: (f64, f64) = (13.4, 0.01726);
 /// A place on the globe, in degrees.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Place {
+pub struct Coordinates {
     /// -90 to 90.
     pub latitude: f64,
     /// -180 to 180.
     pub longitude: f64,
 }
 
-impl Place {
+impl Coordinates {
     /// Is it on the globe?
     pub fn is_valid(self) -> bool {
         self.latitude.abs() <= 90.0 && self.longitude.abs() <= 180.0
@@ -42,8 +42,8 @@ impl Place {
 #[derive(Debug, Clone, Copy)]
 pub struct Point([f64; 3]);
 
-impl From<Place> for Point {
-    fn from(place: Place) -> Self {
+impl From<Coordinates> for Point {
+    fn from(place: Coordinates) -> Self {
         let ((sin_phi, cos_phi), lambda) = (place.latitude.to_radians().sin_cos(), place.longitude.to_radians());
         Self([cos_phi * lambda.cos(), cos_phi * lambda.sin(), sin_phi])
     }
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn distances_and_round_trips_are_those_of_the_globe() {
         let [fra, ams, iad, nrt, syd] = [(50.1, 8.7), (52.4, 4.9), (38.94, -77.46), (35.77, 140.39), (-33.9, 151.2)]
-            .map(|(latitude, longitude)| Place { latitude, longitude });
+            .map(|(latitude, longitude)| Coordinates { latitude, longitude });
         for (from, to, km) in [(fra, syd, 16_500.0), (iad, nrt, 10_870.0), (fra, ams, 365.0), (fra, fra, 0.0)] {
             let found = from.kilometres_to(to);
             assert!((found - km).abs() <= km / 100.0, "{from:?} to {to:?}: {found} km");
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn places_outside_the_globe_are_seen() {
-        let place = |latitude, longitude| Place { latitude, longitude };
+        let place = |latitude, longitude| Coordinates { latitude, longitude };
         assert!(place(-90.0, 180.0).is_valid());
         for wrong in [place(90.1, 0.0), place(0.0, -180.1), place(f64::NAN, 0.0)] {
             assert!(!wrong.is_valid(), "{wrong:?}");

@@ -28,7 +28,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::ca::{CaChange, CaStep};
 pub use self::certs::{
-    BundleMethod, Cert, CertRequest, KeyKind, KeyType, PolicyRef, Secret, Sent, Sni, SniCert, Undo, wrapped_before,
+    BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, Undo,
+    wrapped_before,
 };
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};

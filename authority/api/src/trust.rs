@@ -45,7 +45,7 @@ const PEM_LINE: usize = 64;
 /// State of a [`CaFollower`] that survives a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Known {
+struct TrustState {
     /// The newest record-signing key that was believed, in hexadecimal.
     record_key: String,
     /// The key that enrolment pinned when that one was learned, in hexadecimal; empty for other processes.
@@ -65,7 +65,7 @@ pub struct CaFollower {
     path: PathBuf,
     pinned: Option<RecordVerifyingKey>,
     pin: Option<Box<Pin>>,
-    known: Mutex<Known>,
+    known: Mutex<TrustState>,
 }
 
 impl CaFollower {
@@ -76,7 +76,7 @@ impl CaFollower {
     pub fn new(tls: Arc<Tls>, path: PathBuf) -> Result<Self, String> {
         let wrong = |problem: &dyn ToString| format!("{}: {}", path.display(), problem.to_string());
         let known = match file::read_bounded(&path, TRUST_FILE_BYTES_MAX) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Known::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => TrustState::default(),
             read => {
                 let bytes = read.map_err(|error| wrong(&error))?;
                 let text = std::str::from_utf8(&bytes).map_err(|error| wrong(&error))?;
@@ -251,7 +251,7 @@ impl CaFollower {
         self.remember(|known| (known.record_key, known.pinned) = (record_key, pinned))
     }
 
-    fn remember(&self, change: impl FnOnce(&mut Known)) -> Result<(), String> {
+    fn remember(&self, change: impl FnOnce(&mut TrustState)) -> Result<(), String> {
         let mut known = self.known.lock();
         let mut next = known.clone();
         change(&mut next);

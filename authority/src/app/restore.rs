@@ -26,7 +26,7 @@ use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
 use self::acts::Acts;
-pub use self::acts::Lost;
+pub use self::acts::LostChange;
 use self::machines::{Missing, is_new, is_new_key};
 use crate::app::App;
 use crate::app::reload::reload_and_log;
@@ -63,7 +63,7 @@ pub struct StoreTaken {
     /// Records that the backup lacked and that were written again.
     pub written_back: WrittenBack,
     /// Changes after the backup that must be repeated by hand, the oldest first; at most 1,000.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostChange>,
     /// Number of all lost changes.
     pub lost_count: usize,
 }

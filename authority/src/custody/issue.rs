@@ -13,7 +13,7 @@ pub const CERTIFICATE_DAYS_MAX: u32 = 397;
 /// The requested certificate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Wanted {
+pub struct CertificateSpec {
     /// Role of the holder.
     pub role: Role,
     /// Its name in the cluster.
@@ -38,7 +38,7 @@ pub fn issue(
     audit: &Audit,
     opener: Opener<'_>,
     actor: &str,
-    wanted: &Wanted,
+    wanted: &CertificateSpec,
     env: &Env,
 ) -> Result<(CertificateAuthority, Issued), String> {
     check(wanted)?;
@@ -50,7 +50,7 @@ pub fn issue(
     Ok((ca, issued))
 }
 
-fn check(wanted: &Wanted) -> Result<(), String> {
+fn check(wanted: &CertificateSpec) -> Result<(), String> {
     if wanted.role == Role::Edge {
         return Err("edge machines enrol: `cinnabar machine token` makes what they need".to_owned());
     }
@@ -68,7 +68,7 @@ pub fn issue_by(
     ca: &CertificateAuthority,
     audit: &Audit,
     actor: &str,
-    wanted: &Wanted,
+    wanted: &CertificateSpec,
     env: &Env,
 ) -> Result<Issued, String> {
     check(wanted)?;

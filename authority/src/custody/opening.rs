@@ -12,14 +12,14 @@ use super::Opener;
 /// Passphrase or key that opens a sealed key.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum With {
+pub enum Credential {
     /// A passphrase.
-    Passphrase(Hidden),
+    Passphrase(EncodedSecret),
     /// The text of an operator's secret key.
-    OperatorKey(Hidden),
+    OperatorKey(EncodedSecret),
 }
 
-impl With {
+impl Credential {
     /// Calls `use_opener` with the passphrase or key.
     ///
     /// # Errors
@@ -36,15 +36,15 @@ impl With {
 }
 
 /// A passphrase or a private key in a message; wiped when it is dropped.
-pub struct Hidden(Zeroizing<String>);
+pub struct EncodedSecret(Zeroizing<String>);
 
-impl Serialize for Hidden {
+impl Serialize for EncodedSecret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&Zeroizing::new(Base64::encode_string(self.0.as_bytes())))
     }
 }
 
-impl<'de> Deserialize<'de> for Hidden {
+impl<'de> Deserialize<'de> for EncodedSecret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let encoded = <&str>::deserialize(deserializer)?;
         let text = Base64::decode_vec(encoded).map(Zeroizing::new).map_err(de::Error::custom)?;
@@ -52,7 +52,7 @@ impl<'de> Deserialize<'de> for Hidden {
     }
 }
 
-impl Hidden {
+impl EncodedSecret {
     /// The text as secret bytes.
     pub fn to_secret(&self) -> SecretBytes {
         SecretBytes::new(self.0.as_bytes().to_vec())
@@ -69,8 +69,8 @@ impl Hidden {
     }
 }
 
-impl std::fmt::Debug for Hidden {
+impl std::fmt::Debug for EncodedSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Hidden(redacted)")
+        f.write_str("EncodedSecret(redacted)")
     }
 }

@@ -39,7 +39,7 @@ fn to(keys: &[&OperatorSecretKey]) -> Vec<Recipient<'static>> {
 }
 
 /// Makes a system with one operator each for CA, records and system keys.
-fn init(folder: &Path, keys: &[OperatorSecretKey; 3]) -> Result<Fresh, CustodyError> {
+fn init(folder: &Path, keys: &[OperatorSecretKey; 3]) -> Result<NewCustody, CustodyError> {
     let [ca, records, system] = keys.each_ref().map(|key| to(&[key]));
     let new = NewSystem {
         cluster: &"prod".parse().unwrap(),
@@ -53,7 +53,7 @@ fn init(folder: &Path, keys: &[OperatorSecretKey; 3]) -> Result<Fresh, CustodyEr
 }
 
 /// A folder with a system of three operators, and its path.
-fn made() -> (tempfile::TempDir, PathBuf, [OperatorSecretKey; 3], Fresh) {
+fn made() -> (tempfile::TempDir, PathBuf, [OperatorSecretKey; 3], NewCustody) {
     let outer = tempfile::tempdir().unwrap();
     let folder = outer.path().join("custody");
     let keys = std::array::from_fn(|_| operator());
@@ -362,7 +362,8 @@ async fn a_new_generation_opens_with_every_passphrase_of_the_last_one_and_needs_
         records: &to(&[&key]),
         system: &[first, second, Recipient::Operator(key.public_key())],
     };
-    let Fresh { custody, records, .. } = Custody::init(&outer.path().join("c"), &new, &SystemRng, clock()).unwrap();
+    let NewCustody { custody, records, .. } =
+        Custody::init(&outer.path().join("c"), &new, &SystemRng, clock()).unwrap();
     let add = || custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &SystemRng);
     let known = |refused| match refused {
         Err(CustodyError::Passphrases { wanted: 2, known, .. }) => known,

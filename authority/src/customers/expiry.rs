@@ -13,7 +13,7 @@ use crate::records::directory::{CertInfo, Directory};
 
 /// Number of certificates that their owners must renew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Ending {
+pub struct ExpiryCounts {
     /// Certificates that expire soon.
     #[serde(rename = "certificates_expiring")]
     pub near: usize,
@@ -22,7 +22,7 @@ pub struct Ending {
     pub expired: usize,
 }
 
-impl Ending {
+impl ExpiryCounts {
     /// A sentence for operators, if there is anything to report. It names no customer.
     pub fn line(&self) -> Option<String> {
         let Self { near, expired } = self;
@@ -52,8 +52,8 @@ pub fn ends_by(directory: &Directory, info: &CertInfo, at_s: u64) -> bool {
 }
 
 /// Counts the certificates of all zones.
-pub fn count(directory: &Directory, now_s: u64) -> Ending {
-    let mut ending = Ending::default();
+pub fn count(directory: &Directory, now_s: u64) -> ExpiryCounts {
+    let mut ending = ExpiryCounts::default();
     for info in directory.certs().values().filter(|info| is_due(directory, info, now_s)) {
         let count = if info.candidate.not_after_s < now_s { &mut ending.expired } else { &mut ending.near };
         *count += 1;

@@ -1,7 +1,7 @@
 //! Tokens: the credentials of customers and of machines that enrol.
 //!
-//! Flow: [`mint`] creates a text, which is handed out once, and the record with its digest; [`Presented::parse`] reads
-//! a text that was sent, [`Presented::record`] finds its record.
+//! Flow: [`mint`] creates a text, which is handed out once, and the record with its digest; [`PresentedToken::parse`] reads
+//! a text that was sent, [`PresentedToken::record`] finds its record.
 //! Invariant: the text is never stored; a text has exactly one spelling and contains 256 random bits; digests are
 //! compared in constant time; the holder's permissions are in the record.
 //!
@@ -190,12 +190,12 @@ pub fn lost_its_maker_for_good(directory: &Directory, token: &Token, now_ms: u64
 
 /// A token that somebody sent: its id and digest, without its secret.
 #[derive(Clone)]
-pub struct Presented {
+pub struct PresentedToken {
     id: CertId,
     digest: [u8; 32],
 }
 
-impl Presented {
+impl PresentedToken {
     /// Reads a text.
     ///
     /// # Errors
@@ -260,7 +260,7 @@ impl Presented {
     /// The zone whose keys its holder may change.
     ///
     /// # Errors
-    /// As [`Presented::record`]; `forbidden` for a machine's token.
+    /// As [`PresentedToken::record`]; `forbidden` for a machine's token.
     pub fn zone(&self, directory: &Directory, now_ms: u64) -> Result<ZoneId, Problem> {
         match &self.record(directory, now_ms)?.scope {
             TokenScope::Zone(zone) => Ok(zone.clone()),
@@ -274,7 +274,7 @@ impl Presented {
     /// The machine that its holder may enrol.
     ///
     /// # Errors
-    /// As [`Presented::record`]; `forbidden` for a zone's token.
+    /// As [`PresentedToken::record`]; `forbidden` for a zone's token.
     pub fn machine(&self, directory: &Directory, now_ms: u64) -> Result<MachineId, Problem> {
         match &self.record(directory, now_ms)?.scope {
             TokenScope::Machine(machine) | TokenScope::NewMachine(machine) => Ok(machine.clone()),
@@ -284,7 +284,7 @@ impl Presented {
     }
 }
 
-impl fmt::Debug for Presented {
+impl fmt::Debug for PresentedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Presented({})", self.id)
     }
@@ -354,7 +354,7 @@ mod tests {
         let [(one, first), (_, second)] = [minted(zone_scope(), 0), minted(zone_scope(), 0)];
         assert_eq!(one.expose().len(), TEXT_BYTES);
         assert!(!format!("{one:?}").contains(&one.expose()[4..]));
-        let presented = Presented::parse(one.expose()).unwrap();
+        let presented = PresentedToken::parse(one.expose()).unwrap();
         assert!(presented.is(&first) && !presented.is(&second));
         // The digest under another id is not enough.
         assert!(!presented.is(&Token { id: second.id.clone(), ..first.clone() }));
@@ -369,7 +369,7 @@ mod tests {
         let [(one, first), (two, _)] = [minted(zone_scope(), 0), minted(zone_scope(), 0)];
         let mut guess = format!("{}{}", &one.expose()[..SECRET_AT], &two.expose()[SECRET_AT..CHECKSUM_AT - 1]);
         guess.push_str(&format!("_{:08x}", crc32c::crc32c(guess.as_bytes())));
-        let presented = Presented::parse(&guess).unwrap();
+        let presented = PresentedToken::parse(&guess).unwrap();
         assert_eq!(*presented.id(), first.id);
         assert_eq!(presented.record(&directory_with(&[&first]), NOW).unwrap_err().code(), Code::Unauthenticated);
     }
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn a_token_ends_after_its_last_moment() {
         let (text, token) = minted(machine_scope(), NOW + ENROLMENT_MS);
-        let (presented, directory) = (Presented::parse(text.expose()).unwrap(), directory_with(&[&token]));
+        let (presented, directory) = (PresentedToken::parse(text.expose()).unwrap(), directory_with(&[&token]));
         assert!(presented.record(&directory, NOW + ENROLMENT_MS).is_ok());
         let late = presented.record(&directory, NOW + ENROLMENT_MS + 1).unwrap_err();
         assert_eq!((late.code(), late.detail()), (Code::Unauthenticated, "The token has expired."));
@@ -387,7 +387,8 @@ mod tests {
     fn a_zones_token_enrols_nothing_and_a_machines_token_opens_no_zone() {
         let [(zone_text, zone), (machine_text, machine)] = [minted(zone_scope(), 0), minted(machine_scope(), 0)];
         let directory = directory_with(&[&zone, &machine]);
-        let [of_zone, of_machine] = [&zone_text, &machine_text].map(|text| Presented::parse(text.expose()).unwrap());
+        let [of_zone, of_machine] =
+            [&zone_text, &machine_text].map(|text| PresentedToken::parse(text.expose()).unwrap());
         assert_eq!(of_zone.machine(&directory, NOW).unwrap_err().code(), Code::Forbidden);
         assert_eq!(of_machine.zone(&directory, NOW).unwrap_err().code(), Code::Forbidden);
         assert_eq!(of_machine.machine(&directory, NOW).unwrap().as_str(), "fra-1");
@@ -400,13 +401,13 @@ mod tests {
         for at in 0..text.len() {
             let mut changed = text.as_bytes().to_vec();
             changed[at] = if changed[at] == b'0' { b'1' } else { b'0' };
-            assert!(Presented::parse(std::str::from_utf8(&changed).unwrap()).is_err(), "changed at {at}");
-            assert!(Presented::parse(&text[..at]).is_err(), "cut at {at}");
+            assert!(PresentedToken::parse(std::str::from_utf8(&changed).unwrap()).is_err(), "changed at {at}");
+            assert!(PresentedToken::parse(&text[..at]).is_err(), "cut at {at}");
         }
-        assert_eq!(Presented::parse(&text.to_uppercase()).unwrap_err(), TokenError::Form);
-        assert_eq!(Presented::parse(&format!("{text} ")).unwrap_err(), TokenError::Form);
+        assert_eq!(PresentedToken::parse(&text.to_uppercase()).unwrap_err(), TokenError::Form);
+        assert_eq!(PresentedToken::parse(&format!("{text} ")).unwrap_err(), TokenError::Form);
         let mistyped = format!("{}{}", &text[..TEXT_BYTES - 1], if text.ends_with('0') { '1' } else { '0' });
-        assert_eq!(Presented::parse(&mistyped).unwrap_err(), TokenError::Checksum);
+        assert_eq!(PresentedToken::parse(&mistyped).unwrap_err(), TokenError::Checksum);
     }
 
     #[test]
@@ -417,13 +418,13 @@ mod tests {
         let text = pins.enrolment_text(&"fra-1".parse().unwrap(), &secret);
         let read = EnrolmentToken::parse(text.expose()).unwrap();
         assert_eq!((read.machine.as_str(), read.ca_sha256, read.record_key), ("fra-1", [9; 32], record_key));
-        assert!(Presented::parse(&read.secret).unwrap().is(&token));
+        assert!(PresentedToken::parse(&read.secret).unwrap().is(&token));
     }
 
     proptest! {
         #[test]
         fn parsing_is_total(text in "(cin_)?\\PC*") {
-            prop_assert!(Presented::parse(&text).is_err());
+            prop_assert!(PresentedToken::parse(&text).is_err());
         }
     }
 }

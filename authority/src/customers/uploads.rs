@@ -86,7 +86,7 @@ impl Placement {
 
 /// Access to the key before a change.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Before {
+pub struct PreviousAccess {
     /// Data centres with a machine that could open the key.
     pub could_open: Vec<DataCenterId>,
     /// Explanation for the customer.
@@ -106,7 +106,7 @@ pub struct Deleted {
     /// The log entry.
     pub index: u64,
     /// The data centres that could open the key.
-    pub before: Before,
+    pub before: PreviousAccess,
 }
 
 /// Stores, replaces and deletes certificates and other secrets.
@@ -178,11 +178,11 @@ impl Uploads {
         Ok(decision)
     }
 
-    fn before(&self, policy: &PolicyRef) -> Before {
+    fn before(&self, policy: &PolicyRef) -> PreviousAccess {
         let info = self.publisher.directory().read().policy(policy).cloned();
         let compiled = info.and_then(|info| info.record.policy().ok());
         let could_open = compiled.map(|compiled| self.policies.could_open(&compiled)).unwrap_or_default();
-        Before { could_open, note: NOTE }
+        PreviousAccess { could_open, note: NOTE }
     }
 }
 

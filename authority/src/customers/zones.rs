@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens as texts;
-use crate::customers::tokens::Presented;
+use crate::customers::tokens::PresentedToken;
 use crate::input::fields::SecretText;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
@@ -110,7 +110,7 @@ pub struct Holder {
 
 /// The caller that a token identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Shown {
+pub enum TokenOwner {
     /// A zone's program.
     Zone(Holder),
     /// An operator's program: the operator who created the token, its public id and its name.
@@ -245,8 +245,8 @@ impl Zones {
     }
 
     /// The caller that this text identifies; none if it is not a token, or a machine's, revoked or expired.
-    pub fn authenticate(&self, text: &str) -> Option<Shown> {
-        let presented = Presented::parse(text).ok()?;
+    pub fn authenticate(&self, text: &str) -> Option<TokenOwner> {
+        let presented = PresentedToken::parse(text).ok()?;
         let directory = self.publisher.directory().read();
         let token = presented.record(&directory, self.env.clock.unix_ms()).ok()?;
         match &token.scope {
@@ -254,10 +254,10 @@ impl Zones {
             // The token's name is free text, so the responsible operator comes first.
             TokenScope::Operator => {
                 let maker = directory.maker(&token.id).map_or("?", |maker| maker.operator.as_str());
-                Some(Shown::Operator(format!("{maker} by token {} ({})", token.id, token.name)))
+                Some(TokenOwner::Operator(format!("{maker} by token {} ({})", token.id, token.name)))
             }
             TokenScope::Zone(zone) => directory.zones().contains_key(zone).then(|| {
-                Shown::Zone(Holder { zone: zone.clone(), token: token.id.clone(), expires_ms: token.expires_ms })
+                TokenOwner::Zone(Holder { zone: zone.clone(), token: token.id.clone(), expires_ms: token.expires_ms })
             }),
         }
     }

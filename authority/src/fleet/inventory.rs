@@ -7,7 +7,7 @@ mod regions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cinnabar_authority_api::Place;
+use cinnabar_authority_api::Coordinates;
 use cinnabar_authority_api::names::{DataCenterId, MachineId};
 use cinnabar_authority_api::report::is_address;
 use cinnabar_authority_api::schema::{CLUSTER, COUNTRY, DATA_CENTER, Facts, Label, Schema};
@@ -52,7 +52,7 @@ pub struct DataCenter {
     /// ISO 3166-1 alpha-2.
     pub country: String,
     /// Its coordinates; estimates of latency need them.
-    pub place: Option<Place>,
+    pub place: Option<Coordinates>,
     /// Last day for which the membership in a set was reviewed, by `set.member`. There is an alarm after that day.
     pub reviewed_until: BTreeMap<String, Date>,
     /// Nodes of the store that its new machines use as upstreams before any voter, `host:port`.
@@ -95,7 +95,7 @@ pub struct FileCenter {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    place: Option<Place>,
+    place: Option<Coordinates>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<String, Value>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -273,14 +273,14 @@ impl Quantiles {
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_authority_api::Place;
+    use cinnabar_authority_api::Coordinates;
 
     use super::*;
 
     #[test]
     fn a_measured_round_trip_takes_the_place_of_the_estimate() {
         let [fra, ams, syd] = [(50.1, 8.7), (52.4, 4.9), (-33.9, 151.2)]
-            .map(|(latitude, longitude)| Point::from(Place { latitude, longitude }));
+            .map(|(latitude, longitude)| Point::from(Coordinates { latitude, longitude }));
         let ids = ["ams", "syd"].map(|id| id.parse::<DataCenterId>().unwrap());
         let holding = [(&ids[0], Some(ams)), (&ids[1], Some(syd))];
         let row = |ms: f64| HashMap::from([(ids[1].clone(), ms)]);

@@ -19,7 +19,7 @@ use cinnabar_daemon::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::shared::{Said, Sharing};
+pub use self::shared::{SharedReport, Sharing};
 use crate::fleet::preview::RoundTrips;
 use crate::limits::MACHINES_MAX;
 use crate::problem::{Code, Problem};
@@ -54,7 +54,7 @@ pub struct Reported {
 
 /// A machine's last report about the system's generations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heard {
+pub struct GenerationReport {
     /// Newest generation of which it has a key; 0 for none.
     pub generation: u32,
     /// Newest generation with which it has opened all its policy keys, using no other; 0 for none.
@@ -65,17 +65,17 @@ pub struct Heard {
 
 /// All machines' last reports about the system's generations.
 #[derive(Debug, Clone, Default)]
-pub struct Hearing {
+pub struct GenerationReports {
     /// Machines that reported to this process.
-    pub machines: HashMap<MachineId, Heard>,
+    pub machines: HashMap<MachineId, GenerationReport>,
     /// Machines that recently reported to other processes of the authority.
-    pub elsewhere: HashMap<MachineId, Said>,
+    pub elsewhere: HashMap<MachineId, SharedReport>,
     /// Time for which this process has received reports.
     pub since: Duration,
 }
 
 #[derive(Default)]
-struct Held {
+struct MachineEntry {
     reported: Option<(Reported, Instant)>,
     address_at: Option<Instant>,
     /// Time at which the machine may again be issued a full burst.
@@ -89,8 +89,8 @@ struct Sample {
 }
 
 /// Recent reports of machines to other processes of the authority.
-struct Elsewhere {
-    said: HashMap<MachineId, Said>,
+struct RemoteReports {
+    said: HashMap<MachineId, SharedReport>,
     /// The machines' data centres.
     centers: HashSet<DataCenterId>,
     read_at: Instant,
@@ -98,11 +98,11 @@ struct Elsewhere {
 
 #[derive(Default)]
 struct Inner {
-    machines: HashMap<MachineId, Held>,
+    machines: HashMap<MachineId, MachineEntry>,
     pairs: HashMap<(DataCenterId, DataCenterId), Vec<Sample>>,
     /// Time of the newest report from each data centre.
     heard: HashMap<DataCenterId, Instant>,
-    elsewhere: Option<Elsewhere>,
+    elsewhere: Option<RemoteReports>,
     published: Option<Instant>,
 }
 
@@ -222,37 +222,38 @@ impl Reports {
     }
 
     /// All machines' last reports about the system's generations.
-    pub fn hearing(&self) -> Hearing {
+    pub fn hearing(&self) -> GenerationReports {
         let (now, inner) = (self.clock.now(), self.inner.lock());
         let heard = inner.machines.iter().filter_map(|(machine, held)| {
             let (Reported { report, .. }, at) = held.reported.as_ref()?;
             let (generation, proven) = (report.generation(), report.proven_generation());
-            Some((machine.clone(), Heard { generation, proven, ago: now.duration_since(*at) }))
+            Some((machine.clone(), GenerationReport { generation, proven, ago: now.duration_since(*at) }))
         });
         let elsewhere = inner.elsewhere(now).map(|elsewhere| elsewhere.said.clone()).unwrap_or_default();
-        Hearing { machines: heard.collect(), elsewhere, since: now.duration_since(self.started) }
+        GenerationReports { machines: heard.collect(), elsewhere, since: now.duration_since(self.started) }
     }
 
     /// Reports to this process within [`SILENT_MS`], in the order of the machines' ids.
-    pub fn lately(&self) -> Vec<Said> {
+    pub fn lately(&self) -> Vec<SharedReport> {
         let (now, inner) = (self.clock.now(), self.inner.lock());
         let lately = inner.machines.iter().filter_map(|(machine, held)| {
             let (Reported { report, .. }, at) = held.reported.as_ref()?;
             let is_new = now.duration_since(*at) < Duration::from_millis(SILENT_MS);
             let (generation, proven) = (report.generation(), report.proven_generation());
-            let said = || Said { machine: machine.clone(), generation, proven, record_format: report.record_format() };
+            let said =
+                || SharedReport { machine: machine.clone(), generation, proven, record_format: report.record_format() };
             is_new.then(said)
         });
-        let mut lately: Vec<Said> = lately.collect();
+        let mut lately: Vec<SharedReport> = lately.collect();
         lately.sort_unstable_by(|one, other| one.machine.cmp(&other.machine));
         lately
     }
 
     /// Replaces the known reports to other processes of the authority with these. `centers` are the machines' data
     /// centres.
-    pub fn hear_elsewhere(&self, said: HashMap<MachineId, Said>, centers: HashSet<DataCenterId>) {
+    pub fn hear_elsewhere(&self, said: HashMap<MachineId, SharedReport>, centers: HashSet<DataCenterId>) {
         let read_at = self.clock.now();
-        self.inner.lock().elsewhere = Some(Elsewhere { said, centers, read_at });
+        self.inner.lock().elsewhere = Some(RemoteReports { said, centers, read_at });
     }
 
     /// The newest format of records that a machine can read: the first, unless it has reported a newer one to any
@@ -299,15 +300,15 @@ impl Reports {
 
 impl Inner {
     /// The reports to other processes; none if they were read more than a minute ago.
-    fn elsewhere(&self, now: Instant) -> Option<&Elsewhere> {
+    fn elsewhere(&self, now: Instant) -> Option<&RemoteReports> {
         self.elsewhere.as_ref().filter(|read| now.duration_since(read.read_at) < Duration::from_millis(SILENT_MS))
     }
 
-    fn said_elsewhere(&self, machine: &MachineId, now: Instant) -> Option<&Said> {
+    fn said_elsewhere(&self, machine: &MachineId, now: Instant) -> Option<&SharedReport> {
         self.elsewhere(now)?.said.get(machine)
     }
 
-    fn held(&mut self, machine: &MachineId) -> Result<&mut Held, Problem> {
+    fn held(&mut self, machine: &MachineId) -> Result<&mut MachineEntry, Problem> {
         // Callers are machines of the inventory, which has the same limit.
         if self.machines.len() >= MACHINES_MAX && !self.machines.contains_key(machine) {
             return Err(too_often("Machines report"));
@@ -424,7 +425,7 @@ mod tests {
         let machine = id("fra-1");
         let new = proto::ReportRequest { record_format: 3, ..Default::default() };
         reports.take(&machine, &dc("fra"), new.try_into().unwrap(), |_| true).unwrap();
-        let said = Said { machine: machine.clone(), generation: 1, proven: 1, record_format: 2 };
+        let said = SharedReport { machine: machine.clone(), generation: 1, proven: 1, record_format: 2 };
         reports.hear_elsewhere([(machine.clone(), said)].into(), [dc("fra")].into());
         assert_eq!(reports.record_format(&machine), 2);
         tokio::time::advance(Duration::from_millis(SILENT_MS)).await;

@@ -40,7 +40,7 @@ pub struct Checked {
     /// SHA-256 of the leaf's SubjectPublicKeyInfo.
     pub spki_sha256: [u8; 32],
     /// The fields of the leaf that are shown.
-    pub leaf: Described,
+    pub leaf: LeafSummary,
     /// The private key as PKCS #8 (RFC 5208, version 1) DER, regardless of the format that was sent; none if no key was
     /// sent.
     pub private_key_pkcs8: Option<SecretBytes>,
@@ -65,7 +65,7 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
         hostnames,
         key_type,
         spki_sha256: sha256(leaf.public_key().raw),
-        leaf: Described { not_before_s, not_after_s, issuer: chain::issuer(leaf), signature_algorithm },
+        leaf: LeafSummary { not_before_s, not_after_s, issuer: chain::issuer(leaf), signature_algorithm },
         private_key_pkcs8,
         chain: blocks,
     })
@@ -73,7 +73,7 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
 
 /// The fields of a certificate that are shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Described {
+pub struct LeafSummary {
     /// First second of the leaf's validity, since 1970.
     pub not_before_s: u64,
     /// Last second of the leaf's validity, since 1970.
@@ -88,7 +88,7 @@ pub struct Described {
 ///
 /// # Errors
 /// [`CertificateError`] if the bytes are not a certificate.
-pub fn describe(leaf: &[u8]) -> Result<Described, CertificateError> {
+pub fn describe(leaf: &[u8]) -> Result<LeafSummary, CertificateError> {
     let blocks = [leaf.to_vec()];
     chain::describe(&chain::parse(&blocks)?[0])
 }

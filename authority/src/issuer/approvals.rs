@@ -76,7 +76,7 @@ impl fmt::Display for Approval {
 }
 
 /// One operator's approval.
-struct Given {
+struct OperatorApproval {
     what: Approval,
     by: Fingerprint,
     at: Instant,
@@ -92,7 +92,7 @@ pub struct Approvals {
     hours: Hours,
     /// The folder with the keys, if it was restored from a backup and too few operators have approved that.
     restored: Mutex<Option<PathBuf>>,
-    given: Mutex<Vec<Given>>,
+    given: Mutex<Vec<OperatorApproval>>,
 }
 
 impl Approvals {
@@ -155,7 +155,7 @@ impl Approvals {
     pub fn give(&self, what: Approval, by: Fingerprint, now: Instant) {
         let mut given = self.given.lock();
         given.retain(|one| (one.what, one.by) != (what, by));
-        given.push(Given { what, by, at: now });
+        given.push(OperatorApproval { what, by, at: now });
         if given.len() > APPROVALS_MAX {
             given.remove(0);
         }
@@ -249,7 +249,7 @@ impl Approvals {
     /// Operators who have approved an act.
     fn by(&self, what: Approval, now: Instant) -> BTreeSet<Fingerprint> {
         let given = self.given.lock();
-        let counts = |one: &&Given| {
+        let counts = |one: &&OperatorApproval| {
             let is_for_once = matches!(what, Approval::Unseal | Approval::Recipients | Approval::Ca);
             one.what == what && (!is_for_once || now.duration_since(one.at) < UNSEAL_APPROVED_MAX)
         };

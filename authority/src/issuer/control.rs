@@ -21,11 +21,11 @@ use zeroize::Zeroizing;
 
 use crate::audit::{Audit, Entry};
 use crate::custody::issue::{self, issue};
-use crate::custody::opening::{Hidden, With};
+use crate::custody::opening::{Credential, EncodedSecret};
 use crate::custody::{Custody, Opener};
 use crate::issuer::approvals::{Approval, Approvals};
 use crate::issuer::calls::State;
-use crate::issuer::recipients::{Wanted, Which, change};
+use crate::issuer::recipients::{KeySelection, NewRecipients, change};
 use crate::issuer::remote::Remote;
 use crate::problem::Problem;
 
@@ -45,7 +45,7 @@ pub enum Request {
     /// Unseal the system secret keys for a limited time.
     Unseal {
         /// Passphrase or operator's key that opens them.
-        with: With,
+        with: Credential,
         /// Time in seconds.
         seconds: u64,
         /// The only generation to unseal; none for all.
@@ -56,23 +56,23 @@ pub enum Request {
     /// Approve an act that no single operator may perform.
     Approve {
         /// The operator's key.
-        with: With,
+        with: Credential,
         /// The act.
         what: Approval,
     },
     /// Seal keys to other recipients.
     Recipients {
         /// Passphrase or operator's key that opens them.
-        with: With,
+        with: Credential,
         /// The keys and their new recipients.
-        wanted: Wanted,
+        wanted: NewRecipients,
     },
     /// Issue a certificate with a new key.
     Issue {
         /// The passphrase that the CA's key is sealed to.
-        passphrase: Hidden,
+        passphrase: EncodedSecret,
         /// The requested certificate.
-        wanted: issue::Wanted,
+        wanted: issue::CertificateSpec,
     },
 }
 
@@ -112,7 +112,7 @@ pub struct IssuedPem {
     /// The certificate.
     pub certificate: String,
     /// Its private key.
-    pub key: Hidden,
+    pub key: EncodedSecret,
     /// The CA's certificate.
     pub ca: String,
 }
@@ -205,7 +205,7 @@ impl Control {
             let refused = "the keys are in the issuer's folder: name that one, or the one above both, with --dir";
             match &request {
                 Request::Status => return Ok(None),
-                Request::Recipients { wanted, .. } if wanted.which == Which::Records => {}
+                Request::Recipients { wanted, .. } if wanted.which == KeySelection::Records => {}
                 _ => return Err(refused.to_owned()),
             }
         }
@@ -227,7 +227,7 @@ impl Control {
                     let secret = passphrase.to_secret();
                     let opener = Opener::Passphrase(&secret);
                     let (ca, mut issued) = issue(&custody, &audit, opener, &actor, &wanted, &env)?;
-                    let key = Hidden::new(std::mem::take(&mut issued.key_pem));
+                    let key = EncodedSecret::new(std::mem::take(&mut issued.key_pem));
                     let ca = ca.certificate_pem().to_owned();
                     Ok(Some(IssuedPem { certificate: issued.certificate_pem.clone(), key, ca }))
                 }
@@ -235,7 +235,7 @@ impl Control {
                     approve(&custody, &approvals, &with, what, &*env.clock, &tell).map(|()| None)
                 }
                 Request::Recipients { with, wanted } => {
-                    let is_system = wanted.which == Which::System;
+                    let is_system = wanted.which == KeySelection::System;
                     if is_system {
                         approvals.check_recipients(&custody, env.clock.now()).map_err(|problem| told(&problem))?;
                     }
@@ -285,16 +285,16 @@ impl Control {
 }
 
 /// Writes a line to the audit log: the act and its details.
-type Tell<'a> = dyn Fn(&'static str, &[(&'static str, &str)]) -> Result<(), String> + 'a;
+type AuditWriter<'a> = dyn Fn(&'static str, &[(&'static str, &str)]) -> Result<(), String> + 'a;
 
 /// Accepts an operator's approval, after writing it to the audit log.
 fn approve(
     custody: &Custody,
     approvals: &Approvals,
-    with: &With,
+    with: &Credential,
     what: Approval,
     clock: &dyn Clock,
-    tell: &Tell<'_>,
+    tell: &AuditWriter<'_>,
 ) -> Result<(), String> {
     with.open(|opener| {
         let by = approvals.person(custody, what, opener)?;
@@ -314,10 +314,10 @@ fn told(problem: &Problem) -> String {
 fn unseal(
     custody: &Custody,
     approvals: &Approvals,
-    with: &With,
+    with: &Credential,
     (only, seconds): (Option<Generation>, u64),
     clock: &dyn Clock,
-    tell: &Tell<'_>,
+    tell: &AuditWriter<'_>,
 ) -> Result<(), String> {
     let (time, is_approved) =
         approvals.unsealing(custody, Duration::from_secs(seconds), clock).map_err(|problem| told(&problem))?;
@@ -444,7 +444,8 @@ mod tests {
         text.push_str("\"\\\n");
         (0..60).for_each(|_| text.extend(inverted.iter().map(|byte| char::from(!byte))));
         assert!(is_in_memory(&inverted), "the search finds what is there");
-        let request = Request::Unseal { with: With::OperatorKey(Hidden::new(text)), seconds: 60, generation: None };
+        let request =
+            Request::Unseal { with: Credential::OperatorKey(EncodedSecret::new(text)), seconds: 60, generation: None };
         let answer = ask(folder.path(), &request).await.unwrap();
         drop(request);
         assert!(!answer.error.is_empty(), "it is no operator's key");

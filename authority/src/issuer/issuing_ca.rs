@@ -20,13 +20,13 @@ use crate::problem::{Code, Problem, internal};
 pub struct IssuingCa {
     custody: Option<Arc<Custody>>,
     pub(super) env: Env,
-    current: ArcSwap<Issuing>,
+    current: ArcSwap<ActiveCa>,
     /// Held while the next CA's files change.
     changing: Mutex<()>,
 }
 
 /// CA that issues, with the files that its certificates need.
-pub(super) struct Issuing {
+pub(super) struct ActiveCa {
     /// The CA.
     pub ca: Arc<CertificateAuthority>,
     /// Its link to the previous CA, PEM; empty for the first CA.
@@ -35,7 +35,7 @@ pub(super) struct Issuing {
     pub last: Option<String>,
 }
 
-impl Issuing {
+impl ActiveCa {
     /// A certificate followed by its chain, PEM.
     pub fn chain(&self, certificate_pem: String) -> String {
         certificate_pem + &self.link
@@ -45,7 +45,7 @@ impl Issuing {
 impl IssuingCa {
     /// Issues with this CA permanently.
     pub fn fixed(ca: Arc<CertificateAuthority>, env: Env) -> Self {
-        let current = ArcSwap::from_pointee(Issuing { ca, link: String::new(), last: None });
+        let current = ArcSwap::from_pointee(ActiveCa { ca, link: String::new(), last: None });
         Self { custody: None, env, current, changing: Mutex::default() }
     }
 
@@ -55,12 +55,12 @@ impl IssuingCa {
             tracing::error!(%error, "certificates of the CA before this one are not renewed");
             (None, None)
         });
-        let current = ArcSwap::from_pointee(Issuing { ca, link: link.unwrap_or_default(), last });
+        let current = ArcSwap::from_pointee(ActiveCa { ca, link: link.unwrap_or_default(), last });
         Self { custody: Some(custody), env, current, changing: Mutex::default() }
     }
 
     /// The CA that issues now, with the files that its certificates need.
-    pub(super) fn current(&self) -> Arc<Issuing> {
+    pub(super) fn current(&self) -> Arc<ActiveCa> {
         self.current.load_full()
     }
 
@@ -116,7 +116,7 @@ impl IssuingCa {
         if current.ca.certificate_pem() == certificate_pem {
             self.with_custody(Custody::forget_last_ca).await?;
             let (ca, link) = (current.ca.clone(), current.link.clone());
-            self.current.store(Arc::new(Issuing { ca, link, last: None }));
+            self.current.store(Arc::new(ActiveCa { ca, link, last: None }));
             return Ok(());
         }
         let used = self.with_custody(move |custody| {
@@ -124,7 +124,7 @@ impl IssuingCa {
             Ok((ca, custody.ca_before()?))
         });
         let (ca, (link, last)) = used.await?;
-        self.current.store(Arc::new(Issuing { ca: Arc::new(ca), link: link.unwrap_or_default(), last }));
+        self.current.store(Arc::new(ActiveCa { ca: Arc::new(ca), link: link.unwrap_or_default(), last }));
         tracing::info!("the new CA issues certificates from now on; the key of the old one was destroyed");
         Ok(())
     }

@@ -26,13 +26,13 @@ use crate::records::publisher::Publisher;
 /// Location of the system secret keys.
 pub enum Keys {
     /// In this process.
-    Here(Local),
+    Here(LocalKeys),
     /// In the issuer's process.
     Elsewhere(Arc<Remote>),
 }
 
 /// The system secret keys of this process.
-pub struct Local {
+pub struct LocalKeys {
     /// Has the keys while they are unsealed.
     pub custody: Arc<Custody>,
     /// Randomness.
@@ -191,7 +191,7 @@ impl fmt::Display for State {
     }
 }
 
-impl Local {
+impl LocalKeys {
     /// State of the keys. Reads the folder.
     pub fn state(&self) -> State {
         State::of(&self.custody)

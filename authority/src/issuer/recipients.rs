@@ -7,14 +7,14 @@ use cinnabar_daemon::Env;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AUDIT_FILE, Audit, Entry};
-use crate::custody::opening::{Hidden, With};
+use crate::custody::opening::{Credential, EncodedSecret};
 use crate::custody::{Custody, Secret};
 use crate::issuer::approvals::check_stopped;
 
 /// Selection of sealed keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub enum Which {
+pub enum KeySelection {
     /// The key of the cluster's CA.
     Ca,
     /// The key that signs records.
@@ -26,13 +26,13 @@ pub enum Which {
 /// New recipients of keys, which replace all present ones.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Wanted {
+pub struct NewRecipients {
     /// The keys.
-    pub which: Which,
+    pub which: KeySelection,
     /// Texts of operators' public keys.
     pub operators: Vec<String>,
     /// A passphrase.
-    pub passphrase: Option<Hidden>,
+    pub passphrase: Option<EncodedSecret>,
 }
 
 /// The keys in this folder, each with its recipients.
@@ -40,7 +40,7 @@ pub struct Wanted {
 /// # Errors
 /// Message for the operator.
 pub fn list(custody: &Custody) -> Result<Vec<(Secret, String)>, String> {
-    let all = [Which::Ca, Which::Records, Which::System].map(|which| secrets(custody, which));
+    let all = [KeySelection::Ca, KeySelection::Records, KeySelection::System].map(|which| secrets(custody, which));
     let all = all.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     let known = all.into_iter().filter(|secret| custody.has(*secret)).map(|secret| {
         let recipients = custody.recipients(secret).map_err(|error| error.to_string())?;
@@ -58,13 +58,13 @@ pub fn change(
     custody: &Custody,
     audit: &Audit,
     actor: &str,
-    with: &With,
-    wanted: &Wanted,
+    with: &Credential,
+    wanted: &NewRecipients,
     env: &Env,
 ) -> Result<(), String> {
     let operators = wanted.operators.iter().map(|text| text.parse::<OperatorPublicKey>());
     let operators = operators.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
-    let passphrase = wanted.passphrase.as_ref().map(Hidden::to_secret);
+    let passphrase = wanted.passphrase.as_ref().map(EncodedSecret::to_secret);
     let mut names: Vec<String> = operators.iter().map(|key| format!("operator key {}", key.fingerprint())).collect();
     names.extend(passphrase.as_ref().map(|_| "passphrase".to_owned()));
     if names.is_empty() {
@@ -92,20 +92,20 @@ pub fn change(
 ///
 /// # Errors
 /// As [`change`].
-pub fn change_stopped(folder: &Path, with: &With, wanted: &Wanted, env: &Env) -> Result<(), String> {
+pub fn change_stopped(folder: &Path, with: &Credential, wanted: &NewRecipients, env: &Env) -> Result<(), String> {
     let custody = Custody::open(folder, env.clock.clone()).map_err(|error| error.to_string())?;
-    if wanted.which == Which::System {
+    if wanted.which == KeySelection::System {
         check_stopped(&custody, folder, env.clock.now())?;
     }
     let audit = Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone());
     change(&custody, &audit.map_err(|error| error.to_string())?, "local user", with, wanted, env)
 }
 
-fn secrets(custody: &Custody, which: Which) -> Result<Vec<Secret>, String> {
+fn secrets(custody: &Custody, which: KeySelection) -> Result<Vec<Secret>, String> {
     Ok(match which {
-        Which::Ca => vec![Secret::Ca],
-        Which::Records => vec![Secret::Records],
-        Which::System => {
+        KeySelection::Ca => vec![Secret::Ca],
+        KeySelection::Records => vec![Secret::Records],
+        KeySelection::System => {
             let generations = custody.generations().map_err(|error| error.to_string())?;
             generations.into_iter().map(Secret::System).collect()
         }

@@ -19,10 +19,10 @@ pub const WALK_INTERVAL: Duration = Duration::from_secs(1);
 /// Live machines at one moment, grouped by equal attributes.
 pub struct Arrivals {
     at: Instant,
-    alike: Vec<Alike>,
+    alike: Vec<MachineGroup>,
 }
 
-struct Alike {
+struct MachineGroup {
     /// Attributes of each generation.
     sets: Vec<Arc<Attributes>>,
     /// Last log index that each machine applied, in ascending order; 0 for one that did not report.
@@ -35,13 +35,15 @@ impl Arrivals {
         let machines: Vec<_> = directory.live().collect();
         let applied = reports.applied(machines.iter().map(|(id, _)| *id));
         // Equal sets share one allocation, so their addresses are enough to compare them.
-        let mut alike: HashMap<Vec<*const Attributes>, Alike> = HashMap::new();
+        let mut alike: HashMap<Vec<*const Attributes>, MachineGroup> = HashMap::new();
         for ((_, machine), applied) in machines.iter().zip(applied) {
             let sets = machine.issued.iter().map(|(_, set)| set);
             let same = alike.entry(sets.clone().map(Arc::as_ptr).collect());
-            same.or_insert_with(|| Alike { sets: sets.cloned().collect(), applied: Vec::new() }).applied.push(applied);
+            same.or_insert_with(|| MachineGroup { sets: sets.cloned().collect(), applied: Vec::new() })
+                .applied
+                .push(applied);
         }
-        let mut alike: Vec<Alike> = alike.into_values().collect();
+        let mut alike: Vec<MachineGroup> = alike.into_values().collect();
         alike.iter_mut().for_each(|alike| alike.applied.sort_unstable());
         Self { at, alike }
     }
@@ -55,7 +57,7 @@ impl Arrivals {
     pub fn count(&self, policy: &Policy, index: u64) -> ActiveOn {
         let holders = self.alike.iter().filter(|alike| alike.sets.iter().any(|set| policy.is_satisfied_by(set)));
         let mut active = ActiveOn { machines: 0, of: 0 };
-        for Alike { applied, .. } in holders {
+        for MachineGroup { applied, .. } in holders {
             active.of += applied.len();
             active.machines += applied.len() - applied.partition_point(|applied| *applied < index);
         }

@@ -22,20 +22,20 @@ use super::Inventory;
 use crate::machines::drain::{Effect, uses};
 use crate::machines::revoke::OpenCert;
 use crate::records::directory::{Directory, MachineInfo};
-use crate::records::holders::{AttributeIndex, HolderIndex, Words};
+use crate::records::holders::{AttributeIndex, AttributePairs, HolderIndex};
 
 /// A machine that is not revoked, with the attributes that its keys have and those that they should have.
-pub struct Compared<'a> {
+pub struct AttributeDiff<'a> {
     /// Its id.
     pub id: &'a MachineId,
     machine: &'a MachineInfo,
     /// Attributes of its newest key; none before it has one.
-    held: Option<&'a Words>,
+    held: Option<&'a AttributePairs>,
     /// Its data centre, and the attributes that its keys should have; none if the inventory does not list it.
-    due: Option<(&'a DataCenterId, Words)>,
+    due: Option<(&'a DataCenterId, AttributePairs)>,
 }
 
-impl Compared<'_> {
+impl AttributeDiff<'_> {
     /// Do its keys have an attribute that they should not have? Missing labels are no such change: the machine gets
     /// them immediately.
     pub fn is_changed(&self) -> bool {
@@ -49,7 +49,7 @@ impl Compared<'_> {
 }
 
 /// Does `due` contain all attributes of `held`? Labels must be in ascending order in both.
-fn is_within(held: &Words, due: &Words) -> bool {
+fn is_within(held: &AttributePairs, due: &AttributePairs) -> bool {
     let is_due = |(label, value): &(String, String)| {
         due.binary_search_by(|(other, _)| other.cmp(label)).is_ok_and(|n| due[n].1 == *value)
     };
@@ -58,10 +58,10 @@ fn is_within(held: &Words, due: &Words) -> bool {
 }
 
 /// Compares every machine that is not revoked.
-pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inventory) -> Vec<Compared<'a>> {
+pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inventory) -> Vec<AttributeDiff<'a>> {
     let cluster = directory.verifier().cluster();
     // Machines of a data centre are mostly alike: the attributes of the last one are kept.
-    let mut last: HashMap<&DataCenterId, (&Facts, Words)> = HashMap::new();
+    let mut last: HashMap<&DataCenterId, (&Facts, AttributePairs)> = HashMap::new();
     let mut due = |facts: &'a Facts| {
         if let Some((_, words)) = last.get(&facts.data_center).filter(|(other, _)| *other == facts) {
             return Some(words.clone());
@@ -76,21 +76,21 @@ pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inv
             Some(facts) => Some((&facts.data_center, due(facts)?)),
             None => None,
         };
-        Some(Compared { id, machine, held: directory.newest_words(machine), due })
+        Some(AttributeDiff { id, machine, held: directory.newest_words(machine), due })
     };
     directory.trusted().filter_map(compared).collect()
 }
 
 /// Keys that machines may know but may no longer use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Lost {
+pub struct LostAccess {
     /// Policies in use whose keys they could open with attributes that they no longer have.
     pub policies: usize,
     /// Machines, chosen so that at least one of them could open each of these policies.
     pub because_of: Vec<MachineId>,
 }
 
-impl Lost {
+impl LostAccess {
     /// Command for the rotation that gives these policies new keys, and all machines keys with the attributes of the
     /// inventory.
     pub fn rotation(&self) -> String {
@@ -103,7 +103,7 @@ impl Lost {
 }
 
 /// Finds keys that machines may know but may no longer use.
-pub fn lost(directory: &Directory, machines: &[Compared<'_>]) -> Lost {
+pub fn lost(directory: &Directory, machines: &[AttributeDiff<'_>]) -> LostAccess {
     // Machines that lost the same attributes are checked once.
     let (mut seen, mut cases) = (HashSet::new(), Vec::new());
     for machine in machines {
@@ -115,7 +115,7 @@ pub fn lost(directory: &Directory, machines: &[Compared<'_>]) -> Lost {
         }
     }
     if cases.is_empty() {
-        return Lost::default();
+        return LostAccess::default();
     }
     let could = AttributeIndex::new(cases.iter().map(|(_, _, held, _)| *held));
     let may = AttributeIndex::new(cases.iter().map(|(_, _, _, due)| *due));
@@ -139,7 +139,7 @@ pub fn lost(directory: &Directory, machines: &[Compared<'_>]) -> Lost {
         }
     }
     let because_of: BTreeSet<&MachineId> = named.into_iter().map(|case| cases[case].0).collect();
-    Lost { policies, because_of: because_of.into_iter().cloned().collect() }
+    LostAccess { policies, because_of: because_of.into_iter().cloned().collect() }
 }
 
 /// A label whose value changes.
@@ -184,9 +184,9 @@ pub struct Changes {
 }
 
 /// Lists the changes that `new` causes, without those that `current` causes already.
-pub fn changes(directory: &Directory, current: &[Compared<'_>], new: &[Compared<'_>]) -> Changes {
-    let known: HashMap<&MachineId, &Compared<'_>> = current.iter().map(|machine| (machine.id, machine)).collect();
-    let is_new = |machine: &&Compared<'_>| {
+pub fn changes(directory: &Directory, current: &[AttributeDiff<'_>], new: &[AttributeDiff<'_>]) -> Changes {
+    let known: HashMap<&MachineId, &AttributeDiff<'_>> = current.iter().map(|machine| (machine.id, machine)).collect();
+    let is_new = |machine: &&AttributeDiff<'_>| {
         let due = known.get(machine.id).map(|known| known.due.as_ref().map(|(_, words)| words));
         (machine.is_changed() || machine.is_unlisted()) && due != Some(machine.due.as_ref().map(|(_, words)| words))
     };
@@ -203,8 +203,8 @@ pub fn changes(directory: &Directory, current: &[Compared<'_>], new: &[Compared<
     Changes { machines, effects, certificates: certificates.collect() }
 }
 
-impl From<&Compared<'_>> for ChangedMachine {
-    fn from(machine: &Compared<'_>) -> Self {
+impl From<&AttributeDiff<'_>> for ChangedMachine {
+    fn from(machine: &AttributeDiff<'_>) -> Self {
         let due = |label: &String| {
             let (_, due) = machine.due.as_ref()?;
             due.iter().find(|(other, _)| other == label).map(|(_, value)| value.clone())
@@ -220,7 +220,7 @@ impl From<&Compared<'_>> for ChangedMachine {
 }
 
 /// Policies in use whose holders change once every machine's keys have the attributes that they should have.
-fn effects(directory: &Directory, machines: &[Compared<'_>]) -> (Vec<Effect>, BTreeSet<PolicyId>) {
+fn effects(directory: &Directory, machines: &[AttributeDiff<'_>]) -> (Vec<Effect>, BTreeSet<PolicyId>) {
     let live = || machines.iter().filter(|machine| machine.machine.state == MachineState::Live);
     let before = HolderIndex::new(live().filter_map(|machine| Some((&machine.machine.data_center, machine.held?))));
     let after = live().filter(|machine| machine.held.is_some()).filter_map(|machine| machine.due.as_ref());

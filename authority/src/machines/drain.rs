@@ -36,7 +36,7 @@ pub struct Effect {
 
 impl Effect {
     /// Describes the effect on a policy.
-    pub fn new(directory: &Directory, uses: &Used, info: &PolicyInfo, before: usize, after: usize) -> Self {
+    pub fn new(directory: &Directory, uses: &PolicyUses, info: &PolicyInfo, before: usize, after: usize) -> Self {
         let used = uses.get(&info.record.id.0);
         let zones = used.map(|used| used.zones.clone()).unwrap_or_default();
         let wanted = zones.iter().filter_map(|zone| directory.zones().get(zone));
@@ -70,7 +70,7 @@ pub struct Use {
 }
 
 /// Policies in use, with the certificates and secrets under them.
-pub type Used = BTreeMap<PolicyId, Use>;
+pub type PolicyUses = BTreeMap<PolicyId, Use>;
 
 /// Policies that gain or lose a holder when all machines of a data centre get this state.
 pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineState) -> Vec<Effect> {
@@ -102,8 +102,8 @@ pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineSta
 }
 
 /// Policies in use.
-pub fn uses(directory: &Directory) -> Used {
-    let mut uses = Used::new();
+pub fn uses(directory: &Directory) -> PolicyUses {
+    let mut uses = PolicyUses::new();
     let certs = directory.certs().iter().map(|((zone, _), info)| (zone, info.policy.id.0));
     let secrets = directory.secrets().iter().map(|((zone, _), policy)| (zone, policy.id.0));
     for (zone, policy) in certs.chain(secrets) {

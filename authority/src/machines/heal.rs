@@ -40,7 +40,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 const LOOK_GAP: Duration = Duration::from_secs(1);
 
 /// Plans a record as the store has it.
-type Again = Box<dyn Fn(&mut Plan) + Send + Sync>;
+type RecordRepair = Box<dyn Fn(&mut Plan) + Send + Sync>;
 
 /// Service that puts back missing records.
 pub struct Healer {
@@ -150,7 +150,7 @@ impl Healer {
     }
 
     /// Reads a record that came back unchanged and that the authority does not know completely, to write it once more.
-    async fn again(&self, key: &RecordKey) -> Result<Option<Again>, PublishError> {
+    async fn again(&self, key: &RecordKey) -> Result<Option<RecordRepair>, PublishError> {
         if !is_there(&self.publisher.directory().read(), key) {
             return Ok(None);
         }
@@ -164,9 +164,9 @@ impl Healer {
         }
     }
 
-    async fn again_as<T: Content>(&self, key: &RecordKey) -> Result<Option<Again>, PublishError> {
+    async fn again_as<T: Content>(&self, key: &RecordKey) -> Result<Option<RecordRepair>, PublishError> {
         let found = self.publisher.read::<T>(key).await?.and_then(Checked::into_content);
-        let again = |content: T| -> Again {
+        let again = |content: T| -> RecordRepair {
             Box::new(move |plan| {
                 plan.put(content.clone());
             })

@@ -98,7 +98,7 @@ pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<Machi
 impl Machines {
     /// Data centres of `among` whose machines do not report.
     pub fn silent(&self, among: &[DataCenterId]) -> Vec<DataCenterId> {
-        self.parts.reports.silent(among)
+        self.deps.reports.silent(among)
     }
 }
 

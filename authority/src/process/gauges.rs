@@ -26,10 +26,10 @@ pub async fn run(app: Arc<App>) {
 }
 
 /// The log index of the newest head, and the time at which this process first saw it.
-type Newest = Option<(u64, Instant)>;
+type NewestHead = Option<(u64, Instant)>;
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
-fn look(app: &App, newest: Newest) -> Newest {
+fn look(app: &App, newest: NewestHead) -> NewestHead {
     let now_ms = app.env.clock.unix_ms();
     gauge!(metrics::SYSTEM_KEYS_MISSING).set(app.issuer.missing().len() as f64);
     let is_above = app.issuer.keys.state().is_ok_and(|state| state.unattended_alarm);

@@ -37,7 +37,7 @@ use crate::issuer::calls::{
 use crate::issuer::certifier::{certify, identity, renew, renewable};
 use crate::issuer::control::Control;
 use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{Local, of_custody};
+use crate::issuer::keys::{LocalKeys, of_custody};
 use crate::issuer::start::{cores, open_folder};
 use crate::issuer::{Access, metrics};
 use crate::limits::{GENERATIONS_SKIPPED_MAX, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
@@ -86,7 +86,7 @@ pub async fn run(
     let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
     let approvals = approvals(&conf, nobody)?;
     shutdown.spawn(control.approving(approvals.clone()).serve(shutdown.clone()));
-    let keys = Local { custody, env, cores: cores() };
+    let keys = LocalKeys { custody, env, cores: cores() };
     let users = if conf.users.is_empty() { vec![rustix::process::geteuid().as_raw()] } else { conf.users };
     let listener = bind(&conf.socket, &users)?;
     let server = Server::new(keys, ca, (audit.clone(), approvals), users, &conf.limits);
@@ -147,7 +147,7 @@ fn bind(path: &Path, users: &[u32]) -> Result<LocalListener, ProcessError> {
 
 /// Executes and answers calls.
 pub struct Server {
-    keys: Local,
+    keys: LocalKeys,
     ca: IssuingCa,
     audit: Arc<Audit>,
     approvals: Arc<Approvals>,
@@ -165,7 +165,7 @@ pub struct Server {
 impl Server {
     /// Answers these users within these limits.
     pub fn new(
-        keys: Local,
+        keys: LocalKeys,
         ca: Arc<CertificateAuthority>,
         (audit, approvals): (Arc<Audit>, Arc<Approvals>),
         users: Vec<u32>,

@@ -38,7 +38,7 @@ pub use self::uses::Uses;
 use crate::digest::sha256;
 use crate::input::certificate::IssuedBy;
 use crate::metrics;
-use crate::records::holders::Words;
+use crate::records::holders::AttributePairs;
 
 /// A record's version, and the log entry that wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -124,7 +124,7 @@ pub struct Directory {
     names: Names,
     sni: HashMap<Hostname, Sni>,
     machines: BTreeMap<MachineId, MachineInfo>,
-    past_issued: HashMap<MachineId, BTreeMap<Generation, (Words, Arc<Attributes>)>>,
+    past_issued: HashMap<MachineId, BTreeMap<Generation, (AttributePairs, Arc<Attributes>)>>,
     revoked: BTreeMap<MachineId, Revoked>,
     enrolled: HashMap<MachineId, Enrolled>,
     tokens: HashMap<CertId, Token>,
@@ -132,7 +132,7 @@ pub struct Directory {
     revocations: Arc<Revocations>,
     head: Option<Head>,
     history: Option<History>,
-    attribute_sets: HashMap<Words, Arc<Attributes>>,
+    attribute_sets: HashMap<AttributePairs, Arc<Attributes>>,
     /// Number of certificates and secrets of each zone that has any.
     keys: HashMap<ZoneId, usize>,
     /// Number of deleted certificates, secrets and hostnames of each zone: their tombstones stay.
@@ -440,7 +440,7 @@ impl Directory {
     }
 
     /// A set of attributes, stored once for all machines that have it.
-    fn shared(&mut self, words: Vec<(String, String)>) -> Option<(Words, Arc<Attributes>)> {
+    fn shared(&mut self, words: Vec<(String, String)>) -> Option<(AttributePairs, Arc<Attributes>)> {
         if let Some((words, attributes)) = self.attribute_sets.get_key_value(&words) {
             return Some((words.clone(), attributes.clone()));
         }

@@ -187,7 +187,7 @@ impl<'a> Reach<'a> {
 }
 
 /// Collects one page and counts all keys.
-struct Gathering<'a> {
+struct PageBuilder<'a> {
     after: Option<&'a RecordKey>,
     keys: Vec<ExposedKey>,
     /// Number of names on the page, and its limit.
@@ -198,7 +198,7 @@ struct Gathering<'a> {
     is_more: bool,
 }
 
-impl Gathering<'_> {
+impl PageBuilder<'_> {
     fn add(&mut self, key: RecordKey, shown: impl FnOnce() -> ExposedKey) {
         self.total += 1;
         if self.after.is_some_and(|after| key <= *after) {
@@ -219,7 +219,7 @@ impl Gathering<'_> {
 /// together.
 pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKey>, names_max: usize) -> ExposedKeys {
     let mut opened = Opened::new(directory, suspect);
-    let mut page = Gathering { after, keys: Vec::new(), names: 0, names_max, total: 0, last: None, is_more: false };
+    let mut page = PageBuilder { after, keys: Vec::new(), names: 0, names_max, total: 0, last: None, is_more: false };
     for ((zone, id), info) in directory.certs() {
         if opened.has_cert(info) {
             page.add(RecordKey::Cert(zone.clone(), id.clone()), || ExposedKey {

@@ -17,7 +17,7 @@ use cinnabar_authority_api::schema::{MEMBER, REGION};
 pub type Regions = BTreeMap<String, BTreeSet<DataCenterId>>;
 
 /// Labels and values of a machine's keys, sorted by label.
-pub type Words = Arc<Vec<(String, String)>>;
+pub type AttributePairs = Arc<Vec<(String, String)>>;
 
 /// A policy's formula, extracted once.
 #[derive(Debug, Clone)]
@@ -102,12 +102,12 @@ impl Bits {
 #[derive(Debug, Default)]
 pub struct AttributeIndex {
     len: usize,
-    labels: HashMap<String, Having>,
+    labels: HashMap<String, LabelSets>,
 }
 
 /// The sets that have a certain label.
 #[derive(Debug)]
-struct Having {
+struct LabelSets {
     any: Bits,
     values: HashMap<String, Bits>,
 }
@@ -122,11 +122,11 @@ fn entry<'a, T>(map: &'a mut HashMap<String, T>, key: &str, fresh: impl FnOnce()
 
 impl AttributeIndex {
     /// Builds the index over these sets.
-    pub fn new<'a>(sets: impl ExactSizeIterator<Item = &'a Words>) -> Self {
+    pub fn new<'a>(sets: impl ExactSizeIterator<Item = &'a AttributePairs>) -> Self {
         let (len, mut labels) = (sets.len(), HashMap::new());
         for (n, words) in sets.enumerate() {
             for (label, value) in words.iter() {
-                let having = entry(&mut labels, label, || Having { any: Bits::none(len), values: HashMap::new() });
+                let having = entry(&mut labels, label, || LabelSets { any: Bits::none(len), values: HashMap::new() });
                 having.any.insert(n);
                 entry(&mut having.values, value, || Bits::none(len)).insert(n);
             }
@@ -172,7 +172,7 @@ pub struct HolderIndex {
 
 impl HolderIndex {
     /// Builds the index over machines, each with its data centre and attributes.
-    pub fn new<'a>(machines: impl IntoIterator<Item = (&'a DataCenterId, &'a Words)>) -> Self {
+    pub fn new<'a>(machines: impl IntoIterator<Item = (&'a DataCenterId, &'a AttributePairs)>) -> Self {
         // Equal sets are shared, so their addresses identify them.
         let (mut seen, mut groups) = (HashSet::new(), Vec::new());
         for (center, words) in machines {
@@ -206,7 +206,7 @@ impl HolderIndex {
 
     /// The data centres of each region.
     pub fn regions(&self) -> Regions {
-        let member = |(label, having): (&String, &Having)| {
+        let member = |(label, having): (&String, &LabelSets)| {
             let region = label.strip_prefix(REGION)?.strip_prefix('_')?.to_owned();
             let centers = self.places_of(having.values.get(MEMBER)?);
             Some((region, self.names(&centers).cloned().collect()))
@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
 
-    fn words(pairs: &[(&str, &str)]) -> Words {
+    fn words(pairs: &[(&str, &str)]) -> AttributePairs {
         Arc::new(pairs.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())).collect())
     }
 
@@ -281,7 +281,7 @@ mod tests {
             sets in proptest::collection::vec(proptest::collection::btree_map(0..4_usize, 0..3_usize, 0..5), 0..90),
         ) {
             let pairs = |set: &BTreeMap<usize, usize>| set.iter().map(|(l, v)| (format!("l{l}"), format!("v{v}"))).collect();
-            let sets: Vec<Words> = sets.iter().map(|set| Arc::new(pairs(set))).collect();
+            let sets: Vec<AttributePairs> = sets.iter().map(|set| Arc::new(pairs(set))).collect();
             let policy = Policy::parse(&text).unwrap();
             let found = AttributeIndex::new(sets.iter()).satisfying(&Circuit::from(&policy));
             for (n, set) in sets.iter().enumerate() {

@@ -50,7 +50,7 @@ impl From<Replaced> for Problem {
 /// Content of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct GuardFile {
     format: u8,
     /// The store, 32 hexadecimal digits.
     store_id: String,
@@ -75,7 +75,7 @@ struct Restored {
 
 #[derive(Debug, Default)]
 struct Inner {
-    kept: Option<Kept>,
+    kept: Option<GuardFile>,
     /// The store that is being read.
     found: Option<StoreId>,
 }
@@ -102,7 +102,7 @@ impl StoreGuard {
         let kept = match read_bounded(&path, STORE_FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
-            Ok(bytes) => Some(serde_json::from_slice::<Kept>(&bytes).map_err(|error| invalid(error.to_string()))?),
+            Ok(bytes) => Some(serde_json::from_slice::<GuardFile>(&bytes).map_err(|error| invalid(error.to_string()))?),
         };
         if let Some(kept) = &kept {
             if kept.format != FORMAT {
@@ -125,11 +125,11 @@ impl StoreGuard {
         let named = history.filter(|history| history.store_id == found.0);
         let mut next = match &inner.kept {
             // Nothing is saved: the store is accepted unless its own records show that it was restored since.
-            None if history.is_none() || named.is_some() => Kept::new(found),
+            None if history.is_none() || named.is_some() => GuardFile::new(found),
             None => return false,
             Some(kept) if kept.store_id == found.to_string() => kept.clone(),
             Some(kept) if named.is_some_and(|named| named.number > kept.history) => {
-                Kept { store_id: found.to_string(), ..kept.clone() }
+                GuardFile { store_id: found.to_string(), ..kept.clone() }
             }
             Some(_) => return false,
         };
@@ -145,7 +145,7 @@ impl StoreGuard {
     pub fn check(&self) -> Result<(), Replaced> {
         let inner = self.inner.lock();
         let Some(found) = inner.found else { return Ok(()) };
-        let ours = inner.kept.as_ref().map_or(StoreId([0; 16]), Kept::store_id);
+        let ours = inner.kept.as_ref().map_or(StoreId([0; 16]), GuardFile::store_id);
         if ours == found { Ok(()) } else { Err(Replaced { ours, found }) }
     }
 
@@ -158,7 +158,7 @@ impl StoreGuard {
     /// because the store gets newer changes later.
     pub fn restored_until(&self, store_id: StoreId, until_ms: u64) -> u64 {
         let mut inner = self.inner.lock();
-        let mut next = inner.kept.clone().unwrap_or_else(|| Kept::new(StoreId([0; 16])));
+        let mut next = inner.kept.clone().unwrap_or_else(|| GuardFile::new(StoreId([0; 16])));
         if let Some(restored) = next.restored.as_ref().filter(|restored| restored.store_id == store_id.to_string()) {
             return restored.until_ms;
         }
@@ -183,13 +183,13 @@ impl StoreGuard {
         let mut inner = self.inner.lock();
         let Some(kept) = &inner.kept else { return };
         let revoked = revoked.iter().map(|one| (format!("{}/{}", one.role, one.name), one.issued_before_ms)).collect();
-        let next = Kept { revoked, ..kept.clone() };
+        let next = GuardFile { revoked, ..kept.clone() };
         self.keep(&mut inner, next);
     }
 
     /// Replaces the saved state, on disk first. If the disk fails, the next change tries again: until the next restore,
     /// the store itself has all of it.
-    fn keep(&self, inner: &mut Inner, next: Kept) {
+    fn keep(&self, inner: &mut Inner, next: GuardFile) {
         if inner.kept.as_ref() == Some(&next) {
             return;
         }
@@ -204,7 +204,7 @@ impl StoreGuard {
     }
 }
 
-impl Kept {
+impl GuardFile {
     fn new(store_id: StoreId) -> Self {
         Self { format: FORMAT, store_id: store_id.to_string(), history: 0, restored: None, revoked: BTreeMap::new() }
     }

@@ -32,8 +32,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use self::hearing::{Hearing, Report, lacks_certificate, name};
-pub use self::view::{CaView, Wait};
+use self::hearing::{Report, TrustReports, lacks_certificate, name};
+pub use self::view::{CaView, CaWait};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::digest::sha256;
@@ -46,7 +46,7 @@ use crate::metrics;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, PublishError, Publisher};
-use crate::rotation::others::{self, Others, Tally};
+use crate::rotation::others::{self, PeerTallies, Tally};
 
 /// Time between two checks of a change.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -57,8 +57,8 @@ const WAITS_NAMED_MAX: usize = 10;
 /// Name of the CA in the audit log.
 const SUBJECT: &str = "cluster CA";
 
-/// Parts of the service.
-pub struct Parts {
+/// Services that this one uses.
+pub struct Dependencies {
     /// Writes the record.
     pub publisher: Arc<Publisher>,
     /// Uses the CA's key, here or through the process that has it.
@@ -77,7 +77,7 @@ pub struct Parts {
 
 /// Records as the store has them, for processes that verify the signatures.
 #[derive(Default)]
-struct Shown {
+struct SignedRecords {
     /// Log indexes of the entries that wrote them.
     at: (u64, u64),
     signers: Bytes,
@@ -86,14 +86,14 @@ struct Shown {
 
 /// Service that replaces the cluster's CA.
 pub struct ClusterCa {
-    parts: Parts,
+    deps: Dependencies,
     since: Instant,
-    hearing: Hearing,
+    hearing: TrustReports,
     /// Counts of the processes that other processes of the authority wait for.
-    others: Others,
+    others: PeerTallies,
     /// Names of the store's voters; none before the first answer of the store.
     voters: Mutex<Vec<String>>,
-    shown: ArcSwap<Shown>,
+    shown: ArcSwap<SignedRecords>,
     /// Held while the next step is determined, and while a change begins.
     looking: tokio::sync::Mutex<()>,
     /// Error that stops the change.
@@ -111,13 +111,13 @@ pub struct ClusterCa {
 impl ClusterCa {
     /// Replaces the CA of this certifier. `process` is the name of this process of the authority: unique, and the same
     /// after a restart.
-    pub fn new(process: &str, parts: Parts) -> Self {
-        let since = parts.env.clock.now();
+    pub fn new(process: &str, deps: Dependencies) -> Self {
+        let since = deps.env.clock.now();
         Self {
-            parts,
+            deps,
             since,
-            hearing: Hearing::default(),
-            others: Others::new(others::CA, process),
+            hearing: TrustReports::default(),
+            others: PeerTallies::new(others::CA, process),
             voters: Mutex::default(),
             shown: ArcSwap::default(),
             looking: tokio::sync::Mutex::default(),
@@ -140,8 +140,8 @@ impl ClusterCa {
 
     /// The newest change. One whose start is in the future is ignored everywhere.
     fn change(&self) -> Option<CaChange> {
-        let latest_ms = self.parts.env.clock.unix_ms().saturating_add(CHANGE_AHEAD_MS_MAX);
-        let directory = self.parts.publisher.directory().read();
+        let latest_ms = self.deps.env.clock.unix_ms().saturating_add(CHANGE_AHEAD_MS_MAX);
+        let directory = self.deps.publisher.directory().read();
         directory.ca().filter(|change| change.started_ms <= latest_ms).cloned()
     }
 
@@ -188,7 +188,7 @@ impl ClusterCa {
 
     /// Does the next step; returns an error that concerns only this process.
     async fn advance(&self, is_decision: bool) -> Result<Option<Problem>, Problem> {
-        if self.parts.publisher.guard().check().is_err() {
+        if self.deps.publisher.guard().check().is_err() {
             // An operator has to confirm a restored store first.
             return Ok(None);
         }
@@ -228,13 +228,13 @@ impl ClusterCa {
         };
         let wanted = Some((change.started_ms, act));
         if *self.settled.lock() != wanted {
-            let done = self.parts.certifier.with_next(&pem(&change.next), act).await;
+            let done = self.deps.certifier.with_next(&pem(&change.next), act).await;
             self.is_behind.store(done.is_err() && act != CaAct::Drop, Ordering::Relaxed);
             done?;
             *self.settled.lock() = wanted;
         }
-        if step != CaStep::Cancelled && !change.stolen && !is_issued_by(&self.parts.tls.certificate(), &change.next) {
-            self.parts.tls.renew_soon();
+        if step != CaStep::Cancelled && !change.stolen && !is_issued_by(&self.deps.tls.certificate(), &change.next) {
+            self.deps.tls.renew_soon();
         }
         self.let_return(change)
     }
@@ -242,23 +242,23 @@ impl ClusterCa {
     /// Accepts machines that were offline during the whole change, until their certificates of the old CA expire.
     fn let_return(&self, change: &CaChange) -> Result<(), Problem> {
         let until_ms = change.issues_since_ms + u64::from(CERTIFICATE_DAYS + 1) * 24 * 3_600_000;
-        let may_return = change.step() == CaStep::Ended && self.parts.env.clock.unix_ms() < until_ms;
+        let may_return = change.step() == CaStep::Ended && self.deps.env.clock.unix_ms() < until_ms;
         if self.may_return.swap(may_return, Ordering::Relaxed) == may_return {
             return Ok(());
         }
-        let directory = self.parts.publisher.directory().clone();
+        let directory = self.deps.publisher.directory().clone();
         let is_known: Arc<IsKnown> =
             Arc::new(move |machine, certificate| is_enrolled(&directory.read(), machine, certificate));
         let returning = may_return.then_some((&change.last[..], is_known));
-        self.parts.tls.let_return(returning).map_err(|error| internal("the old CA", &error))
+        self.deps.tls.let_return(returning).map_err(|error| internal("the old CA", &error))
     }
 
     /// Starts to issue with the new CA.
     async fn issue(&self, actor: &str, change: &CaChange) -> Result<(), Problem> {
         // There is no way back, so its key must be there.
-        self.parts.certifier.with_next(&pem(&change.next), CaAct::Check).await?;
-        tell(&self.parts.audit, actor, "issue by new CA", &SUBJECT, &[]).await?;
-        let now_ms = self.parts.env.clock.unix_ms();
+        self.deps.certifier.with_next(&pem(&change.next), CaAct::Check).await?;
+        tell(&self.deps.audit, actor, "issue by new CA", &SUBJECT, &[]).await?;
+        let now_ms = self.deps.env.clock.unix_ms();
         self.write(|change| {
             if change.step() == CaStep::Trust {
                 change.issues_since_ms = now_ms;
@@ -269,7 +269,7 @@ impl ClusterCa {
 
     /// Trusts the CAs that the change names, as every other process does.
     async fn trust(&self, change: &CaChange) -> Result<(), Problem> {
-        let (follower, change) = (self.parts.follower.clone(), change.clone());
+        let (follower, change) = (self.deps.follower.clone(), change.clone());
         let followed = blocking(move || follower.follow(&change)).await;
         let followed = followed.map_err(|error| internal("the trusted CAs", &error))?;
         followed.map_err(|problem| Problem::new(Code::Conflict, format!("This authority trusts as before: {problem}.")))
@@ -283,10 +283,10 @@ impl ClusterCa {
             let keys = &directory.verifier().signers().keys;
             keys.iter().any(|key| matches!(key.end, End::After { index: last, .. } if index <= last))
         };
-        if !has_ended(&self.parts.publisher.directory().read()) {
+        if !has_ended(&self.deps.publisher.directory().read()) {
             return Ok(());
         }
-        let written = self.parts.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|directory| {
             let mut plan = Plan::new();
             if let Some(change) = directory.ca().filter(|_| has_ended(directory)) {
                 plan.put(change.clone());
@@ -297,7 +297,7 @@ impl ClusterCa {
     }
 
     async fn write(&self, advance: impl Fn(&mut CaChange)) -> Result<(), Problem> {
-        let written = self.parts.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|directory| {
             let mut plan = Plan::new();
             if let Some(known) = directory.ca() {
                 let mut next = known.clone();
@@ -339,7 +339,7 @@ impl ClusterCa {
         }
         let yes = |flag| if flag { "yes" } else { "no" };
         let details = [("hurried", yes(hurried)), ("key may be stolen", yes(stolen))];
-        tell(&self.parts.audit, actor, "replace CA", &SUBJECT, &details).await?;
+        tell(&self.deps.audit, actor, "replace CA", &SUBJECT, &details).await?;
         if known.is_some() {
             self.write(|change| change.hurried |= hurried).await?;
         } else {
@@ -353,16 +353,16 @@ impl ClusterCa {
     /// Does the issuer lack the key of the CA that should issue? Then the old CA's key, from a backup, can sign another
     /// new CA.
     async fn is_lost(&self, change: &CaChange) -> bool {
-        let checked = self.parts.certifier.with_next(&pem(&change.next), CaAct::Check).await;
+        let checked = self.deps.certifier.with_next(&pem(&change.next), CaAct::Check).await;
         checked.is_err_and(|problem| problem.code() == Code::Unavailable)
     }
 
     /// Refuses a change that would lock out live machines: after a theft, only machines whose keys are on record are
     /// accepted.
     fn check_keys(&self) -> Result<(), Problem> {
-        let heard = self.parts.reports.hearing();
+        let heard = self.deps.reports.hearing();
         let here = heard.machines.iter().filter(|(_, heard)| heard.ago < TRUST_REPORT_LIVE).map(|(id, _)| id);
-        let directory = self.parts.publisher.directory().read();
+        let directory = self.deps.publisher.directory().read();
         let live = here.chain(heard.elsewhere.keys()).filter(|id| directory.lacks_key(id));
         let unknown: BTreeSet<String> = live.map(ToString::to_string).collect();
         if unknown.is_empty() {
@@ -377,17 +377,17 @@ impl ClusterCa {
 
     async fn introduce(&self, hurried: bool, stolen: bool) -> Result<(), Problem> {
         // Before the new CA is made: one that no record names would stay in the issuer until the next change.
-        check_format(&self.parts.publisher.directory().read())?;
-        let made = self.parts.certifier.make_next(stolen).await?;
+        check_format(&self.deps.publisher.directory().read())?;
+        let made = self.deps.certifier.make_next(stolen).await?;
         let (next, link) = (der(&made.certificate_pem)?, der(&made.link_pem)?);
-        let Some(last) = self.parts.tls.authorities().into_iter().find(|ca| is_issued_by(&link, ca)) else {
+        let Some(last) = self.deps.tls.authorities().into_iter().find(|ca| is_issued_by(&link, ca)) else {
             let detail = "The issuer of this authority has a CA that the cluster does not trust.";
             return Err(Problem::new(Code::Conflict, detail).hint(
                 "Copy the `ca.*` files from the folder of the issuer that has the right one, and restart this one.",
             ));
         };
-        let (last, now_ms) = (Bytes::from(last), self.parts.env.clock.unix_ms());
-        let written = self.parts.publisher.transact(|directory| {
+        let (last, now_ms) = (Bytes::from(last), self.deps.env.clock.unix_ms());
+        let written = self.deps.publisher.transact(|directory| {
             check_format(directory)?;
             let before =
                 directory.ca().filter(|before| before.started_ms <= now_ms.saturating_add(CHANGE_AHEAD_MS_MAX));
@@ -426,8 +426,8 @@ impl ClusterCa {
             self.issue(actor, &change).await?;
         } else {
             let names = waits.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-            tell(&self.parts.audit, actor, "end CA", &SUBJECT, &[("cut off", &names)]).await?;
-            let now_ms = self.parts.env.clock.unix_ms();
+            tell(&self.deps.audit, actor, "end CA", &SUBJECT, &[("cut off", &names)]).await?;
+            let now_ms = self.deps.env.clock.unix_ms();
             self.write(|change| {
                 if change.step() == CaStep::Issue {
                     change.ended_ms = now_ms;
@@ -451,11 +451,11 @@ impl ClusterCa {
         };
         let change = self.under_way()?;
         // After a restore of the store, the issuer may be further than the record.
-        if change.step() != CaStep::Trust || der(&self.parts.certifier.ca_pem())? == change.next {
+        if change.step() != CaStep::Trust || der(&self.deps.certifier.ca_pem())? == change.next {
             return Err(too_late());
         }
-        tell(&self.parts.audit, actor, "cancel new CA", &SUBJECT, &[]).await?;
-        let now_ms = self.parts.env.clock.unix_ms();
+        tell(&self.deps.audit, actor, "cancel new CA", &SUBJECT, &[]).await?;
+        let now_ms = self.deps.env.clock.unix_ms();
         self.write(|change| {
             if change.step() == CaStep::Trust {
                 change.ended_ms = now_ms;
@@ -471,7 +471,7 @@ impl ClusterCa {
     }
 
     async fn forget_others(&self) {
-        if let Err(error) = self.others.end(self.parts.publisher.client()).await {
+        if let Err(error) = self.others.end(self.deps.publisher.client()).await {
             tracing::debug!(%error, "what processes heard of the change stays in the store");
         }
     }
@@ -481,7 +481,7 @@ impl ClusterCa {
     /// Takes a process's report of the CAs (DER) that it trusts; `certificate` is its own, DER. Returns the records
     /// that it should have, and whether to renew its certificate.
     pub fn report(&self, caller: &Identity, certificate: &[u8], trusted: &[Vec<u8>]) -> TrustResponse {
-        let (shown, change, at) = (self.shown.load(), self.change(), self.parts.env.clock.now());
+        let (shown, change, at) = (self.shown.load(), self.change(), self.deps.env.clock.now());
         let next = change.as_ref().map(|change| &change.next);
         let report = Report {
             at,
@@ -492,7 +492,7 @@ impl ClusterCa {
         let counts = match caller.role {
             Role::Operator => false,
             // A thief of the old CA's key can make a certificate for any name.
-            Role::Edge => is_enrolled(&self.parts.publisher.directory().read(), caller, certificate),
+            Role::Edge => is_enrolled(&self.deps.publisher.directory().read(), caller, certificate),
             _ => true,
         };
         if counts {
@@ -505,12 +505,12 @@ impl ClusterCa {
         };
         let renew = report.trusts && !report.renewed && change.as_ref().is_some_and(is_due);
         // The renewal puts the machine's key on record: after a theft that would be too late.
-        let lacks_key = |id: MachineId| self.parts.publisher.directory().read().lacks_key(&id);
+        let lacks_key = |id: MachineId| self.deps.publisher.directory().read().lacks_key(&id);
         let lacks_key = caller.role == Role::Edge
             && change.as_ref().is_none_or(|change| !change.stolen)
             && caller.name.as_str().parse().is_ok_and(lacks_key);
         TrustResponse {
-            record_key: self.parts.publisher.record_key().verifying_key().to_bytes().to_vec(),
+            record_key: self.deps.publisher.record_key().verifying_key().to_bytes().to_vec(),
             signers: shown.signers.to_vec(),
             ca: shown.ca.to_vec(),
             renew: (lacks_key || (renew && self.issues_next(report.change))) && self.may_renew_now(at),
@@ -546,7 +546,7 @@ impl ClusterCa {
 
     /// Reads the voters' names, and the counts of the processes that other processes of the authority wait for.
     async fn hear(&self, change: &CaChange, is_decision: bool) -> Result<(), Problem> {
-        let client = self.parts.publisher.client();
+        let client = self.deps.publisher.client();
         let status = client.status().await.map_err(PublishError::from)?;
         let voters = status.members.into_iter().filter(|member| member.voter).map(|member| member.name);
         *self.voters.lock() = voters.collect();
@@ -554,31 +554,31 @@ impl ClusterCa {
         let [machines, waits] = [processes, waits].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let own = Tally { generation: tag(change), machines, keyless: waits, unproven: waits };
         let is_decision = waits == 0 && (is_decision || change.step() == CaStep::Trust);
-        let exchanged = self.others.exchange(client, own, is_decision, self.parts.env.clock.now()).await;
+        let exchanged = self.others.exchange(client, own, is_decision, self.deps.env.clock.now()).await;
         exchanged.map_err(|error| PublishError::from(error).into())
     }
 
     /// Waits of the next step.
-    fn waits(&self, change: &CaChange) -> Vec<Wait> {
+    fn waits(&self, change: &CaChange) -> Vec<CaWait> {
         let mut waits = self.own_waits(change);
-        let elsewhere = self.others.tally(tag(change), self.parts.env.clock.now()).keyless;
+        let elsewhere = self.others.tally(tag(change), self.deps.env.clock.now()).keyless;
         if elsewhere > 0 {
             let reason =
                 format!("processes that are not ready report to another process of the authority: {elsewhere}");
-            waits.push(Wait { process: None, reason });
+            waits.push(CaWait { process: None, reason });
         }
         waits
     }
 
     /// Waits of the next step, from the reports to this process only.
-    fn own_waits(&self, change: &CaChange) -> Vec<Wait> {
+    fn own_waits(&self, change: &CaChange) -> Vec<CaWait> {
         let reasons = self.processes(change).into_iter();
-        let mut waits: Vec<Wait> =
-            reasons.filter_map(|(process, reason)| Some(Wait { process: Some(process), reason: reason? })).collect();
-        let listening = self.parts.env.clock.now().duration_since(self.since);
+        let mut waits: Vec<CaWait> =
+            reasons.filter_map(|(process, reason)| Some(CaWait { process: Some(process), reason: reason? })).collect();
+        let listening = self.deps.env.clock.now().duration_since(self.since);
         if listening < TRUST_REPORT_LIVE {
             let left = (TRUST_REPORT_LIVE - listening).as_secs() + 1;
-            waits.push(Wait { process: None, reason: format!("processes report to this authority within {left} s") });
+            waits.push(CaWait { process: None, reason: format!("processes report to this authority within {left} s") });
         }
         waits
     }
@@ -586,12 +586,12 @@ impl ClusterCa {
     /// Every live process, with what it lacks for the next step.
     fn processes(&self, change: &CaChange) -> BTreeMap<String, Option<String>> {
         let voters = self.voters.lock().clone();
-        let machines = self.parts.reports.hearing().machines;
+        let machines = self.deps.reports.hearing().machines;
         let machines = machines.iter().filter(|(_, heard)| heard.ago < TRUST_REPORT_LIVE);
         let machines = machines.map(|(id, _)| name(Role::Edge, id.as_str()));
         let expected = voters.iter().map(|voter| name(Role::Voter, voter)).chain(machines);
-        let mut found = self.hearing.processes(change, expected, self.parts.env.clock.now());
-        let (us, tls) = (self.parts.tls.identity(), &self.parts.tls);
+        let mut found = self.hearing.processes(change, expected, self.deps.env.clock.now());
+        let (us, tls) = (self.deps.tls.identity(), &self.deps.tls);
         let reason = if !tls.authorities().iter().any(|ca| *ca == change.next) {
             Some("does not trust the new CA yet")
         } else if change.step() != CaStep::Trust && !is_issued_by(&tls.certificate(), &change.next) {
@@ -606,7 +606,7 @@ impl ClusterCa {
     /// Reads the records that processes verify, as the store has them.
     async fn show(&self) -> Result<(), Problem> {
         let at = {
-            let directory = self.parts.publisher.directory().read();
+            let directory = self.deps.publisher.directory().read();
             let at = |key| directory.standing(&key).mod_index;
             (at(RecordKey::Signers), at(RecordKey::Ca))
         };
@@ -614,7 +614,7 @@ impl ClusterCa {
             return Ok(());
         }
         let (signers, ca) = (self.read(RecordKey::Signers, at.0).await?, self.read(RecordKey::Ca, at.1).await?);
-        self.shown.store(Arc::new(Shown { at, signers, ca }));
+        self.shown.store(Arc::new(SignedRecords { at, signers, ca }));
         Ok(())
     }
 
@@ -624,7 +624,7 @@ impl ClusterCa {
             return Ok(Bytes::new());
         }
         let request = GetRequest { at_least, ..Client::get_request(key.to_bytes()) };
-        Ok(self.parts.publisher.client().get(request).await?.value)
+        Ok(self.deps.publisher.client().get(request).await?.value)
     }
 }
 
@@ -648,7 +648,7 @@ fn listed(all: impl IntoIterator<Item = String>) -> String {
 }
 
 /// Error for a step that would cut off processes that still need the old CA.
-fn still_needed(change: &CaChange, waits: &[Wait]) -> Problem {
+fn still_needed(change: &CaChange, waits: &[CaWait]) -> Problem {
     let consequence = match change.step() {
         CaStep::Trust => "After `cinnabar rotate ca issue` they refuse whoever has a certificate of the new CA.",
         _ => "With force they are cut off until they have a new certificate.",

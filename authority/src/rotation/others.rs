@@ -2,7 +2,7 @@
 //! for machines that report to another.
 //!
 //! Flow: while a rotation is under way, each process writes under `hearing/` how many of its machines are not ready
-//! ([`Others::exchange`]), and reads the others' counts before it switches or destroys a generation. A change of the
+//! ([`PeerTallies::exchange`]), and reads the others' counts before it switches or destroys a generation. A change of the
 //! cluster's CA does the same under `hearing-ca/`.
 //! Invariant: these counts can only make other processes wait. They are not signed: an attacker who could change them
 //! could also delete them, and the only effect is that some machines fetch their keys late. A process that writes
@@ -54,7 +54,7 @@ pub struct Tally {
 }
 
 /// Last value that another process wrote.
-struct Word {
+struct PeerValue {
     tally: Tally,
     /// Log index of the entry that wrote it.
     entry: u64,
@@ -66,17 +66,17 @@ struct Word {
 struct State {
     /// Last value that this process wrote, its time and its log index.
     told: Option<(Tally, Instant, u64)>,
-    others: HashMap<Bytes, Word>,
+    others: HashMap<Bytes, PeerValue>,
 }
 
 /// Counts that this process exchanges with the other processes of the authority.
-pub struct Others {
+pub struct PeerTallies {
     prefix: &'static str,
     key: Key,
     state: Mutex<State>,
 }
 
-impl Others {
+impl PeerTallies {
     /// For the process of this name, which must be unique and the same after a restart. `prefix` is [`ROTATION`] or
     /// [`CA`].
     pub fn new(prefix: &'static str, process: &str) -> Self {
@@ -88,9 +88,9 @@ impl Others {
     /// Sum of the other processes' counts for a rotation.
     pub fn tally(&self, generation: u32, now: Instant) -> Tally {
         let state = self.state.lock();
-        let runs = |word: &&Word| now.duration_since(word.since) < Duration::from_millis(SILENT_MS);
+        let runs = |word: &&PeerValue| now.duration_since(word.since) < Duration::from_millis(SILENT_MS);
         let found = state.others.values().filter(runs).filter(|word| word.tally.generation == generation);
-        let add = |sum: Tally, Word { tally, .. }: &Word| Tally {
+        let add = |sum: Tally, PeerValue { tally, .. }: &PeerValue| Tally {
             generation,
             machines: sum.machines.saturating_add(tally.machines),
             keyless: sum.keyless.saturating_add(tally.keyless),
@@ -139,7 +139,7 @@ impl Others {
             };
             let known = before.get(&record.key).filter(|word| word.entry == record.mod_index);
             let since = known.map_or(now, |word| word.since);
-            state.others.insert(record.key, Word { tally, entry: record.mod_index, since });
+            state.others.insert(record.key, PeerValue { tally, entry: record.mod_index, since });
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::others::Tally;
 use crate::customers::policies::exposure::Exposure;
-use crate::fleet::reports::{Heard, Hearing, SILENT_MS, Said};
+use crate::fleet::reports::{GenerationReport, GenerationReports, SILENT_MS, SharedReport};
 use crate::issuer::Access;
 use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
 use crate::metrics::RotationLeft;
@@ -79,7 +79,7 @@ impl Share {
 
 /// Something that a rotation waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Waiting {
+pub struct Blocker {
     /// The machine; none if the rotation waits for something else.
     pub machine: Option<MachineId>,
     /// Reason for the wait.
@@ -89,11 +89,11 @@ pub struct Waiting {
 }
 
 /// Input of a decision.
-pub struct Seen<'a> {
+pub struct Observations<'a> {
     /// The records.
     pub directory: &'a Directory,
     /// Reports of machines to this process.
-    pub hearing: &'a Hearing,
+    pub hearing: &'a GenerationReports,
     /// Counts from the other processes of the authority.
     pub others: Tally,
     /// Policy keys and customers' keys that must be replaced or wrapped again.
@@ -120,14 +120,14 @@ pub struct Progress {
     /// Machines that work without the old generation.
     pub proofs: Share,
     /// Things that it waits for, at most [`ROTATION_NAMES_MAX`].
-    pub waits_for: Vec<Waiting>,
+    pub waits_for: Vec<Blocker>,
     /// Machines that it does not wait for, at most [`ROTATION_NAMES_MAX`].
     pub not_waited_for: Vec<MachineId>,
 }
 
 impl Progress {
     /// Determines the progress of a rotation and its next piece of work.
-    pub fn of(rotation: &Rotation, seen: &Seen<'_>) -> Self {
+    pub fn of(rotation: &Rotation, seen: &Observations<'_>) -> Self {
         let (directory, generation) = (seen.directory, rotation.generation);
         let fleet = Fleet::of(rotation, seen);
         let (keyless, unproven) = (fleet.behind(|heard| heard.generation), fleet.behind(|heard| heard.proven));
@@ -170,7 +170,7 @@ impl Progress {
         let machines = behind.iter().map(|(id, heard)| waits_for_machine(id, *heard, rotation));
         let others = if is_decided { Vec::new() } else { waits_for_others(rotation, step, &fleet, seen) };
         let waits_for = others.into_iter().chain(machines);
-        let has_key = |heard: Option<&Heard>| heard.map_or(0, |heard| heard.generation) >= generation.get();
+        let has_key = |heard: Option<&GenerationReport>| heard.map_or(0, |heard| heard.generation) >= generation.get();
         let spared = unproven.iter().filter(|(_, heard)| rotation.forced && has_key(*heard)).map(|(id, _)| id);
         let not_waited_for = fleet.others.iter().chain(spared);
         Self {
@@ -242,7 +242,7 @@ fn customer_keys(rotation: &Rotation, directory: &Directory) -> Share {
 // === Machines ===
 
 /// A machine and its last report.
-type Member<'a> = (&'a MachineId, Option<&'a Heard>);
+type Member<'a> = (&'a MachineId, Option<&'a GenerationReport>);
 
 /// The machines that a rotation waits for, and the others.
 struct Fleet<'a> {
@@ -250,7 +250,7 @@ struct Fleet<'a> {
     waited: Vec<Member<'a>>,
     others: Vec<&'a MachineId>,
     /// Machines that report to other processes of the authority, as far as their names are known.
-    known_elsewhere: Vec<&'a Said>,
+    known_elsewhere: Vec<&'a SharedReport>,
     /// Number of machines that do not report to this process, without those that an operator excluded.
     silent: usize,
     /// Counts from the other processes of the authority.
@@ -261,7 +261,7 @@ struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    fn of(rotation: &Rotation, seen: &Seen<'a>) -> Self {
+    fn of(rotation: &Rotation, seen: &Observations<'a>) -> Self {
         let mut fleet = Self {
             generation: rotation.generation,
             waited: Vec::new(),
@@ -292,7 +292,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Machines whose reported generation (`said`) is older than the new one.
-    fn behind(&self, said: impl Fn(&Heard) -> u32) -> Vec<Member<'a>> {
+    fn behind(&self, said: impl Fn(&GenerationReport) -> u32) -> Vec<Member<'a>> {
         let is_behind = |(_, heard): &&Member<'a>| heard.map_or(0, &said) < self.generation.get();
         self.waited.iter().filter(is_behind).copied().collect()
     }
@@ -316,7 +316,7 @@ impl<'a> Fleet<'a> {
     fn named_elsewhere(&self, step: Step) -> impl Iterator<Item = &'a MachineId> {
         let wants_key = step == Step::Switch || self.forced;
         let generation = self.generation.get();
-        let is_behind = move |said: &&&Said| if wants_key { said.generation } else { said.proven } < generation;
+        let is_behind = move |said: &&&SharedReport| if wants_key { said.generation } else { said.proven } < generation;
         self.known_elsewhere.iter().filter(is_behind).map(|said| &said.machine)
     }
 
@@ -337,7 +337,7 @@ impl<'a> Fleet<'a> {
 
 // === Waits ===
 
-fn waits_for_machine(id: &MachineId, heard: Option<&Heard>, rotation: &Rotation) -> Waiting {
+fn waits_for_machine(id: &MachineId, heard: Option<&GenerationReport>, rotation: &Rotation) -> Blocker {
     let (old, new) = (rotation.replaces, rotation.generation);
     let what = if heard.map_or(0, |heard| heard.generation) < new.get() {
         format!("no key of generation {new} yet")
@@ -346,19 +346,19 @@ fn waits_for_machine(id: &MachineId, heard: Option<&Heard>, rotation: &Rotation)
     };
     let last =
         heard.map_or_else(|| "no report yet".to_owned(), |heard| format!("last report {} s ago", heard.ago.as_secs()));
-    Waiting {
+    Blocker {
         machine: Some(id.clone()),
         reason: format!("{what}, {last}"),
         advice: format!("cinnabar rotate exclude {id}"),
     }
 }
 
-fn waits_elsewhere(id: &MachineId, step: Step, rotation: &Rotation) -> Waiting {
+fn waits_elsewhere(id: &MachineId, step: Step, rotation: &Rotation) -> Blocker {
     let what = match step {
         Step::Switch => format!("no key of generation {} yet", rotation.generation),
         _ => format!("not shown yet that it works without generation {}", rotation.replaces),
     };
-    Waiting {
+    Blocker {
         machine: Some(id.clone()),
         reason: format!("{what}, reports to another process of the authority"),
         advice: format!("cinnabar rotate exclude {id}"),
@@ -366,9 +366,9 @@ fn waits_elsewhere(id: &MachineId, step: Step, rotation: &Rotation) -> Waiting {
 }
 
 /// Everything that a rotation waits for except this process's machines.
-fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &Seen<'_>) -> Vec<Waiting> {
+fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &Observations<'_>) -> Vec<Blocker> {
     let (old, new) = (rotation.replaces, rotation.generation);
-    let other = |reason: String, advice: String| Waiting { machine: None, reason, advice };
+    let other = |reason: String, advice: String| Blocker { machine: None, reason, advice };
     let needed = match step {
         Step::Encrypt => Some(old),
         Step::Issue | Step::Renew | Step::Wrap => Some(new),
@@ -397,7 +397,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &S
             "cinnabar-authority unseal --dir DIR --for 1h".to_owned(),
         )),
     });
-    let mut waits: Vec<Waiting> = sealed.collect();
+    let mut waits: Vec<Blocker> = sealed.collect();
     if matches!(step, Step::Renew | Step::Wrap) && seen.directory.format() < FORMAT_WITH_EARLIER {
         let reason = "a machine is silent, or runs a version that does not read keys which are wrapped again: upgrade \
                       it, or revoke it if it is gone";
@@ -405,7 +405,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &S
     }
     if matches!(step, Step::Switch | Step::Destroy) && !fleet.may_decide(step) {
         let (behind, (heard, silent)) = (fleet.behind_elsewhere(step), fleet.heard());
-        let named: Vec<Waiting> = fleet.named_elsewhere(step).map(|id| waits_elsewhere(id, step, rotation)).collect();
+        let named: Vec<Blocker> = fleet.named_elsewhere(step).map(|id| waits_elsewhere(id, step, rotation)).collect();
         if behind > 0 && !named.is_empty() {
             waits.extend(named);
             return waits;

@@ -19,7 +19,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::acts::tell;
-use crate::customers::policies::effective::{Effective, Own};
+use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::{FEW_HOLDERS, Uploads};
 use crate::fleet::preview::{Preview, Wait};
 use crate::machines::drain::Effect;
@@ -61,7 +61,7 @@ pub struct Restricted {
 }
 
 /// A customer's own policy in use.
-struct Used {
+struct OwnPolicyUse {
     /// One of the policy keys that something is wrapped to.
     sample: PolicyRef,
     keys: usize,
@@ -165,7 +165,8 @@ impl Restrictions {
         let (used, present, owns) = {
             let directory = self.uploads.publisher.directory().read();
             let used = used(&directory);
-            let owns: Vec<Option<Own>> = used.iter().map(|(_, used)| Own::of(&directory, &used.sample)).collect();
+            let owns: Vec<Option<OwnPolicy>> =
+                used.iter().map(|(_, used)| OwnPolicy::of(&directory, &used.sample)).collect();
             (used, directory.rotations().restriction().cloned(), owns)
         };
         let cluster = &self.uploads.cluster;
@@ -180,7 +181,7 @@ impl Restrictions {
         let before = self.uploads.policies.previews(before.iter())?;
         let seen = self.uploads.policies.previews(after.iter().map(|after| &after.policy))?;
         let mut few_holders = Vec::new();
-        let mut slower = Slower::default();
+        let mut slower = ExtraWaits::default();
         let directory = self.uploads.publisher.directory().read();
         for (n, (used, own)) in known.iter().enumerate() {
             slower.add(&before[n], &seen[n], used.keys);
@@ -222,12 +223,13 @@ fn no_holder(effect: &Effect) -> Problem {
 }
 
 /// The customers' own policies in use, in the order of their ids.
-fn used(directory: &Directory) -> Vec<(PolicyId, Used)> {
-    let mut all: BTreeMap<PolicyId, Used> = BTreeMap::new();
+fn used(directory: &Directory) -> Vec<(PolicyId, OwnPolicyUse)> {
+    let mut all: BTreeMap<PolicyId, OwnPolicyUse> = BTreeMap::new();
     for (zone, policies) in directory.uses().zones() {
         for (policy, count) in policies {
             let own = directory.rotations().own(&policy.id.0);
-            let used = all.entry(own).or_insert_with(|| Used { sample: *policy, keys: 0, zones: BTreeSet::new() });
+            let used =
+                all.entry(own).or_insert_with(|| OwnPolicyUse { sample: *policy, keys: 0, zones: BTreeSet::new() });
             used.keys += count;
             if !used.zones.contains(zone) {
                 used.zones.insert(zone.clone());
@@ -269,9 +271,9 @@ fn machines(
 
 /// Additional wait of new connections, by region: milliseconds with the number of keys.
 #[derive(Default)]
-struct Slower(BTreeMap<String, Vec<(f64, usize)>>);
+struct ExtraWaits(BTreeMap<String, Vec<(f64, usize)>>);
 
-impl Slower {
+impl ExtraWaits {
     /// Compares the two previews of one policy.
     fn add(&mut self, before: &Preview, after: &Preview, keys: usize) {
         for region in &after.latency.regions {

@@ -20,7 +20,7 @@ use proptest::prelude::*;
 
 use super::work::plan_next;
 use super::*;
-use crate::fleet::reports::{Heard, SILENT_MS, Said};
+use crate::fleet::reports::{GenerationReport, SILENT_MS, SharedReport};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const MACHINES: u8 = 4;
@@ -72,7 +72,7 @@ fn keys() -> &'static (PublicKey, Vec<(PolicyRecord, Bytes)>) {
 /// A system with machines that report. The rotation's decisions are carried out immediately.
 struct Sim {
     directory: Directory,
-    hearing: Hearing,
+    hearing: GenerationReports,
     /// Counts from another process.
     others: Tally,
     pending: Pending,
@@ -85,7 +85,7 @@ struct Sim {
 impl Sim {
     fn new() -> Self {
         let directory = Directory::new(Verifier::new(cluster(), signing_key().verifying_key()));
-        let hearing = Hearing { since: Duration::from_millis(SILENT_MS), ..Hearing::default() };
+        let hearing = GenerationReports { since: Duration::from_millis(SILENT_MS), ..GenerationReports::default() };
         let (others, pending) = (Tally::default(), Pending::default());
         let mut sim = Self { directory, hearing, others, pending, sealed: false, missing: None };
         sim.put(sim.system(1, State::Active));
@@ -112,7 +112,7 @@ impl Sim {
     }
 
     fn say(&mut self, n: u8, generation: u32, proven: u32) {
-        self.hearing.machines.insert(machine(n), Heard { generation, proven, ago: Duration::ZERO });
+        self.hearing.machines.insert(machine(n), GenerationReport { generation, proven, ago: Duration::ZERO });
     }
 
     /// Adds a policy's first key, encrypted for the generations that encrypt.
@@ -157,7 +157,7 @@ impl Sim {
             _ => Access::Open,
         };
         let Self { directory, hearing, others, pending, .. } = self;
-        let seen = Seen { directory, hearing, others: *others, pending: *pending, access: &access };
+        let seen = Observations { directory, hearing, others: *others, pending: *pending, access: &access };
         let progress = Progress::of(&rotation, &seen);
         Some((rotation, progress))
     }
@@ -201,7 +201,7 @@ impl Sim {
     /// Names of the machines that it waits for, and of those that it does not wait for.
     fn waits(&self) -> (Vec<String>, Vec<String>) {
         let progress = self.progress().unwrap().1;
-        let name = |waiting: &Waiting| waiting.machine.as_ref().map_or(waiting.reason.clone(), ToString::to_string);
+        let name = |waiting: &Blocker| waiting.machine.as_ref().map_or(waiting.reason.clone(), ToString::to_string);
         let others = progress.not_waited_for.iter().map(ToString::to_string);
         (progress.waits_for.iter().map(name).collect(), others.collect())
     }
@@ -283,7 +283,7 @@ fn no_process_decides_before_the_machines_that_report_to_another_one_are_ready()
         for (n, is_ready) in [(2, true), (3, false)] {
             let generation = if is_ready || step == Step::Destroy { 2 } else { 1 };
             let proven = if is_ready { 2 } else { 1 };
-            let said = Said { machine: machine(n), generation, proven, record_format: 2 };
+            let said = SharedReport { machine: machine(n), generation, proven, record_format: 2 };
             sim.hearing.elsewhere.insert(machine(n), said);
         }
         assert_eq!(sim.waits(), (vec!["m-3".to_owned()], vec![]));
@@ -485,7 +485,7 @@ impl Sim {
     fn unproven(&self, rotation: &Rotation) -> BTreeSet<MachineId> {
         let trusted = self.directory.trusted().map(|(id, _)| id).filter(|id| !rotation.excluded.contains(id));
         let is_behind = |id: &&MachineId| {
-            let come_to = |heard: &Heard| if rotation.forced { heard.generation } else { heard.proven };
+            let come_to = |heard: &GenerationReport| if rotation.forced { heard.generation } else { heard.proven };
             self.hearing.machines.get(*id).is_some_and(|heard| come_to(heard) < rotation.generation.get())
         };
         trusted.filter(is_behind).cloned().collect()

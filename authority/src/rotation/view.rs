@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::named;
-use super::progress::{Progress, Share, Step, Waiting};
+use super::progress::{Blocker, Progress, Share, Step};
 use crate::records::signers::RecordKeyView;
 
 /// The system's generation, the newest rotation and the restriction.
@@ -67,7 +67,7 @@ pub struct RotationView {
     /// Machines that work without the old generation.
     pub proofs: Share,
     /// Machines and other things that it waits for.
-    pub waits_for: Vec<Waiting>,
+    pub waits_for: Vec<Blocker>,
     /// Machines that it does not wait for: silent or excluded ones.
     pub not_waited_for: Vec<MachineId>,
 }

@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use super::Rotations;
 use super::progress::Next;
 use crate::audit::acts::tell;
-use crate::fleet::reports::Hearing;
+use crate::fleet::reports::GenerationReports;
 use crate::issuer::OURSELVES;
 use crate::limits::CIPHERTEXTS_BYTES_MAX;
 use crate::problem::{Code, Problem, internal};
@@ -96,7 +96,12 @@ impl Rotations {
     }
 
     /// Does the next piece of work, if the records still ask for it.
-    pub(super) async fn advance(&self, rotation: &Rotation, next: &Next, hearing: &Hearing) -> Result<(), Problem> {
+    pub(super) async fn advance(
+        &self,
+        rotation: &Rotation,
+        next: &Next,
+        hearing: &GenerationReports,
+    ) -> Result<(), Problem> {
         let (step, act) = match next {
             Next::Switch => ("switch", "switch generation"),
             Next::Destroy => ("destroy", "destroy generation"),

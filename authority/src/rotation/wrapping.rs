@@ -32,9 +32,9 @@ use tokio::sync::OnceCell;
 
 use self::records::{Exchange, Rewrapped};
 use crate::audit::acts::tell;
-use crate::customers::policies::effective::{Effective, Own};
+use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
-use crate::customers::policies::key::{NewKey, Next, rest_on_laws};
+use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_laws};
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -71,14 +71,14 @@ impl Pending {
 }
 
 /// The two rules, for one state of the records.
-struct Laws<'a> {
+struct WrappingRules<'a> {
     directory: &'a Directory,
     exposure: Exposure,
     /// Has an operator paused the rotation? Then only restrictions are enforced.
     paused: bool,
 }
 
-impl<'a> Laws<'a> {
+impl<'a> WrappingRules<'a> {
     fn new(directory: &'a Directory) -> Self {
         let paused = directory.rotations().current().is_some_and(|rotation| rotation.paused);
         Self { directory, exposure: Exposure::of(directory), paused }
@@ -101,7 +101,7 @@ impl<'a> Laws<'a> {
         })
     }
 
-    /// As [`Laws::broken`], without the keys that wait for a paused rotation.
+    /// As [`WrappingRules::broken`], without the keys that wait for a paused rotation.
     fn to_do(&self) -> impl Iterator<Item = (PolicyRef, usize)> {
         let rotations = self.directory.rotations();
         let is_restricted = move |id: &PolicyId| rotations.effective(&rotations.own(id)) == Some(*id);
@@ -111,7 +111,7 @@ impl<'a> Laws<'a> {
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
 pub fn pending(directory: &Directory) -> Pending {
-    let laws = Laws::new(directory);
+    let laws = WrappingRules::new(directory);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
     for (policy, count) in laws.broken() {
         customer_keys += count;
@@ -123,14 +123,14 @@ pub fn pending(directory: &Directory) -> Pending {
 }
 
 /// An old policy key, opened when the first secret under it is wrapped again.
-struct Old {
+struct OldPolicyKey {
     policy: PolicyRef,
     /// The key's private half; none if it does not open.
     secret: OnceCell<Option<PolicySecretKey>>,
 }
 
 /// Secrets under one policy key, as many as are read at once.
-type Batch = (Arc<Old>, Vec<RecordKey>);
+type Batch = (Arc<OldPolicyKey>, Vec<RecordKey>);
 
 /// Service that wraps secrets again.
 pub struct Wrapping {
@@ -201,13 +201,13 @@ impl Wrapping {
 
     /// Makes the next key of every policy in use that has no usable one. The system secret keys may be sealed.
     async fn renew(&self) -> Result<(), Problem> {
-        let wanted: Vec<Own> = {
+        let wanted: Vec<OwnPolicy> = {
             let directory = self.publisher().directory().read();
-            let laws = Laws::new(&directory);
+            let laws = WrappingRules::new(&directory);
             let mut known = HashSet::new();
             let without = laws.to_do().filter(|(policy, _)| laws.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
-            without.filter_map(|(policy, _)| Own::of(&directory, &policy)).collect()
+            without.filter_map(|(policy, _)| OwnPolicy::of(&directory, &policy)).collect()
         };
         let mut made = stream::iter(wanted).map(|own| self.make(own)).buffer_unordered(MINTED_AT_ONCE);
         let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -224,14 +224,14 @@ impl Wrapping {
     }
 
     /// Makes a policy's next key; none for a policy that cannot have one.
-    async fn make(&self, own: Own) -> Result<Option<NewKey>, Problem> {
+    async fn make(&self, own: OwnPolicy) -> Result<Option<NewKey>, Problem> {
         let made = self.uploads.blocking(move |uploads| {
             let (restriction, cluster) = {
                 let directory = uploads.publisher.directory().read();
                 (directory.rotations().restriction().cloned(), &uploads.cluster)
             };
             let policy = Effective::of(own, restriction.as_ref(), cluster)?;
-            let next = Next::of(&uploads.publisher.directory().read(), &policy.id)?;
+            let next = KeyRequirements::of(&uploads.publisher.directory().read(), &policy.id)?;
             NewKey::make(&policy, next, cluster, &*uploads.env.rng)
         });
         match made.await {
@@ -268,7 +268,7 @@ impl Wrapping {
     // === Customers' keys ===
 
     async fn wrap(&self) -> Result<(), Problem> {
-        if Laws::new(&self.publisher().directory().read()).to_do().next().is_none() {
+        if WrappingRules::new(&self.publisher().directory().read()).to_do().next().is_none() {
             return Ok(());
         }
         self.issuer.check_open()?;
@@ -293,7 +293,7 @@ impl Wrapping {
         }
         let right = {
             let directory = self.publisher().directory().read();
-            Laws::new(&directory).right(&old.policy).map(|right| right.record.clone())
+            WrappingRules::new(&directory).right(&old.policy).map(|right| right.record.clone())
         };
         // The policy's key could not be made, or is being replaced again: the next check handles it.
         let Some(right) = right else { return Ok(()) };
@@ -345,7 +345,7 @@ impl Wrapping {
     async fn put_records(&self, under: &PolicyRef, to: &PolicyRecord, records: &[Rewrapped]) -> Result<(), Problem> {
         let written = self.publisher().transact(|directory| {
             let mut plan = Plan::new();
-            let right = Laws::new(directory).right(under).map(|right| right.record.reference());
+            let right = WrappingRules::new(directory).right(under).map(|right| right.record.reference());
             if right != Some(to.reference()) {
                 return Ok((plan, ()));
             }
@@ -375,7 +375,7 @@ fn unless_contended(written: Result<(), Problem>) -> Result<(), Problem> {
 /// The secrets that must be wrapped again, found in one pass over all secrets for any number of policies.
 fn batches(directory: &Directory) -> Vec<Batch> {
     let mut groups: HashMap<PolicyRef, Vec<RecordKey>> =
-        Laws::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
+        WrappingRules::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
     let mut left = REWRAPPED_PER_LOOK;
     let mut add = |policy: &PolicyRef, key: &dyn Fn() -> RecordKey| {
         if let Some(keys) = groups.get_mut(policy).filter(|_| left > 0) {
@@ -397,7 +397,7 @@ fn batches(directory: &Directory) -> Vec<Batch> {
     }
     let mut batches = Vec::new();
     for (policy, keys) in groups {
-        let old = Arc::new(Old { policy, secret: OnceCell::new() });
+        let old = Arc::new(OldPolicyKey { policy, secret: OnceCell::new() });
         batches.extend(keys.chunks(REWRAPPED_AT_ONCE).map(|keys| (old.clone(), keys.to_vec())));
     }
     batches

@@ -11,7 +11,7 @@ use cinnabar_authority_api::ZoneId;
 use cinnabar_daemon::{NodeName, PeerInfo, Source};
 
 use crate::customers::tokens::{Provisioner, TokenMaker};
-use crate::customers::zones::{Holder, Shown, Zones};
+use crate::customers::zones::{Holder, TokenOwner, Zones};
 
 /// Kinds of callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,8 +107,8 @@ impl Caller {
 pub fn identify(headers: &HeaderMap, peer: Option<&PeerInfo>, zones: &Zones) -> Result<Caller, Failure> {
     if let Some(token) = token(headers)? {
         return match zones.authenticate(token).ok_or(Failure)? {
-            Shown::Zone(holder) => Ok(Caller::Zone(holder)),
-            Shown::Operator(name) => Ok(Caller::Program(name)),
+            TokenOwner::Zone(holder) => Ok(Caller::Zone(holder)),
+            TokenOwner::Operator(name) => Ok(Caller::Program(name)),
         };
     }
     let operator = peer.and_then(TokenMaker::of).map(Caller::Operator);

@@ -1,7 +1,7 @@
 //! Room for customers' connections: a new one never waits, the oldest ones make room.
 //!
 //! Flow: a connection is counted for its source address, among silent connections until its ClientHello has arrived
-//! ([`Place::greeted`]), then among new ones. Once a request on it carries valid credentials ([`Authentication`]), it
+//! ([`ConnectionSlot::greeted`]), then among new ones. Once a request on it carries valid credentials ([`Authentication`]), it
 //! is counted for the client that they belong to, in room that new connections cannot take. A connection that must make
 //! room may finish its requests, in separate room for ending connections. Invariant: the number of open connections is
 //! limited, in total and per client, whatever clients send or omit.
@@ -29,7 +29,7 @@ pub struct Connections {
 }
 
 /// A connection's position in the room. Dropping it frees the room.
-pub struct Place {
+pub struct ConnectionSlot {
     room: Connections,
     client: Client,
     permit: Permit<Client>,
@@ -55,15 +55,18 @@ impl Connections {
     }
 
     /// Admits a new connection, always.
-    pub fn admit(&self, address: IpAddr) -> (Place, Authentication) {
+    pub fn admit(&self, address: IpAddr) -> (ConnectionSlot, Authentication) {
         let client = Client::Source(Source::from(address));
         let (authenticated, seen) = watch::channel(None);
         let permit = self.silent.admit(client.clone());
-        (Place { room: self.clone(), client, permit, seen, ending: false }, Authentication(Arc::new(authenticated)))
+        (
+            ConnectionSlot { room: self.clone(), client, permit, seen, ending: false },
+            Authentication(Arc::new(authenticated)),
+        )
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Call this when the connection has sent its ClientHello.
     pub fn greeted(&mut self) {
         self.permit = self.room.new.admit(self.client.clone());
@@ -124,7 +127,7 @@ mod tests {
     use super::*;
     use crate::limits::NEW_PER_SOURCE_MAX;
 
-    fn greeted(room: &Connections, n: usize) -> (Place, Authentication) {
+    fn greeted(room: &Connections, n: usize) -> (ConnectionSlot, Authentication) {
         let (mut place, authentication) = room.admit(address(n));
         place.greeted();
         (place, authentication)

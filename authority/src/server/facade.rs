@@ -16,7 +16,7 @@ use super::callers::Caller;
 use super::certificates::page;
 use crate::customers::tokens::expires_on;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
-use crate::customers::uploads::{Before, Upload};
+use crate::customers::uploads::{PreviousAccess, Upload};
 use crate::problem::not_found;
 use crate::server::shapes::{
     CertificateResult, CreateRequest, DeleteResult, EditRequest, Envelope, GeoRestrictions, LABEL_POINTER, Message,
@@ -46,7 +46,7 @@ fn shown(view: CertView, now_s: u64) -> CertificateResult {
     }
 }
 
-fn before(before: &Before) -> Message {
+fn before(before: &PreviousAccess) -> Message {
     let names = before.could_open.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     Message { code: BEFORE, message: format!("{} ({names})", before.note) }
 }

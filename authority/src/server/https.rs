@@ -37,7 +37,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tower::ServiceExt;
 
-use super::connections::{Authentication, Connections, Place};
+use super::connections::{Authentication, ConnectionSlot, Connections};
 use super::metrics::{OpenConnection, count_handshake};
 use crate::digest::sha256;
 use crate::limits::{
@@ -105,13 +105,13 @@ pub enum HttpsError {
 pub struct Https {
     files: HttpsFiles,
     clock: Arc<dyn Clock>,
-    current: ArcSwap<Loaded>,
+    current: ArcSwap<TlsConfig>,
     /// One reload at a time, so that an older read never replaces a newer one.
     reloading: Mutex<()>,
 }
 
 /// Configuration for new connections.
-struct Loaded {
+struct TlsConfig {
     config: Arc<ServerConfig>,
     /// Digest of the files that it was read from.
     digest: [u8; 32],
@@ -198,7 +198,11 @@ impl std::fmt::Debug for WallTime {
 }
 
 /// Reads the files; `None` if they have not changed since `before`.
-fn config(files: &HttpsFiles, clock: &Arc<dyn Clock>, before: Option<[u8; 32]>) -> Result<Option<Loaded>, HttpsError> {
+fn config(
+    files: &HttpsFiles,
+    clock: &Arc<dyn Clock>,
+    before: Option<[u8; 32]>,
+) -> Result<Option<TlsConfig>, HttpsError> {
     let (cert, key) = (("customers.cert", &files.cert), ("customers.key", &files.key));
     let read = |(key, path): (_, &PathBuf)| {
         file::read_bounded(path, FILE_BYTES_MAX).map_err(|source| HttpsError::Read { key, path: path.clone(), source })
@@ -219,7 +223,7 @@ fn config(files: &HttpsFiles, clock: &Arc<dyn Clock>, before: Option<[u8; 32]>) 
         .with_no_client_auth()
         .with_single_cert(chain, key)?;
     config.alpn_protocols = PROTOCOLS.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok(Some(Loaded { config: Arc::new(config), digest }))
+    Ok(Some(TlsConfig { config: Arc::new(config), digest }))
 }
 
 /// Serves customers until shutdown, then lets requests in progress finish.
@@ -259,7 +263,7 @@ async fn converse(
     address: SocketAddr,
     config: Arc<ServerConfig>,
     router: Router,
-    (mut place, authentication): (Place, Authentication),
+    (mut place, authentication): (ConnectionSlot, Authentication),
     shutdown: Shutdown,
 ) {
     let handshake = async {
@@ -324,7 +328,7 @@ async fn serve(
     peer: PeerInfo,
     router: Router,
     http2: bool,
-    (mut place, life): (Option<Place>, Duration),
+    (mut place, life): (Option<ConnectionSlot>, Duration),
     shutdown: Shutdown,
 ) {
     let asked = Arc::new(AtomicBool::new(false));
@@ -370,7 +374,7 @@ async fn serve(
 }
 
 /// Waits until a connection has reached its maximum age or lost its place.
-async fn outlived(place: &mut Option<Place>, life: Duration) {
+async fn outlived(place: &mut Option<ConnectionSlot>, life: Duration) {
     match place {
         Some(place) => drop(timeout(life, place.lost()).await),
         None => sleep(life).await,

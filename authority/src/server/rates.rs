@@ -34,11 +34,11 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const ZONES_MAX: usize = 65_536;
 
 type NoOp = NoOpMiddleware<Nanos>;
-type One = RateLimiter<NotKeyed, InMemoryState, LimiterClock, NoOp>;
+type Limiter = RateLimiter<NotKeyed, InMemoryState, LimiterClock, NoOp>;
 type BySource = RateLimiter<Source, HashMapStateStore<Source>, LimiterClock, NoOp>;
 
 /// One count for each zone or provisioner, with its current limit.
-struct Counts<K>(Mutex<HashMap<K, (u32, One)>>);
+struct Counts<K>(Mutex<HashMap<K, (u32, Limiter)>>);
 
 impl<K> Default for Counts<K> {
     fn default() -> Self {
@@ -56,7 +56,7 @@ impl<K: Clone + Eq + Hash> Counts<K> {
         if zones.len() >= ZONES_MAX && !zones.contains_key(zone) {
             zones.clear();
         }
-        let fresh = || (per_minute, One::direct_with_clock(quota, seam.clone()));
+        let fresh = || (per_minute, Limiter::direct_with_clock(quota, seam.clone()));
         let entry = zones.entry(zone.clone()).or_insert_with(fresh);
         if entry.0 != per_minute {
             *entry = fresh();

@@ -306,7 +306,7 @@ async fn description(request: Request) -> Reply<Map<String, Value>> {
 
 /// Names from the path: decoded, but not validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Named {
+pub struct PathNames {
     /// The zone.
     pub zone: Option<String>,
     /// The object in the zone.
@@ -314,9 +314,9 @@ pub struct Named {
 }
 
 /// Result of looking up a request.
-pub enum Found {
+pub enum RouteMatch {
     /// The row that matches.
-    Route(&'static Route, Named),
+    Route(&'static Route, PathNames),
     /// The address exists, but not with this method; these methods it accepts.
     WrongMethod(String),
     /// The address does not exist.
@@ -324,24 +324,24 @@ pub enum Found {
 }
 
 /// Looks up a request. `HEAD` is a `GET` whose answer has no body.
-pub fn find(method: &Method, path: &str) -> Found {
+pub fn find(method: &Method, path: &str) -> RouteMatch {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let mut allow = Vec::new();
     for route in ROUTES.iter() {
         let Some(named) = fits(route.path, path) else { continue };
         if route.method == method {
-            return Found::Route(route, named);
+            return RouteMatch::Route(route, named);
         }
         allow.push(route.method);
     }
     if allow.contains(&"GET") {
         allow.push("HEAD");
     }
-    if allow.is_empty() { Found::Nothing } else { Found::WrongMethod(allow.join(", ")) }
+    if allow.is_empty() { RouteMatch::Nothing } else { RouteMatch::WrongMethod(allow.join(", ")) }
 }
 
-fn fits(pattern: &str, path: &str) -> Option<Named> {
-    let mut named = Named::default();
+fn fits(pattern: &str, path: &str) -> Option<PathNames> {
+    let mut named = PathNames::default();
     let mut segments = path.split('/');
     for expected in pattern.split('/') {
         let segment = percent_decode_str(segments.next()?).decode_utf8().ok()?;
@@ -359,7 +359,7 @@ fn fits(pattern: &str, path: &str) -> Option<Named> {
 mod tests {
     use super::*;
 
-    fn found(method: &str, path: &str) -> Found {
+    fn found(method: &str, path: &str) -> RouteMatch {
         find(&Method::from_bytes(method.as_bytes()).unwrap(), path)
     }
 
@@ -370,30 +370,30 @@ mod tests {
             assert!(ROUTES[..n].iter().all(|other| other.id != route.id), "{}", route.id);
             assert!(!route.id.is_empty() && !route.summary.is_empty(), "{}", route.path);
             let path = route.path.replace("{zone}", "z").replace("{id}", "i").replace("{name}", "i");
-            let Found::Route(row, named) = found(route.method, &path) else { panic!("{}", route.id) };
+            let RouteMatch::Route(row, named) = found(route.method, &path) else { panic!("{}", route.id) };
             assert_eq!(row.id, route.id);
             assert_eq!(named.zone.is_some(), route.path.contains("{zone}"));
             assert_eq!(named.name.is_some(), ["{id}", "{name}"].iter().any(|name| route.path.contains(name)));
         }
         for nothing in ["/", "", "/v1", "/v1/zones/", "/v1//z", "/V1/zones", "/v1/zones/z/keys", "/v1/zones/{zone}x/y"]
         {
-            assert!(matches!(found("GET", nothing), Found::Nothing), "{nothing}");
+            assert!(matches!(found("GET", nothing), RouteMatch::Nothing), "{nothing}");
         }
     }
 
     #[test]
     fn an_address_says_which_methods_it_takes() {
-        let Found::WrongMethod(allow) = found("POST", "/v1/zones/z/certificates/i") else { panic!() };
+        let RouteMatch::WrongMethod(allow) = found("POST", "/v1/zones/z/certificates/i") else { panic!() };
         assert_eq!(allow, "GET, PUT, DELETE, HEAD");
-        assert!(matches!(found("HEAD", "/v1/zones"), Found::Route(route, _) if route.id == "listZones"));
-        assert!(matches!(found("BREW", "/v1/zones"), Found::WrongMethod(_)));
+        assert!(matches!(found("HEAD", "/v1/zones"), RouteMatch::Route(route, _) if route.id == "listZones"));
+        assert!(matches!(found("BREW", "/v1/zones"), RouteMatch::WrongMethod(_)));
     }
 
     #[test]
     fn escapes_mean_the_characters_that_they_stand_for() {
-        assert!(matches!(found("POST", "/v1/policies%3Acheck"), Found::Route(..)));
-        let Found::Route(_, named) = found("GET", "/v1/zones/a%2Fb") else { panic!() };
+        assert!(matches!(found("POST", "/v1/policies%3Acheck"), RouteMatch::Route(..)));
+        let RouteMatch::Route(_, named) = found("GET", "/v1/zones/a%2Fb") else { panic!() };
         assert_eq!(named.zone.as_deref(), Some("a/b"));
-        assert!(matches!(found("GET", "/v1/zones/%ff"), Found::Nothing));
+        assert!(matches!(found("GET", "/v1/zones/%ff"), RouteMatch::Nothing));
     }
 }

@@ -91,7 +91,7 @@ fn what_a_machine_had_counts_as_lost_until_the_policies_have_new_keys() {
     let mut fixture = Fixture::issued();
     let policy = fixture.put_key(1, EU);
     encrypt(&mut fixture, policy, PolicyKeyVersion::FIRST, Generation::FIRST);
-    assert_eq!(look(&fixture, &[]).lost, Lost::default());
+    assert_eq!(look(&fixture, &[]).lost, LostAccess::default());
     // The Netherlands leave the region `EU`.
     let before = fixture.inventory.clone();
     fixture.change_inventory("[[data_center]]", "[regions]\nEU = [\"DE\"]\n[[data_center]]");
@@ -121,7 +121,7 @@ fn what_a_machine_had_counts_as_lost_until_the_policies_have_new_keys() {
     encrypt(&mut fixture, policy, second, generation(2));
     fixture.put(cert);
     fixture.put(secret);
-    assert_eq!(look(&fixture, &[]).lost, Lost::default());
+    assert_eq!(look(&fixture, &[]).lost, LostAccess::default());
 }
 
 fn listed_before_it_is_taken(fixture: &Fixture, before: &Inventory) {

@@ -6,7 +6,7 @@ use anyhow::bail;
 use cinnabar_authority::fleet::preview::RoundTrips;
 use cinnabar_authority_api::place::round_trip_ms;
 use cinnabar_authority_api::schema::is_country;
-use cinnabar_authority_api::{DataCenterId, Place};
+use cinnabar_authority_api::{Coordinates, DataCenterId};
 
 use super::{countries, table};
 
@@ -25,7 +25,7 @@ pub struct City {
     /// The region as policies name it, other than EU, which follows from the country.
     pub region: &'static str,
     /// Its position.
-    pub place: Place,
+    pub place: Coordinates,
 }
 
 impl City {
@@ -51,7 +51,7 @@ pub fn read(text: &str, source: &str) -> anyhow::Result<Vec<City>> {
         if !seen.insert(id.clone()) {
             return Err(iata.refused(&format!("`{}` is there twice", iata.text)));
         }
-        let place = Place { latitude: lat.number(-90.0, 90.0)?, longitude: lon.number(-180.0, 180.0)? };
+        let place = Coordinates { latitude: lat.number(-90.0, 90.0)?, longitude: lon.number(-180.0, 180.0)? };
         let region = |code: &str| countries::region(code, place.longitude).filter(|_| is_country(code));
         let region = country.read("a country of ISO 3166-1, such as `DE`", region)?;
         cities.push(City { id, name: name.text.to_owned(), country: country.text.to_owned(), region, place });

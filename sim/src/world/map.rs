@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 
 use cinnabar_authority::fleet::preview::Service;
-use cinnabar_authority_api::{DataCenterId, Place};
+use cinnabar_authority_api::{Coordinates, DataCenterId};
 
 use super::network::Network;
 
@@ -30,7 +30,7 @@ const OTHERS: &str = "#57606a";
 const TEXT: &str = "style=\"fill:#24292f;font:13px sans-serif\"";
 
 /// Position of a place on the picture.
-fn position(place: Place) -> (f64, f64) {
+fn position(place: Coordinates) -> (f64, f64) {
     let east = (place.longitude - CORNER.0).rem_euclid(360.0);
     (east * SCALE.0, (CORNER.1 - place.latitude) * SCALE.1)
 }
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn places_are_where_they_belong() {
-        let (x, y) = position(Place { latitude: 0.0, longitude: 0.0 });
+        let (x, y) = position(Coordinates { latitude: 0.0, longitude: 0.0 });
         assert!((x - 459.0).abs() < 0.1 && (y - 254.1).abs() < 0.1);
         // Fiji is at the right edge, Alaska at the left one.
-        assert!(position(Place { latitude: -18.0, longitude: 178.6 }).0 > 900.0);
-        assert!(position(Place { latitude: 61.0, longitude: -150.0 }).0 < 100.0);
+        assert!(position(Coordinates { latitude: -18.0, longitude: 178.6 }).0 > 900.0);
+        assert!(position(Coordinates { latitude: 61.0, longitude: -150.0 }).0 < 100.0);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{Attributes, setup};
 use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::records::{
-    Cert, Content, Issued, KeyType, Machine, MachineState, PolicyCiphertext, PolicyIdField, PolicyRecord, PolicyRef,
-    Sent, Signer, State,
+    Cert, Content, EchoedOptions, Issued, KeyType, Machine, MachineState, PolicyCiphertext, PolicyIdField,
+    PolicyRecord, PolicyRef, Signer, State,
 };
 use cinnabar_authority_api::schema::{Facts, REGION};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, Schema, SchemaVersion};
@@ -74,7 +74,7 @@ impl Weights {
             served_by: None,
             created_ms: 1_800_000_000_000,
             uploaded_ms: 1_800_000_000_000,
-            sent: Sent::default(),
+            sent: EchoedOptions::default(),
             earlier: Vec::new(),
         };
         let wrapped = wrap(&mut random, &key.public_key(), &certificate.context(&cluster), &customer_key)?;

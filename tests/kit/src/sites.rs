@@ -1,6 +1,6 @@
 //! Data centres of the demonstration and of benchmarks, and the distances between them.
 
-use cinnabar_authority_api::Place;
+use cinnabar_authority_api::Coordinates;
 use cinnabar_authority_api::place::round_trip_ms;
 
 /// A data centre.
@@ -14,7 +14,7 @@ pub struct Site {
     /// Its region in addition to EU, which follows from the country.
     pub region: &'static str,
     /// Its position.
-    pub place: Place,
+    pub place: Coordinates,
 }
 
 const fn site(
@@ -25,7 +25,7 @@ const fn site(
     latitude: f64,
     longitude: f64,
 ) -> Site {
-    Site { id, city, country, region, place: Place { latitude, longitude } }
+    Site { id, city, country, region, place: Coordinates { latitude, longitude } }
 }
 
 /// All data centres.
@@ -53,7 +53,7 @@ pub fn round_trip_us(a: &str, b: &str) -> u32 {
 /// The inventory of data centres and machines, in an operator's format.
 pub fn inventory() -> String {
     let entry = |site: &Site| {
-        let Site { id, city, country, region, place: Place { latitude, longitude } } = site;
+        let Site { id, city, country, region, place: Coordinates { latitude, longitude } } = site;
         format!(
             "# {city}\n[[data_center]]\nid = \"{id}\"\ncountry = \"{country}\"\n\
              place = {{ latitude = {latitude:.2}, longitude = {longitude:.2} }}\n\

@@ -86,14 +86,14 @@ pub struct Cert {
     /// one.
     pub uploaded_ms: u64,
     /// Options that are returned as they were sent.
-    pub sent: Sent,
+    pub sent: EchoedOptions,
     /// Policy keys that the private key was wrapped to before: see [`wrapped_before`].
     pub earlier: Vec<PolicyRef>,
 }
 
 /// Options of a customer that change nothing here: they are returned as they were sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Sent {
+pub struct EchoedOptions {
     /// The requested way to complete the chain.
     pub bundle_method: BundleMethod,
     /// Was the policy sent as a label?
@@ -213,7 +213,7 @@ impl First<Cert> for FirstCert {
             created_ms: self.created_ms,
             // Writers of format 1 write a certificate when it is uploaded, and show every label that the policy fits.
             uploaded_ms: time_ms,
-            sent: Sent { policy_by_label: true, ..Sent::default() },
+            sent: EchoedOptions { policy_by_label: true, ..EchoedOptions::default() },
             earlier: first_version(self.policy),
         }
     }

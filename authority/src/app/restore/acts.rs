@@ -62,7 +62,7 @@ pub struct Acts {
 
 /// A change that the backup does not have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Lost {
+pub struct LostChange {
     /// Time of the change, RFC 3339.
     pub time: String,
     /// The actor, as in the audit log.
@@ -142,12 +142,12 @@ impl Acts {
 
     /// The changes after the backup that the store does not have, the oldest first. Changes that were repeated since
     /// are left out.
-    pub fn lost(&self, directory: &Directory) -> Vec<Lost> {
+    pub fn lost(&self, directory: &Directory) -> Vec<LostChange> {
         let mut lost: Vec<&Act> = self.changes.values().filter(|act| !is_there(directory, act)).collect();
         lost.sort_by_key(|act| act.time_ms);
         let show = |act: &Act| {
             let names = ["names", "domains", "name", "condition"].iter().find_map(|name| act.details.get(*name));
-            Lost {
+            LostChange {
                 time: rfc3339(act.time_ms / 1_000),
                 actor: act.actor.clone(),
                 act: act.act.clone(),

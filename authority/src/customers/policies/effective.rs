@@ -23,7 +23,7 @@ const NAMED_DIGITS: usize = 32;
 
 /// A policy as a customer wrote it.
 #[derive(Debug, Clone)]
-pub struct Own {
+pub struct OwnPolicy {
     /// The text; empty for "everywhere".
     pub text: String,
     /// The text in canonical form.
@@ -34,7 +34,7 @@ pub struct Own {
     pub schema: SchemaVersion,
 }
 
-impl Own {
+impl OwnPolicy {
     /// The customer's own policy behind a policy key; none if the key's record is missing.
     pub fn of(directory: &Directory, policy: &PolicyRef) -> Option<Self> {
         let record = &directory.policy(policy)?.record;
@@ -77,11 +77,11 @@ impl Effective {
     ///
     /// # Errors
     /// `policy-syntax` when it is too large with the restriction; `internal`.
-    pub fn of(own: Own, restriction: Option<&Restriction>, cluster: &ClusterId) -> Result<Self, Problem> {
+    pub fn of(own: OwnPolicy, restriction: Option<&Restriction>, cluster: &ClusterId) -> Result<Self, Problem> {
         let bytes = cluster.as_str().as_bytes();
         let policy = own.compiled.policy().map_err(|error| internal("a compiled policy", &error))?;
         let id = policy.id(bytes);
-        let Own { text, canonical, compiled, schema } = own;
+        let OwnPolicy { text, canonical, compiled, schema } = own;
         let Some(restriction) = restriction else {
             return Ok(Self { id, own: id, policy, text, canonical, schema, narrowed: None });
         };
@@ -134,13 +134,13 @@ mod tests {
 
     use super::*;
 
-    fn own(text: &str) -> Own {
+    fn own(text: &str) -> OwnPolicy {
         let compiled = (&Policy::parse(text).unwrap()).into();
-        Own { text: text.to_owned(), canonical: text.to_owned(), compiled, schema: SchemaVersion::FIRST }
+        OwnPolicy { text: text.to_owned(), canonical: text.to_owned(), compiled, schema: SchemaVersion::FIRST }
     }
 
     fn restriction(text: &str) -> Restriction {
-        let Own { text, canonical, compiled, .. } = own(text);
+        let OwnPolicy { text, canonical, compiled, .. } = own(text);
         Restriction { text, canonical, compiled, since_ms: 0 }
     }
 

@@ -14,7 +14,7 @@ use cinnabar_authority_api::{DataCenterId, SchemaVersion};
 use cinnabar_daemon::ClusterId;
 
 use super::Decision;
-use super::effective::{Effective, Own};
+use super::effective::{Effective, OwnPolicy};
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{Preview, RoundTrips, live_sets, preview_in, regions};
 use crate::problem::{Code, Problem};
@@ -113,7 +113,7 @@ impl Fleet {
         inventory: &Inventory,
         measured: &RoundTrips,
     ) -> Result<Decision, Problem> {
-        let effective = Effective::of(Own::sent(&compiled, self.schema.0), self.restriction.as_ref(), cluster)?;
+        let effective = Effective::of(OwnPolicy::sent(&compiled, self.schema.0), self.restriction.as_ref(), cluster)?;
         let preview = self.preview(&effective.policy, inventory, measured);
         let own_count = if effective.narrowed.is_none() { preview.holders.count } else { self.count(&compiled.policy) };
         let restriction = self.restriction.as_ref().map(|restriction| restriction.canonical.clone());

@@ -57,7 +57,7 @@ impl Policies {
             // Checked again when the key is stored. This first check saves the processor time for a zone that has
             // reached its limit.
             budget(&directory, zone, &user, &policy, now_ms)?;
-            Next::of(&directory, &policy.id)?
+            KeyRequirements::of(&directory, &policy.id)?
         };
         let new = Some(NewKey::make(&policy, next, &self.cluster, &*self.rng)?);
         Ok(PolicyKey { user, policy, new })
@@ -121,13 +121,13 @@ pub fn rest_on_laws(directory: &Directory, plan: &mut Plan) {
 // === New keys ===
 
 /// Requirements for the next version of a policy's key.
-pub struct Next {
+pub struct KeyRequirements {
     version: PolicyKeyVersion,
     /// The generations to encrypt for, with their public keys.
     generations: Vec<(Generation, Bytes)>,
 }
 
-impl Next {
+impl KeyRequirements {
     /// The requirements according to the present records.
     ///
     /// # Errors
@@ -159,12 +159,17 @@ impl NewKey {
     ///
     /// # Errors
     /// `internal` when the cryptography fails.
-    pub fn make(policy: &Effective, next: Next, cluster: &ClusterId, rng: &dyn Rng) -> Result<Self, Problem> {
+    pub fn make(
+        policy: &Effective,
+        next: KeyRequirements,
+        cluster: &ClusterId,
+        rng: &dyn Rng,
+    ) -> Result<Self, Problem> {
         let broken = |error: &dyn std::fmt::Display| {
             tracing::error!(%error, policy = %policy.id, "a policy key was not made");
             Problem::new(Code::Internal, "The policy's key could not be made.")
         };
-        let Next { version, generations } = next;
+        let KeyRequirements { version, generations } = next;
         let mut random = generator(rng).map_err(|error| broken(&error))?;
         let secret = PolicySecretKey::generate(&mut random);
         let id = PolicyIdField(policy.id);
@@ -190,7 +195,7 @@ impl NewKey {
         Ok(Self { policy: policy.clone(), record, ciphertexts })
     }
 
-    /// Does the key still meet the requirements of [`Next`]?
+    /// Does the key still meet the requirements of [`KeyRequirements`]?
     pub fn is_next(&self, directory: &Directory) -> bool {
         let newest = directory.newest_version(&self.policy.id);
         let next = newest.map_or(Some(PolicyKeyVersion::FIRST), PolicyKeyVersion::next);

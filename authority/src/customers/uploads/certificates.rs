@@ -13,14 +13,14 @@ use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
-use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, PolicyIdField, PolicyRef, Sent, Zone};
+use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, EchoedOptions, PolicyIdField, PolicyRef, Zone};
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::undo::Outlook;
 use super::again::{Unwritten, contended, pause};
-use super::{Before, Deleted, Placement, Upload, Uploads, check_ended, check_quota, wrapped};
+use super::{Deleted, Placement, PreviousAccess, Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
@@ -67,7 +67,7 @@ pub struct CertView {
     pub policy: String,
     /// Fields that are returned as they were sent.
     #[serde(skip)]
-    pub sent: Sent,
+    pub sent: EchoedOptions,
     /// The compiled policy of the machines that may request signatures; none for all machines.
     pub served_by: Option<String>,
     /// Actions that its owner should or can take.
@@ -101,23 +101,23 @@ pub struct Uploaded {
     pub index: u64,
     /// The data centres that could open the key under the previous policy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub before: Option<Before>,
+    pub before: Option<PreviousAccess>,
 }
 
 /// An upload that passed every check and can be stored.
-struct Ready {
+struct CheckedUpload {
     checked: Checked,
     decision: Decision,
     /// The policy key that the private key is wrapped to; none for a renewal without a private key.
     key: Option<PolicyKey>,
     served_by: Option<CompiledPolicy>,
-    sent: Sent,
+    sent: EchoedOptions,
     /// Did this request contain the chain?
     is_new_chain: bool,
 }
 
 /// A certificate as it is in the store.
-struct Stored {
+struct StoredCert {
     content: Cert,
     version: u64,
     time_ms: u64,
@@ -138,7 +138,7 @@ impl Uploads {
     }
 
     /// Makes all checks that need no request to the store.
-    fn ready(&self, zone: &Zone, id: &CertId, upload: &Upload, policy: &str) -> Result<Ready, Problem> {
+    fn ready(&self, zone: &Zone, id: &CertId, upload: &Upload, policy: &str) -> Result<CheckedUpload, Problem> {
         let certificate = upload.certificate.as_deref();
         let certificate = certificate
             .ok_or_else(|| Problem::new(Code::MissingField, "`certificate` is missing.").at("/certificate"))?;
@@ -152,9 +152,11 @@ impl Uploads {
         let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
         let new_key = checked.private_key_pkcs8.is_some();
         let key = new_key.then(|| self.policies.key(zone, user, &decision, now_ms)).transpose()?;
-        let sent =
-            Sent { bundle_method: upload.bundle_method.unwrap_or_default(), policy_by_label: upload.policy_by_label };
-        Ok(Ready { checked, decision, key, served_by, sent, is_new_chain: true })
+        let sent = EchoedOptions {
+            bundle_method: upload.bundle_method.unwrap_or_default(),
+            policy_by_label: upload.policy_by_label,
+        };
+        Ok(CheckedUpload { checked, decision, key, served_by, sent, is_new_chain: true })
     }
 
     /// Stores a new certificate of a zone. `actor` is the caller.
@@ -231,11 +233,11 @@ impl Uploads {
         actor: &str,
         zone: &Zone,
         id: CertId,
-        ready: Ready,
-        mut old: Option<Stored>,
+        ready: CheckedUpload,
+        mut old: Option<StoredCert>,
         dry_run: bool,
     ) -> Result<Uploaded, Problem> {
-        let Ready { checked, mut decision, key, served_by, sent, is_new_chain } = ready;
+        let CheckedUpload { checked, mut decision, key, served_by, sent, is_new_chain } = ready;
         let now_ms = self.env.clock.unix_ms();
         let old_policy = old.as_ref().map(|old| old.content.policy);
         let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
@@ -295,7 +297,7 @@ impl Uploads {
         fresh: &Cert,
         secret: Option<&SecretBytes>,
         (decision, mut key): (&mut Decision, Option<PolicyKey>),
-        old: &mut Option<Stored>,
+        old: &mut Option<StoredCert>,
     ) -> Result<u64, Problem> {
         for n in 0..TRIES_MAX {
             match self.publish(zone, fresh, secret.zip(key.as_ref()), old.as_ref()).await {
@@ -315,7 +317,7 @@ impl Uploads {
     }
 
     /// Reads a certificate's record again, and accepts it if only its wrapping has changed.
-    async fn look_again(&self, before: &mut Stored) -> Result<(), Problem> {
+    async fn look_again(&self, before: &mut StoredCert) -> Result<(), Problem> {
         let changed = || Problem::new(Code::Conflict, "The certificate was changed meanwhile; look at it again.");
         let (zone, id) = (&before.content.zone, &before.content.id);
         let now = self.cert(zone, id).await.map_err(|problem| match problem.code() {
@@ -336,7 +338,7 @@ impl Uploads {
         zone: &Zone,
         fresh: &Cert,
         secret: Option<(&SecretBytes, &PolicyKey)>,
-        old: Option<&Stored>,
+        old: Option<&StoredCert>,
     ) -> Result<u64, Unwritten> {
         let (zone_key, cert_key) = (zone.key(), fresh.key());
         let written = self.publisher.transact(|directory| {
@@ -361,7 +363,7 @@ impl Uploads {
             } else {
                 // The certificate keeps the policy key that it is wrapped to, even if nothing new may be wrapped to
                 // that key.
-                let opens = |old: &&Stored| {
+                let opens = |old: &&StoredCert| {
                     directory.policy(&old.content.policy).is_some_and(|info| info.record.state.decrypts())
                 };
                 let detail = "The key that the private key is wrapped to is destroyed.";
@@ -421,7 +423,7 @@ impl Uploads {
     /// # Errors
     /// `not-found`, `unavailable`.
     pub async fn get(&self, zone: &ZoneId, id: &CertId) -> Result<CertView, Problem> {
-        let Stored { content, version, time_ms, .. } = self.cert(zone, id).await?;
+        let StoredCert { content, version, time_ms, .. } = self.cert(zone, id).await?;
         let described = certificate::describe(&content.chain[0]).map_err(|error| error.problem())?;
         Ok(CertView {
             id: content.id.clone(),
@@ -444,7 +446,7 @@ impl Uploads {
         })
     }
 
-    async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<Stored, Problem> {
+    async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<StoredCert, Problem> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
         // The store's nodes may be a moment behind. A certificate that is not in the directory was never confirmed to a
         // customer.
@@ -454,7 +456,7 @@ impl Uploads {
         let found = self.publisher.read::<Cert>(&key).await?.ok_or_else(|| not_found("certificate"))?;
         let (version, time_ms) = (found.version(), found.time_ms());
         let content = found.into_content().ok_or_else(|| not_found("certificate"))?;
-        Ok(Stored { content, version, time_ms, may_return: false })
+        Ok(StoredCert { content, version, time_ms, may_return: false })
     }
 
     /// Is a policy key under the policy of this decision, regardless of restrictions that began or ended since?
@@ -509,7 +511,7 @@ fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, n
         modified_ms: now_ms,
         version: 1,
         policy: decision.shown_text().to_owned(),
-        sent: Sent::default(),
+        sent: EchoedOptions::default(),
         served_by: None,
         outlook: Outlook::default(),
         active_on: None,

@@ -57,7 +57,7 @@ const _: () = assert!(PAGES_AT_ONCE * RECORD_BYTES_MAX < BATCH_BYTES_MAX);
 
 /// A machine's last report to a process of the authority, as it is shared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
+pub struct SharedReport {
     /// The machine.
     pub machine: MachineId,
     /// Newest generation of which it has a key; 0 for none.
@@ -68,7 +68,7 @@ pub struct Said {
     pub record_format: u8,
 }
 
-impl Said {
+impl SharedReport {
     /// If a machine recently reported to two processes, the lower numbers count until the older report is a minute old.
     fn lower_to(&mut self, other: &Self) {
         self.generation = self.generation.min(other.generation);
@@ -78,7 +78,7 @@ impl Said {
 }
 
 /// The values under `reports/`, each with the entry that wrote it, by the rest of their keys.
-type Written = BTreeMap<String, (u64, Bytes)>;
+type StoredReports = BTreeMap<String, (u64, Bytes)>;
 
 /// A process of the authority, as this one sees it.
 #[derive(Clone, Copy)]
@@ -164,7 +164,7 @@ impl Sharing {
     }
 
     /// Notes which processes have written since the last round.
-    fn see(&self, written: &Written, now: Instant) -> HashMap<String, Process> {
+    fn see(&self, written: &StoredReports, now: Instant) -> HashMap<String, Process> {
         let mut processes = self.processes.lock();
         let see = |(name, (entry, _)): (&String, &(u64, Bytes))| {
             let known = processes.as_ref().and_then(|known| known.get(name)).filter(|known| known.entry == *entry);
@@ -178,9 +178,9 @@ impl Sharing {
 
     /// The operations after which the store has these reports; none if it already has them, unless a sign of life is
     /// due.
-    fn news(&self, written: &Written, machines: &[Said], is_due: bool) -> Vec<Op> {
+    fn news(&self, written: &StoredReports, machines: &[SharedReport], is_due: bool) -> Vec<Op> {
         let pages = machines.chunks(MACHINES_PER_PAGE).enumerate();
-        let pages: Written =
+        let pages: StoredReports =
             pages.map(|(n, page)| (format!("{}/{n}", self.name), (0, codec::encode(FORMAT, &page).into()))).collect();
         let is_told = |name: &str, value: &Bytes| written.get(name).is_some_and(|(_, told)| told == value);
         let changed = pages.iter().filter(|(name, (_, value))| !is_told(name, value));
@@ -197,8 +197,8 @@ impl Sharing {
         ops
     }
 
-    async fn read(&self) -> Result<Written, ClientError> {
-        let (mut written, mut token) = (Written::new(), Bytes::new());
+    async fn read(&self) -> Result<StoredReports, ClientError> {
+        let (mut written, mut token) = (StoredReports::new(), Bytes::new());
         loop {
             let prefix = Bytes::from_static(PREFIX.as_bytes());
             let page = self.publisher.client().scan(ScanRequest { prefix, token, ..ScanRequest::default() }).await?;
@@ -214,8 +214,8 @@ impl Sharing {
         }
     }
 
-    fn hear<'a>(&self, written: &Written, running: impl Iterator<Item = &'a str>) {
-        let mut said: HashMap<MachineId, Said> = HashMap::new();
+    fn hear<'a>(&self, written: &StoredReports, running: impl Iterator<Item = &'a str>) {
+        let mut said: HashMap<MachineId, SharedReport> = HashMap::new();
         for name in running {
             let machines = machines_of(name, written).unwrap_or_else(|error| {
                 tracing::warn!(%error, "what another process of the authority hears cannot be read");
@@ -239,13 +239,13 @@ fn key(name: &str) -> Key {
 }
 
 /// The reports to a process, from its pages. A missing page is being written.
-fn machines_of(process: &str, written: &Written) -> Result<Vec<Said>, codec::CodecError> {
+fn machines_of(process: &str, written: &StoredReports) -> Result<Vec<SharedReport>, codec::CodecError> {
     let Some((_, count)) = written.get(process) else { return Ok(Vec::new()) };
     let count = codec::decode::<u32, 5>("reports", FORMAT, count)?;
     let mut machines = Vec::new();
     for n in 0..usize::try_from(count).unwrap_or(usize::MAX).min(written.len()) {
         if let Some((_, page)) = written.get(&format!("{process}/{n}")) {
-            machines.extend(codec::decode::<Vec<Said>, PAGE_BYTES_MAX>("reports", FORMAT, page)?);
+            machines.extend(codec::decode::<Vec<SharedReport>, PAGE_BYTES_MAX>("reports", FORMAT, page)?);
         }
     }
     Ok(machines)

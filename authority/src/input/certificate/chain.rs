@@ -191,10 +191,10 @@ impl IssuedBy {
 }
 
 /// Describes a leaf that was already checked.
-pub(super) fn describe(leaf: &X509Certificate<'_>) -> Result<super::Described, CertificateError> {
+pub(super) fn describe(leaf: &X509Certificate<'_>) -> Result<super::LeafSummary, CertificateError> {
     let [not_before_s, not_after_s] = seconds(leaf);
     let signature_algorithm = signature_algorithm(leaf, 1)?;
-    Ok(super::Described { issuer: issuer(leaf), signature_algorithm, not_before_s, not_after_s })
+    Ok(super::LeafSummary { issuer: issuer(leaf), signature_algorithm, not_before_s, not_after_s })
 }
 
 /// Checks that every certificate is valid now; returns the first and last second of the leaf's validity.

@@ -32,8 +32,8 @@ use x509_parser::extensions::GeneralName;
 use super::arrivals::WALK_INTERVAL;
 use super::*;
 use crate::audit::verify;
-use crate::custody::{CaSource, Custody, Fresh, NewSystem, Opener};
-use crate::issuer::keys::{Keys, Local};
+use crate::custody::{CaSource, Custody, NewCustody, NewSystem, Opener};
+use crate::issuer::keys::{Keys, LocalKeys};
 use crate::server::access::guard;
 use crate::server::machine_service::MachineService;
 
@@ -135,9 +135,9 @@ fn service(
     let inventory = Inventory::from_toml(&inventory_text(), &schema, &cluster()).unwrap();
     let audit = Arc::new(Audit::open(&folder.path().join(audit), &cluster(), env.clock.clone()).unwrap());
     let cores = Arc::new(Semaphore::new(2));
-    let keys = Keys::Here(Local { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
+    let keys = Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
     let issuer = Issuer { publisher: publisher.clone(), keys, audit: audit.clone(), env: env.clone(), cores };
-    let parts = Parts {
+    let deps = Dependencies {
         publisher: publisher.clone(),
         inventory: Arc::new(ArcSwap::from_pointee(inventory)),
         issuer: Arc::new(issuer),
@@ -146,7 +146,7 @@ fn service(
         reports: Arc::new(Reports::new(env.clock.clone(), Arc::default())),
         env,
     };
-    (publisher, Arc::new(Machines::new(parts).unwrap()))
+    (publisher, Arc::new(Machines::new(deps).unwrap()))
 }
 
 impl Running {
@@ -167,7 +167,7 @@ impl Running {
             records: &to,
             system: &to,
         };
-        let Fresh { custody, ca, records, system_public } =
+        let NewCustody { custody, ca, records, system_public } =
             Custody::init(&folder.path().join("custody"), &new, &SystemRng, env.clock.clone()).unwrap();
         let (custody, ca) = (Arc::new(custody), Arc::new(ca));
         let record_seed = records.to_bytes().expose().try_into().unwrap();

@@ -19,7 +19,7 @@ use super::*;
 use crate::audit::verify;
 use crate::config::hours::Hours;
 use crate::config::{IssuerSocket, UnattendedConfig};
-use crate::custody::{CaSource, Custody, Fresh, NewSystem, folders};
+use crate::custody::{CaSource, Custody, NewCustody, NewSystem, folders};
 use crate::digest::sha256;
 use crate::issuer::home;
 use crate::issuer::keys::Keys;
@@ -62,12 +62,12 @@ impl World {
             system: &to,
         };
         let dir = folder.path().join("keys");
-        let Fresh { ca, system_public, .. } = Custody::init(&dir, &new, &SystemRng, env.clock.clone()).unwrap();
+        let NewCustody { ca, system_public, .. } = Custody::init(&dir, &new, &SystemRng, env.clock.clone()).unwrap();
         folders::split(&dir).unwrap();
         let custody = Arc::new(Custody::open(&folders::issuer(&dir), env.clock.clone()).unwrap());
         custody.unseal(Opener::Operator(&operators[0]), Duration::from_secs(600)).unwrap();
         let audit = Arc::new(Audit::open(&folder.path().join("audit"), custody.cluster(), env.clock.clone()).unwrap());
-        let keys = Local { custody: custody.clone(), env, cores: cores() };
+        let keys = LocalKeys { custody: custody.clone(), env, cores: cores() };
         let us = rustix::process::geteuid().as_raw();
         let users = setup.users.unwrap_or_else(|| vec![us]);
         let socket = folder.path().join("issuer.sock");

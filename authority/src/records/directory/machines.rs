@@ -8,7 +8,7 @@ use cinnabar_authority_api::records::{Enrolled, Issued, Machine, MachineState, P
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId};
 
 use super::Directory;
-use crate::records::holders::Words;
+use crate::records::holders::AttributePairs;
 
 /// A machine, with its attributes in each generation, ready for policy checks.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct MachineInfo {
     /// Issued attributes of each generation; equal sets are shared.
     pub issued: Vec<(Generation, Arc<Attributes>)>,
     /// The same attributes as labels and values; equal ones are shared, too.
-    pub words: Vec<(Generation, Words)>,
+    pub words: Vec<(Generation, AttributePairs)>,
     /// `host:port` of its signer.
     pub address: String,
 }
@@ -57,14 +57,14 @@ impl Directory {
     }
 
     /// As [`Directory::ever_issued_in`], as labels and values.
-    pub fn ever_issued_words(&self, id: &MachineId) -> impl Iterator<Item = (Generation, &Words)> {
+    pub fn ever_issued_words(&self, id: &MachineId) -> impl Iterator<Item = (Generation, &AttributePairs)> {
         let past = self.past_issued.get(id).into_iter().flatten().map(|(generation, (words, _))| (*generation, words));
         let machine = self.machines.get(id).into_iter().flat_map(|machine| &machine.words);
         past.chain(machine.map(|(generation, words)| (*generation, words)))
     }
 
     /// Labels and values; returns the shared copy if a machine's keys have the same ones.
-    pub fn words_like(&self, pairs: Vec<(String, String)>) -> Words {
+    pub fn words_like(&self, pairs: Vec<(String, String)>) -> AttributePairs {
         match self.attribute_sets.get_key_value(&pairs) {
             Some((shared, _)) => shared.clone(),
             None => Arc::new(pairs),
@@ -72,7 +72,7 @@ impl Directory {
     }
 
     /// The attributes of the newest of a machine's keys that can still decrypt.
-    pub fn newest_words<'a>(&self, machine: &'a MachineInfo) -> Option<&'a Words> {
+    pub fn newest_words<'a>(&self, machine: &'a MachineInfo) -> Option<&'a AttributePairs> {
         let opens =
             |generation: &Generation| self.systems.get(generation).is_some_and(|system| system.state.decrypts());
         machine.words.iter().rev().find(|(generation, _)| opens(generation)).map(|(_, words)| words)
@@ -133,7 +133,7 @@ impl MachineInfo {
     }
 
     /// Labels and values issued in a generation.
-    pub fn words(&self, generation: Generation) -> Option<&Words> {
+    pub fn words(&self, generation: Generation) -> Option<&AttributePairs> {
         self.words.iter().find(|(held, _)| *held == generation).map(|(_, words)| words)
     }
 

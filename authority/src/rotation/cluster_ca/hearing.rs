@@ -24,9 +24,9 @@ pub(super) struct Report {
 
 /// The newest report of each process.
 #[derive(Default)]
-pub(super) struct Hearing(Mutex<HashMap<Identity, Report>>);
+pub(super) struct TrustReports(Mutex<HashMap<Identity, Report>>);
 
-impl Hearing {
+impl TrustReports {
     /// Stores a report. Their number is limited, because a thief of the CA's key can invent processes.
     pub fn take(&self, process: &Identity, report: Report) {
         let mut known = self.0.lock();

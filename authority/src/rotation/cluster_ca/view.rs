@@ -16,14 +16,14 @@ use crate::rotation::Share;
 
 /// Something that a change waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Wait {
+pub struct CaWait {
     /// The process, as `ROLE/NAME`; none if the change waits for something else.
     pub process: Option<String>,
     /// Reason for the wait.
     pub reason: String,
 }
 
-impl fmt::Display for Wait {
+impl fmt::Display for CaWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.process {
             Some(process) => write!(f, "{process} {}", self.reason),
@@ -34,7 +34,7 @@ impl fmt::Display for Wait {
 
 /// The newest change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ChangeView {
+pub struct CaChangeView {
     /// `trust`, `cancelled`, `issue` or `ended`.
     #[schemars(extend("enum" = ["trust", "cancelled", "issue", "ended"]))]
     pub step: &'static str,
@@ -55,7 +55,7 @@ pub struct ChangeView {
     /// Progress of the step.
     pub processes: Share,
     /// Waits of the next step.
-    pub waits_for: Vec<Wait>,
+    pub waits_for: Vec<CaWait>,
 }
 
 /// The cluster's CA.
@@ -64,17 +64,17 @@ pub struct CaView {
     /// SHA-256 of the certificate of the CA that issues, in hexadecimal.
     pub sha256: String,
     /// The newest change; none before the first.
-    pub change: Option<ChangeView>,
+    pub change: Option<CaChangeView>,
 }
 
 impl ClusterCa {
     /// The CA that issues, and the progress of a change.
     pub fn view(&self) -> CaView {
-        let issuing = super::der(&self.parts.certifier.ca_pem()).unwrap_or_default();
+        let issuing = super::der(&self.deps.certifier.ca_pem()).unwrap_or_default();
         CaView { sha256: hex::encode(sha256(&issuing)), change: self.change().map(|change| self.view_of(&change)) }
     }
 
-    fn view_of(&self, change: &CaChange) -> ChangeView {
+    fn view_of(&self, change: &CaChange) -> CaChangeView {
         let (all, mut waits_for) = match change.step().is_under_way() {
             true => (self.processes(change), self.waits(change)),
             false if change.stolen && change.step() == CaStep::Ended => (BTreeMap::new(), self.still_open(change)),
@@ -82,10 +82,10 @@ impl ClusterCa {
         };
         if let Some(problem) = self.fault.lock().as_ref() {
             let reason = [problem.detail(), problem.advice().unwrap_or_default()].join(" ").trim_end().to_owned();
-            waits_for.insert(0, Wait { process: None, reason });
+            waits_for.insert(0, CaWait { process: None, reason });
         }
         let time = |ms: u64| (ms > 0).then(|| rfc3339(ms / 1_000));
-        ChangeView {
+        CaChangeView {
             step: match change.step() {
                 CaStep::Trust => "trust",
                 CaStep::Cancelled => "cancelled",
@@ -105,13 +105,13 @@ impl ClusterCa {
     }
 
     /// After a theft: processes that still accept certificates of the old CA, because they have one themselves.
-    fn still_open(&self, change: &CaChange) -> Vec<Wait> {
+    fn still_open(&self, change: &CaChange) -> Vec<CaWait> {
         let left = self.processes(change).into_iter().filter(|(process, missing)| {
             // Edge machines renew their certificates immediately.
             missing.is_some() && !process.starts_with(Role::Edge.as_str())
         });
         let reason =
             "still lets the thief in: stop it until it has a new certificate, or for good if you do not know it";
-        left.map(|(process, _)| Wait { process: Some(process), reason: reason.to_owned() }).collect()
+        left.map(|(process, _)| CaWait { process: Some(process), reason: reason.to_owned() }).collect()
     }
 }

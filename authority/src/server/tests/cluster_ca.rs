@@ -23,7 +23,7 @@ use crate::limits::TRUST_REPORT_LIVE;
 use crate::machines::caller::MachineCaller;
 use crate::problem::Code;
 use crate::records::publisher::{Plan, PublishError};
-use crate::rotation::cluster_ca::{ClusterCa, Parts};
+use crate::rotation::cluster_ca::{ClusterCa, Dependencies};
 
 /// A clock whose monotonic time can be set ahead; its wall clock is that of the world.
 struct Later(Arc<dyn Clock>, AtomicU64);
@@ -82,7 +82,7 @@ fn begin_as(name: &str, world: &World) -> Process {
     let tls = Tls::load(&files, custody.cluster(), env.clock.clone()).unwrap();
     let certifier = Arc::new(Certifier::Here { ca: Arc::new(IssuingCa::of(ca, custody, env.clone())) });
     let reports = Arc::new(Reports::new(env.clock.clone(), Arc::default()));
-    let parts = Parts {
+    let deps = Dependencies {
         publisher: world.api.uploads.publisher.clone(),
         certifier: certifier.clone(),
         audit: world.audit.clone(),
@@ -91,7 +91,7 @@ fn begin_as(name: &str, world: &World) -> Process {
         reports: reports.clone(),
         env,
     };
-    Process { cluster_ca: ClusterCa::new(name, parts), clock, tls, certifier, reports }
+    Process { cluster_ca: ClusterCa::new(name, deps), clock, tls, certifier, reports }
 }
 
 impl Process {

@@ -7,7 +7,7 @@ use rcgen::KeyPair;
 use serde_json::{Value, json};
 
 use super::world::{DAY_S, NOW_S, Who, World, at, certificate, certificate_for, upload, upload_until};
-use crate::customers::expiry::{Ending, count};
+use crate::customers::expiry::{ExpiryCounts, count};
 
 const RSA_KEY: &str = include_str!("../../../testdata/rsa2048-pkcs8.key");
 
@@ -27,7 +27,7 @@ impl World {
         (outcome, id)
     }
 
-    fn ending(&self) -> Ending {
+    fn ending(&self) -> ExpiryCounts {
         let now_s = NOW_S + self.clock.ahead_ms.load(Ordering::Relaxed) / 1000;
         count(&self.api.uploads.publisher.directory().read(), now_s)
     }
@@ -98,7 +98,7 @@ async fn certificates_near_their_end_are_listed_and_counted_until_a_later_one_se
         world.stored(&upload_until("b.shop.example", 40)).await,
     ];
     // The last quarter of a validity of eleven days starts later.
-    assert_eq!(world.ending(), Ending::default());
+    assert_eq!(world.ending(), ExpiryCounts::default());
     let listed = async |query: &str, who: Who<'_>| {
         let answer = world.call("GET", &format!("/v1/{query}"), who, "").await;
         assert_eq!(answer.status, 200, "{answer:?}");
@@ -114,13 +114,13 @@ async fn certificates_near_their_end_are_listed_and_counted_until_a_later_one_se
     world.clock.ahead_ms.store(9 * DAY_S * 1000, Ordering::Relaxed);
     assert_eq!(listed(&of_shop(10), Who::Token(&world.shop)).await, [(soon.clone(), true)]);
     world.clock.ahead_ms.store(30 * DAY_S * 1000, Ordering::Relaxed);
-    assert_eq!(world.ending(), Ending { near: 1, expired: 1 });
+    assert_eq!(world.ending(), ExpiryCounts { near: 1, expired: 1 });
     world.api.watch.get().unwrap().look();
     let alarms = world.call("GET", "/v1/alarms", Who::Operator, "").await.json();
     assert!(alarms["alarms"].to_string().contains("1 near their end, 1 expired."), "{alarms}");
     // One certificate was renewed under another id, with an additional name.
     let (certificate, key) = certificate(&["a.shop.example", "c.shop.example"], |_| ());
     world.stored(&json!({ "certificate": certificate, "private_key": key })).await;
-    assert_eq!(world.ending(), Ending { near: 1, expired: 0 });
+    assert_eq!(world.ending(), ExpiryCounts { near: 1, expired: 0 });
     assert_eq!(listed(&of_shop(14), Who::Token(&world.shop)).await, [(later, true)]);
 }

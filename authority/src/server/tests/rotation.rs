@@ -20,9 +20,9 @@ use super::world::{World, upload};
 use crate::custody::Custody;
 use crate::fleet::reports::{Reports, SILENT_MS};
 use crate::issuer::Issuer;
-use crate::issuer::keys::{Keys, Local};
+use crate::issuer::keys::{Keys, LocalKeys};
 use crate::machines::caller::MachineCaller;
-use crate::machines::{Machines, Parts};
+use crate::machines::{Dependencies, Machines};
 use crate::problem::Code;
 use crate::records::exposed::{Suspect, exposed};
 use crate::records::publisher::Plan;
@@ -52,14 +52,14 @@ impl Process {
         let (custody, cores) = (world.custody(folder), Arc::new(Semaphore::new(2)));
         let issuer = Arc::new(Issuer {
             publisher: uploads.publisher.clone(),
-            keys: Keys::Here(Local { custody: custody.clone(), env: env.clone(), cores: cores.clone() }),
+            keys: Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() }),
             audit: world.audit.clone(),
             env: env.clone(),
             cores,
         });
         let inventory = Arc::new(ArcSwap::new(world.api.uploads.policies.inventory()));
         let reports = Arc::new(Reports::new(env.clock.clone(), Arc::default()));
-        let machines = Machines::new(Parts {
+        let machines = Machines::new(Dependencies {
             publisher: issuer.publisher.clone(),
             inventory: inventory.clone(),
             issuer: issuer.clone(),

@@ -31,7 +31,7 @@ use tower::ServiceExt;
 
 use super::store::Store;
 use crate::audit::Audit;
-use crate::custody::{CaSource, Custody, Fresh, NewSystem, Opener};
+use crate::custody::{CaSource, Custody, NewCustody, NewSystem, Opener};
 use crate::customers::policies::Policies;
 use crate::customers::tokens::TokenMaker;
 use crate::customers::uploads::Uploads;
@@ -41,8 +41,8 @@ use crate::fleet::preview::RoundTrips;
 use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
-use crate::issuer::keys::{Keys, Local};
-use crate::machines::{Machines, Parts};
+use crate::issuer::keys::{Keys, LocalKeys};
+use crate::machines::{Dependencies, Machines};
 use crate::records::directory::Directory;
 use crate::records::publisher::Publisher;
 use crate::server::{Api, router};
@@ -157,7 +157,7 @@ fn inventory(schema: &Schema, cluster: &ClusterId) -> Inventory {
 }
 
 /// Sealed keys of a new system, which one operator can open.
-fn custody(folder: &Path, cluster: &ClusterId, opener: &OperatorSecretKey, env: &Env) -> Fresh {
+fn custody(folder: &Path, cluster: &ClusterId, opener: &OperatorSecretKey, env: &Env) -> NewCustody {
     let to = [Recipient::Operator(opener.public_key())];
     let new = NewSystem {
         cluster,
@@ -183,7 +183,7 @@ impl World {
         store.serve(&socket);
         let env = Env { clock: clock.clone(), ..Env::system() };
         let opener = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-        let Fresh { custody, ca, records: key, system_public } = custody(folder.path(), &cluster, &opener, &env);
+        let NewCustody { custody, ca, records: key, system_public } = custody(folder.path(), &cluster, &opener, &env);
         let key_bytes = key.to_bytes().expose().try_into().unwrap();
         let mut directory = Directory::new(Verifier::new(cluster.clone(), key.verifying_key()));
         let schema = Schema::default();
@@ -213,7 +213,7 @@ impl World {
         let audit = Arc::new(Audit::open(&folder.path().join("audit"), &cluster, clock.clone()).unwrap());
         let cores = Arc::new(Semaphore::new(2));
         let custody = Arc::new(custody);
-        let keys = Keys::Here(Local { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
+        let keys = Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
         let (publisher_again, told) = (publisher.clone(), audit.clone());
         let issuer = Issuer { publisher: publisher_again, keys, audit: told, env: env.clone(), cores: cores.clone() };
         let issuer = Arc::new(issuer);
@@ -242,7 +242,7 @@ impl World {
         let measured = Arc::<ArcSwap<RoundTrips>>::default();
         let reports = Arc::new(Reports::new(clock.clone(), measured.clone()));
         let watch = Watch::new(publisher.clone(), reports.clone(), inventory.clone(), measured.clone(), clock);
-        let machines = Machines::new(Parts {
+        let machines = Machines::new(Dependencies {
             publisher,
             inventory,
             issuer: self.issuer.clone(),

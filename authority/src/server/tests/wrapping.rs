@@ -302,7 +302,7 @@ async fn a_restriction_says_what_it_costs_and_leaves_no_key_without_a_holder_una
     assert_eq!((back.index, back.regains_keys), (0, dry.loses_keys));
 }
 
-// === Lost machines ===
+// === LostAccess machines ===
 
 async fn set_generation(world: &World, generation: Generation, state: State) {
     let system = world.api.uploads.publisher.directory().read().systems()[&generation].clone();

@@ -10,7 +10,7 @@ use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority::app::{App, Build};
 use cinnabar_authority::audit::AUDIT_FILE;
 use cinnabar_authority::config::AuthorityConfig;
-use cinnabar_authority::custody::opening::{Hidden, With};
+use cinnabar_authority::custody::opening::{Credential, EncodedSecret};
 use cinnabar_authority::custody::{CaSource, Custody, NewSystem};
 use cinnabar_authority::issuer::control::{Request, ask};
 use cinnabar_authority::process::serve_seen;
@@ -123,7 +123,7 @@ impl Authority {
 /// Repeats the request until the keys are unsealed.
 async fn unseal(folder: PathBuf, operator: String) {
     loop {
-        let with = With::OperatorKey(Hidden::new(operator.clone()));
+        let with = Credential::OperatorKey(EncodedSecret::new(operator.clone()));
         let request = Request::Unseal { with, seconds: UNSEALED_S, generation: None };
         if ask(&folder, &request).await.is_ok_and(|answer| answer.error.is_empty()) {
             return;

@@ -54,7 +54,7 @@ impl Deployed {
 }
 
 /// The zone's certificates for the names of a new one.
-enum Found {
+enum ExistingCert {
     /// The certificate itself.
     Same(CertId),
     /// The certificate that it renews.
@@ -79,11 +79,11 @@ impl Uploads {
         let found = find(&self.publisher.directory().read(), zone, &fresh);
         let is_changed = upload.policy.is_some() || upload.served_by.is_some();
         match found {
-            Found::Same(id) if !is_changed => {
+            ExistingCert::Same(id) if !is_changed => {
                 let certificate = self.get(zone, &id).await?;
                 Ok(Deployed { outcome: Outcome::Unchanged, certificate, warnings: Vec::new(), index: 0 })
             }
-            Found::Same(id) | Found::Renewed(id) => {
+            ExistingCert::Same(id) | ExistingCert::Renewed(id) => {
                 if upload.policy.is_none() {
                     // The owner already knows that few data centres hold the key. If the renewal failed because of it,
                     // the certificate would expire.
@@ -91,13 +91,13 @@ impl Uploads {
                 }
                 Ok(Deployed::new(Outcome::Replaced, self.replace(actor, zone, &id, upload).await?))
             }
-            Found::Others(id) if upload.policy.is_none() => {
+            ExistingCert::Others(id) if upload.policy.is_none() => {
                 let detail = format!("Certificate {id} has some of these names, and this one does not renew it.");
                 Err(Problem::new(Code::MissingField, detail)
                     .at("/policy")
                     .hint("Say which policy this one has, or replace the other one under its id."))
             }
-            Found::Others(_) | Found::Nothing => {
+            ExistingCert::Others(_) | ExistingCert::Nothing => {
                 Ok(Deployed::new(Outcome::Stored, self.create(actor, zone, upload).await?))
             }
         }
@@ -106,9 +106,9 @@ impl Uploads {
 
 /// A certificate renews another one with the same kind of key if it has all of its names. Of several, it renews the one
 /// with the most names, then the latest upload.
-fn find(directory: &Directory, zone: &ZoneId, fresh: &Checked) -> Found {
+fn find(directory: &Directory, zone: &ZoneId, fresh: &Checked) -> ExistingCert {
     if let Some(id) = directory.cert_with_leaf(zone, &sha256(&fresh.chain[0])) {
-        return Found::Same(id.clone());
+        return ExistingCert::Same(id.clone());
     }
     let names: BTreeSet<&Hostname> = fresh.hostnames.iter().collect();
     let candidates = names.iter().flat_map(|name| directory.names().of(name)).filter(|found| found.zone == *zone);
@@ -120,7 +120,7 @@ fn find(directory: &Directory, zone: &ZoneId, fresh: &Checked) -> Found {
     };
     let renewed = certs.iter().filter(|(_, info)| is_renewed(info));
     match renewed.max_by_key(|(_, info)| (info.hostnames.len(), info.candidate.uploaded_ms)) {
-        Some((id, _)) => Found::Renewed((*id).clone()),
-        None => certs.keys().next().map_or(Found::Nothing, |id| Found::Others((*id).clone())),
+        Some((id, _)) => ExistingCert::Renewed((*id).clone()),
+        None => certs.keys().next().map_or(ExistingCert::Nothing, |id| ExistingCert::Others((*id).clone())),
     }
 }

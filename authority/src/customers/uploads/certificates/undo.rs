@@ -16,10 +16,10 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{CertView, Ready, Stored, Upload, Uploads, check_earlier, check_room};
+use super::{CertView, CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room};
 use crate::audit::acts::tell;
 use crate::customers::expiry;
-use crate::customers::policies::effective::Own;
+use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::{Exposure, earlier};
 use crate::customers::policies::{OF_NO_POLICY, has_room};
 use crate::customers::uploads::again::{Unwritten, contended, pause};
@@ -57,7 +57,7 @@ pub struct Undone {
 // === Replacing ===
 
 /// Plans the copy of a certificate that `fresh` replaces.
-pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &Stored, fresh: &Cert, now_ms: u64) {
+pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
     let before = &old.content;
     let is_same_chain = before.chain == fresh.chain && before.served_by == fresh.served_by;
     if is_same_chain && is_same_policy(directory, before, fresh) {
@@ -110,7 +110,7 @@ impl Uploads {
     ///
     /// # Errors
     /// `invalid-field` if its key is compromised and the new certificate has the same key.
-    pub(super) fn may_return(&self, upload: &Upload, old: &Cert, ready: &Ready) -> Result<bool, Problem> {
+    pub(super) fn may_return(&self, upload: &Upload, old: &Cert, ready: &CheckedUpload) -> Result<bool, Problem> {
         if upload.compromised && ready.checked.spki_sha256 == old.spki_sha256 {
             let detail = "The new certificate has the key pair that is compromised.";
             return Err(Problem::new(Code::InvalidField, detail)
@@ -122,7 +122,7 @@ impl Uploads {
             if upload.compromised || may_be_known(&directory, &Exposure::of(&directory), &old.policy, &old.earlier) {
                 return Ok(false);
             }
-            Own::of(&directory, &old.policy).and_then(|own| own.compiled.policy().ok())
+            OwnPolicy::of(&directory, &old.policy).and_then(|own| own.compiled.policy().ok())
         };
         let is_same = self.is_under(&ready.decision, &old.policy);
         Ok(is_same || before.is_some_and(|before| !is_wider(&before, &ready.decision.compiled.policy)))
@@ -166,13 +166,13 @@ fn is_wider(old: &Policy, new: &Policy) -> bool {
 // === Going back ===
 
 /// The state that decides whether certificates can be brought back.
-struct Moment<'a> {
+struct UndoContext<'a> {
     directory: &'a Directory,
     exposure: Exposure,
     now_ms: u64,
 }
 
-impl<'a> Moment<'a> {
+impl<'a> UndoContext<'a> {
     fn new(directory: &'a Directory, now_ms: u64) -> Self {
         Self { directory, exposure: Exposure::of(directory), now_ms }
     }
@@ -202,7 +202,7 @@ impl Uploads {
         let info = directory.certs().get(&(zone.clone(), id.clone()));
         Outlook {
             renewal_due: info.is_some_and(|info| expiry::is_due(&directory, info, now_ms / 1000)),
-            undo_until_ms: Moment::new(&directory, now_ms).returning(zone, id).map(|copy| copy.until_ms),
+            undo_until_ms: UndoContext::new(&directory, now_ms).returning(zone, id).map(|copy| copy.until_ms),
         }
     }
 
@@ -254,7 +254,7 @@ impl Uploads {
     }
 
     fn bring_back(&self, directory: &Directory, mut cert: Cert, now_ms: u64) -> Result<Plan, Problem> {
-        Moment::new(directory, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
+        UndoContext::new(directory, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
         let owner = directory.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
         let present = directory.certs().get(&(cert.zone.clone(), cert.id.clone()));
         let present = present.ok_or_else(|| not_found("certificate"))?;
@@ -287,7 +287,7 @@ impl Uploads {
     pub async fn end_copies(&self) -> Result<usize, Problem> {
         let useless: Vec<(ZoneId, CertId)> = {
             let directory = self.publisher.directory().read();
-            let moment = Moment::new(&directory, self.env.clock.unix_ms());
+            let moment = UndoContext::new(&directory, self.env.clock.unix_ms());
             let copies = directory.rotations().replaced().keys();
             let useless = copies.filter(|(zone, id)| moment.returning(zone, id).is_none());
             useless.take(UNDO_ENDED_AT_ONCE).cloned().collect()
@@ -300,7 +300,7 @@ impl Uploads {
         crate::audit::acts::tell(&self.audit, "authority", "end replaced certificates", &subject, &[("ids", &names)])
             .await?;
         let written = self.publisher.transact(|directory| {
-            let (mut plan, moment) = (Plan::new(), Moment::new(directory, self.env.clock.unix_ms()));
+            let (mut plan, moment) = (Plan::new(), UndoContext::new(directory, self.env.clock.unix_ms()));
             for (zone, id) in useless.iter().filter(|(zone, id)| moment.returning(zone, id).is_none()) {
                 end(directory, &mut plan, zone, id);
             }

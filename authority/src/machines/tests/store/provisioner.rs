@@ -53,7 +53,7 @@ async fn a_provisioner_lets_in_new_machines_of_its_data_centres_until_it_is_revo
     };
     let opens = || {
         let directory = running.publisher.directory().read();
-        Presented::parse(&secret(&second)).unwrap().machine(&directory, Env::system().clock.unix_ms()).is_ok()
+        PresentedToken::parse(&secret(&second)).unwrap().machine(&directory, Env::system().clock.unix_ms()).is_ok()
     };
     revoke(Role::Operator);
     assert!(opens());

@@ -12,7 +12,7 @@ async fn a_machine_that_refuses_its_record_gets_a_newer_one_at_most_once_a_minut
         (directory.standing(&key), directory.index())
     };
     let refuses = async |applied_index| {
-        running.machines.parts.reports.forget(&caller.id);
+        running.machines.deps.reports.forget(&caller.id);
         let report = machine_proto::ReportRequest { applied_index, refuses_record: true, ..Default::default() };
         running.machines.report(&caller, Report::try_from(report).unwrap()).await.unwrap();
         running.publisher.directory().read().lost().next().cloned()
