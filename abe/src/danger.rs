@@ -53,7 +53,7 @@ pub fn attributes<'a>(
     Attributes::from_values(values)
 }
 
-/// Issues a key for whatever `attributes` says, wildcards included.
+/// Issues a key for any `attributes`, wildcards included.
 ///
 /// # Errors
 /// [`Error::TooLong`] past the format's bound; [`Error::BrokenRng`].
@@ -144,7 +144,7 @@ pub struct Circuit {
     pub wires: Vec<(String, String, [u8; 32], bool)>,
     /// Class (0 and, 1 or), first input, second input, output of every gate.
     pub gates: Vec<[u16; 4]>,
-    /// The policy as it stands in a ciphertext's header.
+    /// The policy as encoded in a ciphertext's header.
     pub encoded: Vec<u8>,
 }
 
@@ -246,7 +246,7 @@ pub mod primitives {
         envelope::hpke_seal(rng, public, info, aad, plaintext)
     }
 
-    /// Opens what [`hpke_seal`] made.
+    /// Opens the output of [`hpke_seal`].
     ///
     /// # Errors
     /// [`Error::Rejected`] for every failure.

@@ -1,8 +1,8 @@
-//! Fills a store with machines and certificates for the benchmark: real records, signed by the authority's own key, made
-//! by the code that makes them one by one; only the way in is short, many in one write.
+//! Fills a store with machines and certificates for the benchmark: real records, signed by the authority's own key,
+//! made by the code that makes them one by one; the only shortcut is many records per write.
 //!
 //! `bulk --dir DATA --passphrase-file FILE --inventory FILE --tls FOLDER/NAME --voters HOST:PORT,... --certificates N
-//! --per-zone N --policies N --issuer FILE`; the authority has been started once, so that system and schema are there, and
+//! --per-zone N --policies N --issuer FILE`; the authority has been started once, so that system and schema exist, and
 //! does not run.
 #![forbid(unsafe_code)]
 
@@ -43,7 +43,7 @@ const POLICIES_PER_WRITE: usize = 100;
 const WRITES: usize = 4;
 /// Longest that one write may take.
 const WRITE_MAX: Duration = Duration::from_secs(60);
-/// Data centres that further policies name beside the first one.
+/// Data centres that further policies name after the first one.
 const DIGITS_MAX: usize = 10;
 /// The first policies that certificates are under, in turn. Further ones name data centres.
 const POLICIES: [&str; 5] =
@@ -60,7 +60,7 @@ struct Args {
     /// Data centres and machines.
     #[arg(long)]
     inventory: PathBuf,
-    /// Path of the authority's certificate and key without their endings; `ca.pem` lies beside them.
+    /// Path of the authority's certificate and key without their endings; `ca.pem` is next to them.
     #[arg(long)]
     tls: PathBuf,
     /// The store.

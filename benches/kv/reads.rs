@@ -48,14 +48,14 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
             let question = json!({ "do": "reads", "keys": world.keys, "seed": rate + 1, "ms": ms, "what": what });
             let reads = helper.ask(question);
             let mut row =
-                if rate > 0 { beside(plan, world, &writers, reads, helper.id()).await? } else { reads.await? };
+                if rate > 0 { under_writes(plan, world, &writers, reads, helper.id()).await? } else { reads.await? };
             if rate == 0 && bytes == CACHE_BYTES_DEFAULT {
                 require(&mut row, "p50_us", P50_US_MAX);
             } else if rate > 0 {
                 require(&mut row, "p99_us", P99_US_MAX);
             }
             plan.progress(&format!(
-                "reads, cache {cache}, beside {load}: p50 {} us, p99 {} us, hits {}, {} MiB",
+                "reads, cache {cache}, load {load}: p50 {} us, p99 {} us, hits {}, {} MiB",
                 row["p50_us"], row["p99_us"], row["hit_ratio"], row["rss_mib"]
             ));
             rows.push(row);
@@ -65,7 +65,7 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
 }
 
 /// Reads while the cluster receives writes.
-async fn beside(
+async fn under_writes(
     plan: &Plan,
     world: &World,
     writers: &[Client],
@@ -101,7 +101,7 @@ pub async fn alone(plan: &Plan, folder: &Path, overwrites: u64) -> Fallible<Vec<
             let rows = tokio::task::spawn_blocking(move || engines::measure(&run)).await??;
             for row in &rows.reads {
                 plan.progress(&format!(
-                    "reads, {}, cache {} MiB, beside {}: p50 {} us, p99 {} us",
+                    "reads, {}, cache {} MiB, load {}: p50 {} us, p99 {} us",
                     kind.name(),
                     row["cache_mib"],
                     row["load"],

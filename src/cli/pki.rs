@@ -19,9 +19,9 @@ use super::connect::block_on;
 use super::error::CliError;
 use super::report::{Format, print, print_error};
 
-/// Days that an authority holds unless told otherwise.
+/// Default validity of an authority in days.
 const AUTHORITY_DAYS: u32 = 3650;
-/// Days that a certificate holds unless told otherwise.
+/// Default validity of a certificate in days.
 const CERTIFICATE_DAYS: u32 = 7;
 
 /// `cinnabar pki ...`
@@ -35,10 +35,10 @@ pub enum Command {
         /// Folder for the two files.
         #[arg(long)]
         out: PathBuf,
-        /// Days that the authority holds.
+        /// Validity of the authority in days.
         #[arg(long, default_value_t = AUTHORITY_DAYS)]
         days: u32,
-        /// Overwrite what is there.
+        /// Overwrite existing files.
         #[arg(long)]
         force: bool,
     },
@@ -62,22 +62,22 @@ pub enum Command {
         /// A data centre whose new machines a provisioner may let in; may be repeated.
         #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
         data_center: Vec<DataCenterId>,
-        /// Days that the certificate holds.
+        /// Validity of the certificate in days.
         #[arg(long, default_value_t = CERTIFICATE_DAYS, conflicts_with = "hours")]
         days: u32,
-        /// Hours that the certificate holds, in place of days.
+        /// Validity of the certificate in hours, instead of days.
         #[arg(long)]
         hours: Option<u32>,
-        /// Path of the two files without their endings.
+        /// Path of the two files without their extensions.
         #[arg(long)]
         out: PathBuf,
-        /// Overwrite what is there.
+        /// Overwrite existing files.
         #[arg(long)]
         force: bool,
     },
     /// Renew certificates as an operator: PATH.pem, for the key in PATH.key.
     Renew {
-        /// Certificates, with or without the ending; left out, the one that you use.
+        /// Certificates, with or without the extension; left out, the one that you use.
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
         /// Folder with ca.pem and ca.key, for a cluster without an authority.
@@ -125,8 +125,8 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
             }
             issued.write(&certificate, &key, force).map_err(failed)?;
             // A folder with everything that a process needs can be handed over as it is.
-            let beside = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
-            if let Some(path) = beside {
+            let ca_file = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
+            if let Some(path) = ca_file {
                 file::write_synced(&path, authority.certificate_pem().as_bytes(), file::PUBLIC, false)
                     .map_err(|error| CliError::file(&path, error))?;
             }
@@ -162,7 +162,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
         }
     };
     if paths.is_empty() && issuer.is_some() {
-        return Err(CliError::Usage("say which certificates: --issuer has none of its own".to_owned()));
+        return Err(CliError::Usage("specify the certificates: --issuer has no default".to_owned()));
     }
     let named = |path: &PathBuf| {
         let cert = if path.is_file() { path.clone() } else { with_ending(path, ".pem") };
@@ -188,7 +188,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format
     if issuer.is_none() {
         // While the cluster's CA is replaced, an operator trusts the new one from here on.
         if let (Err(error), Format::Text) = (ca::follow(&at.asker()?.0, &own).await, format) {
-            print_error(&format!("{} stays as it is: {error}\n", own.ca.display()));
+            print_error(&format!("{} is unchanged: {error}\n", own.ca.display()));
         }
     }
     let columns: &[&str] = &["identity", "certificate", "not_after"];

@@ -1,7 +1,7 @@
 //! `cinnabar cluster restore`: the cluster goes on from a backup, under a new store id.
 //!
 //! Flow: the first voter takes the backup, the others join it, the authority takes the new store and signs the history
-//! that every other node follows. Each step that was done before is passed over, so that the command can be repeated.
+//! that every other node follows. Each step that was done before is skipped, so that the command can be repeated.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub fn run(
         return print(format, &report, None);
     };
     let mut taken = take_restored_store(&authority, &store_id).inspect_err(|_| {
-        print_error("The voters have the new store, the authority has not taken it yet: repeat this command.\n");
+        print_error("The voters have the new store, the authority has not accepted it yet: repeat this command.\n");
     })?;
     let lost = taken["lost"].take();
     for field in ["number", "written_back", "lost_count"] {
@@ -151,7 +151,7 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
     })
 }
 
-/// Enrolled machines whose newest report names another store, or that have not reported to this process of the authority.
+/// Enrolled machines whose newest report names another store, or that have not reported to this authority process.
 fn machines_left(machines: &Value, store_id: &str) -> Vec<String> {
     let machines = machines["machines"].as_array().into_iter().flatten();
     let enrolled = machines.filter(|machine| ["live", "draining"].iter().any(|state| machine["state"] == *state));

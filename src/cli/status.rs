@@ -47,7 +47,7 @@ pub fn status(connect: &Connect, format: Format) -> Result<(), CliError> {
     })
 }
 
-/// The authority's alarms for operators; none where no authority is known, or it does not tell this caller.
+/// The authority's alarms for operators; none where no authority is known, or it refuses this caller.
 async fn alarms(connect: &Connect) -> Option<Vec<String>> {
     let at = connect.authority(None).filter(|_| connect.has_identity())?;
     match authority::alarms(&at, connect.timeout()).await {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_has_its_name_and_says_why() {
+    fn a_silent_node_is_shown_with_name_and_reason() {
         let silent = |name: &str| json!({ "node": name, "role": "-", "health": "silent", "address": "h:1", "problem": "refused" });
         let text = text(&[silent("ams-1"), silent("")]);
         let expected = "NODE   ROLE  HEALTH  APPLIED  BEHIND  FED BY  ADDRESS  VERSION\n\

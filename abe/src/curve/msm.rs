@@ -34,7 +34,7 @@ const MULTIPLES: usize = 1 << (DIGIT_BITS - 1);
 pub const SUMMANDS_MAX: usize = 2 * DIGITS;
 /// z^2, the eigenvalue of the endomorphism.
 const Z_SQUARED: u128 = 0xac45a4010001a402_0000000100000000;
-/// The cube root of unity in Fp for which `(beta x, -y)` is `z^2 (x, y)`; a test checks it against that law.
+/// The cube root of unity in Fp for which `(beta x, -y)` is `z^2 (x, y)`; a test checks this equation.
 const BETA: [u8; 48] = [
     0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x5f, 0x19, 0x67, 0x2f, 0xdf, 0x76, 0xce, 0x51, 0xba, 0x69, 0xc6,
     0x07, 0x6a, 0x0f, 0x77, 0xea, 0xdd, 0xb3, 0xa9, 0x3b, 0xe6, 0xf8, 0x96, 0x88, 0xde, 0x17, 0xd8, 0x13, 0x62, 0x0a,
@@ -89,7 +89,7 @@ fn split(little_endian: &[u8; 32]) -> (u128, u128) {
     (remainder, quotient)
 }
 
-/// Booth recoding: digit i reads bits `5i - 1 ..= 5i + 4` and lies in -16..=16.
+/// Booth recoding: digit i reads bits `5i - 1 ..= 5i + 4` and is in -16..=16.
 fn signed_digits(value: u128) -> [i8; DIGITS] {
     let mut digits = [0; DIGITS];
     for (i, digit) in digits.iter_mut().enumerate() {

@@ -1,7 +1,7 @@
 //! Exact size in bytes of a ciphertext under a policy, before it is made.
 //!
-//! Wires cost the same whatever they say, but two habits cost extra: every *repeat* of a label needs four more points
-//! of G2, and every *negation* three more of G1. Source: `docs/formats.md#sizes`.
+//! Wires cost the same whatever their content, but two habits cost extra: every *repeat* of a label needs four more
+//! points of G2, and every *negation* three more of G1. Source: `docs/formats.md#sizes`.
 
 use super::error::{PolicyError, PolicyErrorKind, Span};
 use super::formula::GATE_BYTES;
@@ -49,7 +49,7 @@ pub fn ciphertext_bytes(policy: &Policy, plaintext_bytes: usize) -> Option<usize
     (6 + id + mac_data + 2 + HASH_BYTES).checked_add(plaintext_bytes)
 }
 
-/// Refuses a policy whose ciphertext would pass the limit, and names what costs most.
+/// Refuses a policy whose ciphertext would pass the limit, and names the largest cost.
 pub fn check(policy: &Policy, plaintext_bytes: usize, limits: &Limits, text: &str) -> Result<(), PolicyError> {
     let bytes = ciphertext_bytes(policy, plaintext_bytes);
     let fits_length = policy_bytes(policy) <= usize::from(u16::MAX);
@@ -62,7 +62,7 @@ pub fn check(policy: &Policy, plaintext_bytes: usize, limits: &Limits, text: &st
         return Err(PolicyError::new(PolicyErrorKind::TooLarge, span, text).with_hint(hint));
     }
     let size = bytes.map_or_else(|| "beyond all bounds".to_owned(), |bytes| format!("{bytes} bytes"));
-    let mut hint = format!("it would be {size}, the most is {}", limits.ciphertext_bytes);
+    let mut hint = format!("it would be {size}, the limit is {}", limits.ciphertext_bytes);
     for cost in [costliest_repeat(policy), negations(policy)].into_iter().flatten() {
         hint.push_str("; ");
         hint.push_str(&cost);
@@ -79,7 +79,7 @@ fn costliest_repeat(policy: &Policy) -> Option<String> {
     let (label, count) = counts.iter().map(|(label, values)| (label, values.len())).max_by_key(|(_, count)| *count)?;
     (count > 1).then(|| {
         let bytes = (count - 1) * G2_COLUMN_BYTES;
-        format!("label `{label}` stands in {count} conditions, and its repeats cost {bytes} bytes")
+        format!("label `{label}` appears in {count} conditions, and its repeats cost {bytes} bytes")
     })
 }
 

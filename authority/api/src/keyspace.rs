@@ -28,8 +28,8 @@
 //! | `head` | [`crate::records::Head`] |
 //! | `history` | [`crate::records::History`] |
 //!
-//! Numbers are ten decimal digits, so that they stand in their order; policy ids 64 hexadecimal ones. Invariant: a key
-//! has one spelling; what [`RecordKey::parse`] takes, [`RecordKey::to_bytes`] writes again, byte by byte.
+//! Numbers are ten decimal digits, so that they sort numerically; policy ids 64 hexadecimal ones. Invariant: a key
+//! has one spelling; [`RecordKey::to_bytes`] reproduces exactly any key that [`RecordKey::parse`] accepts.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -68,10 +68,10 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// Every kind, in the order in which a reader needs them: what verifies the others comes first.
+            /// Every kind, in the order in which a reader needs them: kinds that verify others come first.
             pub const ALL: [Self; [$($word),*].len()] = [$(Self::$name),*];
 
-            /// The word of metrics, logs and the start of the key.
+            /// Name in metrics, logs and the key's prefix.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }
@@ -144,7 +144,7 @@ kinds! {
 #[non_exhaustive]
 pub enum KeyError {
     /// Not text, no known prefix, or parts missing or left over.
-    #[error("`{}` is the key of no record", .0.escape_debug())]
+    #[error("`{}` is not a record key", .0.escape_debug())]
     Unknown(String),
     /// A name in it is invalid.
     #[error(transparent)]
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_read_back_and_kinds_never_meet() {
+    fn every_key_round_trips_and_kinds_never_collide() {
         let keys = every_kind();
         assert_eq!(keys.iter().map(RecordKey::kind).collect::<Vec<_>>(), Kind::ALL);
         for key in &keys {

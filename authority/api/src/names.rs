@@ -26,7 +26,7 @@ fn refused(what: &'static str, text: &str, problem: &'static str) -> NameError {
     NameError { what, text: text.chars().take(64).collect(), problem }
 }
 
-/// Lower-case letters, digits and inner `-` and `.`: what ids are made of.
+/// Lower-case letters, digits and inner `-` and `.`: the alphabet of ids.
 fn check_id(what: &'static str, text: &str) -> Result<(), NameError> {
     if text.is_empty() || text.len() > ID_BYTES_MAX {
         return Err(refused(what, text, "1 to 63 characters"));
@@ -56,10 +56,10 @@ fn check_data_center(what: &'static str, text: &str) -> Result<(), NameError> {
         return Err(refused(what, text, "1 to 32 characters"));
     }
     if !text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_') {
-        return Err(refused(what, text, "only a-z, 0-9 and `_` are allowed: it is a word of policies"));
+        return Err(refused(what, text, "only a-z, 0-9 and `_` are allowed: it is used in policies"));
     }
     if matches!(text, "and" | "or" | "not") {
-        return Err(refused(what, text, "a word of the policy language's own"));
+        return Err(refused(what, text, "a reserved word of the policy language"));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn check_hostname(what: &'static str, text: &str) -> Result<(), NameError> {
     }
     let last = name.rsplit('.').next().unwrap_or_default();
     if last.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(refused(what, text, "an address is no name"));
+        return Err(refused(what, text, "an IP address is not a hostname"));
     }
     if labels < 2 {
         return Err(refused(what, text, "at least two labels, such as `shop.example`"));
@@ -149,7 +149,7 @@ names! {
     ZoneId, "zone", check_id;
     /// A machine; the name in its certificate. 1 to 63 of `a-z 0-9 - .`.
     MachineId, "machine", check_id;
-    /// A secret of a zone that is no certificate's key. 1 to 63 of `a-z 0-9 - .`.
+    /// A secret of a zone that is not a certificate's key. 1 to 63 of `a-z 0-9 - .`.
     SecretName, "secret", check_id;
     /// A certificate: 32 lower-case hexadecimal digits.
     CertId, "certificate id", check_cert;

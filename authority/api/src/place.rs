@@ -1,8 +1,8 @@
 //! Places on the globe, and an estimate of the round trip between two of them.
 //!
-//! The previews of the authority, the demonstration and the simulator all estimate with [`round_trip_ms`], so that what
-//! one of them predicts another can check.
-//! Source of the line: round trips between cities, measured over the public Internet.
+//! The previews of the authority, the demonstration and the simulator all estimate with [`round_trip_ms`], so that they
+//! can check each other's predictions. Source of the line: round trips between cities, measured over the public
+//! Internet.
 
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn places_outside_the_globe_are_seen() {
+    fn coordinates_out_of_range_are_detected() {
         let place = |latitude, longitude| Coordinates { latitude, longitude };
         assert!(place(-90.0, 180.0).is_valid());
         for wrong in [place(90.1, 0.0), place(0.0, -180.1), place(f64::NAN, 0.0)] {

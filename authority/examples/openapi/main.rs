@@ -178,9 +178,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_what_the_table_says() {
+    fn the_openapi_file_matches_the_route_table() {
         let kept = std::fs::read_to_string(FILE).unwrap();
-        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi writes it anew");
+        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi regenerates it");
     }
 
     #[test]

@@ -132,8 +132,8 @@ impl From<PublishError> for Problem {
                 ClientError::Unreachable { .. } | ClientError::Revoked | ClientError::Certificate(_),
             ) => {
                 tracing::warn!(%error, "the store does not answer");
-                Self::new(Code::Unavailable, "The store does not answer; the change may still come to be, whole.")
-                    .hint("Look whether it is there before you send it again.")
+                Self::new(Code::Unavailable, "The store does not answer; the change may still be applied in full.")
+                    .hint("Check whether it was applied before you retry.")
             }
             PublishError::Store(_) => {
                 tracing::error!(%error, "the store refused a change");
@@ -141,13 +141,13 @@ impl From<PublishError> for Problem {
             }
             PublishError::Replaced(replaced) => (*replaced).into(),
             PublishError::SignerEnded => {
-                tracing::error!(%error, "nothing can be changed by this process");
-                Self::new(Code::Unavailable, "Another process of the authority has to take this change.")
+                tracing::error!(%error, "this process cannot make changes");
+                Self::new(Code::Unavailable, "Another process of the authority has to make this change.")
             }
             PublishError::Contended => Self::new(Code::Conflict, error.to_string()),
             _ => {
                 tracing::error!(%error, "a record could not be published");
-                Self::new(Code::Internal, "The record could not be made.")
+                Self::new(Code::Internal, "The record could not be created.")
             }
         }
     }
@@ -203,7 +203,7 @@ fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
     if held < zone.limits.keys_max as usize {
         return Ok(());
     }
-    Err(Problem::new(Code::Quota, format!("Zone {} holds {held} keys, as many as it may.", zone.id)))
+    Err(Problem::new(Code::Quota, format!("Zone {} holds {held} keys, which is its limit.", zone.id)))
 }
 
 /// Refuses new names to a zone that has reached its limit of deleted ones.
@@ -216,7 +216,7 @@ fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Pr
         return Ok(());
     }
     let detail =
-        format!("Zone {} has ended {ended} names of hosts, certificates and secrets, as many as it may.", zone.id);
+        format!("Zone {} has deleted {ended} hostnames, certificates and secrets, which is its limit.", zone.id);
     Err(Problem::new(Code::Quota, detail)
         .hint("Replace the certificate under its id, use names that the zone had, or ask for a higher `keys_max`."))
 }
@@ -230,6 +230,6 @@ fn wrapped(
     let public = PolicyPublicKey::from_bytes(public_key).map_err(|error| internal("a policy's key", &error))?;
     let mut random = generator(rng).map_err(|error| internal("no randomness", &error))?;
     let wrapped = wrap(&mut random, &public, context, secret.expose());
-    let wrapped = wrapped.map_err(|error| internal("a secret was not wrapped", &error))?;
+    let wrapped = wrapped.map_err(|error| internal("cannot wrap a secret", &error))?;
     Ok(Bytes::copy_from_slice(wrapped.as_bytes()))
 }

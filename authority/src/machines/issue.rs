@@ -52,11 +52,11 @@ impl<'a> World<'a> {
     pub fn facts(self, id: &MachineId) -> Result<&'a Facts, Problem> {
         if self.directory.revoked().contains_key(id) {
             let detail = format!("Machine {id} was revoked.");
-            return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it anew."));
+            return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it again."));
         }
         self.inventory.machine(id).ok_or_else(|| {
             let detail = format!("There is no machine {id} in the inventory.");
-            Problem::new(Code::MachineUnknown, detail).hint("Write it into the inventory and reload that.")
+            Problem::new(Code::MachineUnknown, detail).hint("Add it to the inventory and reload.")
         })
     }
 
@@ -142,7 +142,7 @@ impl<'a> World<'a> {
 
     /// New record for an enrolled machine whose record is lost: it contains the attributes of the inventory as the
     /// issued ones. None for a revoked or unknown machine.
-    pub fn enrolled_anew(self, id: &MachineId) -> Option<Machine> {
+    pub fn enrolled_again(self, id: &MachineId) -> Option<Machine> {
         let mut record = self.newcomer(id).ok()?;
         if let (true, Ok(attributes)) = (record.issued.is_empty(), self.pairs(id)) {
             let in_use = self.directory.systems().values().filter(|system| system.state != State::Destroyed);
@@ -194,9 +194,9 @@ impl<'a> World<'a> {
             // The machine keeps its earlier key.
             issued.extend(before.map(|before| Issued { generation: *generation, attributes: before.as_ref().clone() }));
             let why = change.map(|label| {
-                format!("holds a key of generation {generation} with another `{label}` than the inventory says")
+                format!("holds a key of generation {generation} whose `{label}` differs from the inventory")
             });
-            let again = || format!("was lost before generation {generation} with what the inventory gives it again");
+            let again = || format!("was lost before generation {generation} and would get the same attributes again");
             fault = why.or_else(|| is_lost_again.then(again)).or(fault);
         }
         let could_be = generations.iter().all(|generation| is_open(*generation));

@@ -34,7 +34,7 @@ use self::records::{Exchange, Rewrapped};
 use crate::audit::acts::tell;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
-use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_laws};
+use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -71,14 +71,14 @@ impl Pending {
 }
 
 /// The two rules, for one state of the records.
-struct WrappingRules<'a> {
+struct Rules<'a> {
     directory: &'a Directory,
     exposure: Exposure,
     /// Has an operator paused the rotation? Then only restrictions are enforced.
     paused: bool,
 }
 
-impl<'a> WrappingRules<'a> {
+impl<'a> Rules<'a> {
     fn new(directory: &'a Directory) -> Self {
         let paused = directory.rotations().current().is_some_and(|rotation| rotation.paused);
         Self { directory, exposure: Exposure::of(directory), paused }
@@ -101,7 +101,7 @@ impl<'a> WrappingRules<'a> {
         })
     }
 
-    /// As [`WrappingRules::broken`], without the keys that wait for a paused rotation.
+    /// As [`Rules::broken`], without the keys that wait for a paused rotation.
     fn to_do(&self) -> impl Iterator<Item = (PolicyRef, usize)> {
         let rotations = self.directory.rotations();
         let is_restricted = move |id: &PolicyId| rotations.effective(&rotations.own(id)) == Some(*id);
@@ -111,11 +111,11 @@ impl<'a> WrappingRules<'a> {
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
 pub fn pending(directory: &Directory) -> Pending {
-    let laws = WrappingRules::new(directory);
+    let rules = Rules::new(directory);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
-    for (policy, count) in laws.broken() {
+    for (policy, count) in rules.broken() {
         customer_keys += count;
-        if laws.right(&policy).is_none() {
+        if rules.right(&policy).is_none() {
             without_key.insert(directory.rotations().own(&policy.id.0));
         }
     }
@@ -184,7 +184,7 @@ impl Wrapping {
             let detail =
                 "Keys cannot be wrapped again before every machine runs a version that reads the newer records.";
             return Err(
-                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are gone.")
+                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are lost.")
             );
         }
         loop {
@@ -203,9 +203,9 @@ impl Wrapping {
     async fn renew(&self) -> Result<(), Problem> {
         let wanted: Vec<OwnPolicy> = {
             let directory = self.publisher().directory().read();
-            let laws = WrappingRules::new(&directory);
+            let rules = Rules::new(&directory);
             let mut known = HashSet::new();
-            let without = laws.to_do().filter(|(policy, _)| laws.right(policy).is_none());
+            let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
             without.filter_map(|(policy, _)| OwnPolicy::of(&directory, &policy)).collect()
         };
@@ -238,7 +238,7 @@ impl Wrapping {
             Ok(key) => Ok(Some(key)),
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
-                tracing::error!(problem = problem.detail(), "a policy gets no new key, and its customers' keys stay");
+                tracing::error!(problem = problem.detail(), "cannot replace a policy's key: customer keys unchanged");
                 Ok(None)
             }
         }
@@ -258,7 +258,7 @@ impl Wrapping {
                 key.put(&mut plan);
             }
             if !plan.is_empty() {
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -268,7 +268,7 @@ impl Wrapping {
     // === Customers' keys ===
 
     async fn wrap(&self) -> Result<(), Problem> {
-        if WrappingRules::new(&self.publisher().directory().read()).to_do().next().is_none() {
+        if Rules::new(&self.publisher().directory().read()).to_do().next().is_none() {
             return Ok(());
         }
         self.issuer.check_open()?;
@@ -293,7 +293,7 @@ impl Wrapping {
         }
         let right = {
             let directory = self.publisher().directory().read();
-            WrappingRules::new(&directory).right(&old.policy).map(|right| right.record.clone())
+            Rules::new(&directory).right(&old.policy).map(|right| right.record.clone())
         };
         // The policy's key could not be made, or is being replaced again: the next check handles it.
         let Some(right) = right else { return Ok(()) };
@@ -325,7 +325,7 @@ impl Wrapping {
             Err(problem) if is_passing(&problem) => Err(problem),
             Err(problem) => {
                 let (policy, problem) = (policy.id.0, problem.detail());
-                tracing::error!(%policy, problem, "a policy key does not open: what is wrapped to it stays");
+                tracing::error!(%policy, problem, "cannot open a policy key: keys wrapped to it are unchanged");
                 Ok(None)
             }
         }
@@ -345,7 +345,7 @@ impl Wrapping {
     async fn put_records(&self, under: &PolicyRef, to: &PolicyRecord, records: &[Rewrapped]) -> Result<(), Problem> {
         let written = self.publisher().transact(|directory| {
             let mut plan = Plan::new();
-            let right = WrappingRules::new(directory).right(under).map(|right| right.record.reference());
+            let right = Rules::new(directory).right(under).map(|right| right.record.reference());
             if right != Some(to.reference()) {
                 return Ok((plan, ()));
             }
@@ -354,7 +354,7 @@ impl Wrapping {
             }
             if !plan.is_empty() {
                 plan.rest_on(to.key());
-                rest_on_laws(directory, &mut plan);
+                rest_on_rules(directory, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -375,7 +375,7 @@ fn unless_contended(written: Result<(), Problem>) -> Result<(), Problem> {
 /// The secrets that must be wrapped again, found in one pass over all secrets for any number of policies.
 fn batches(directory: &Directory) -> Vec<Batch> {
     let mut groups: HashMap<PolicyRef, Vec<RecordKey>> =
-        WrappingRules::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
+        Rules::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
     let mut left = REWRAPPED_PER_LOOK;
     let mut add = |policy: &PolicyRef, key: &dyn Fn() -> RecordKey| {
         if let Some(keys) = groups.get_mut(policy).filter(|_| left > 0) {

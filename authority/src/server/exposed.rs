@@ -16,7 +16,7 @@ pub(super) async fn list(mut request: Request) -> Reply<ExposedKeys> {
         (request.query.take("machines"), request.query.flag("all")?, request.query.take("after"));
     request.query.finish()?;
     let after = after.map(|text| {
-        let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not one of an earlier answer.");
+        let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not from an earlier response.");
         RecordKey::parse(text.as_bytes()).map_err(wrong)
     });
     let after = after.transpose()?;

@@ -4,7 +4,7 @@
 //! Flow: [`S2n`] builds a connection that has only the client-hello callback ([`crate::resolver`]). This callback sets
 //! the configuration for the server name, whose private-key callback ([`crate::private_key`]) requests the signature.
 //! Invariant: a handshake has one deadline, and a permit that newer handshakes can revoke. A suspicious connection
-//! stays open for the library's delay, under a limit of its own that is separate from the handshakes, or is closed at
+//! stays open for the library's delay, under a limit that is separate from the handshakes, or is closed at
 //! once.
 //!
 //! The library has no call to send our own alert. Decisions that depend only on the client hello are made before the
@@ -91,7 +91,7 @@ pub struct Failed {
 impl Failed {
     /// The handshake has missed its deadline.
     pub fn late() -> Self {
-        Self { result: "timeout", message: "no complete handshake in time".to_owned() }
+        Self { result: "timeout", message: "handshake timed out".to_owned() }
     }
 
     /// The handshake has lost its permit.
@@ -202,7 +202,7 @@ impl S2n {
         }
         drop(under_way);
         // Only an error starts the delay, so the result is always an error.
-        let mut message = "a message that does not belong there or does not verify".to_owned();
+        let mut message = "an unexpected or invalid message".to_owned();
         self.blinding
             .wait(async {
                 if let Err(error) = accept.await {

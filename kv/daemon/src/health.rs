@@ -108,7 +108,7 @@ impl Health {
         Self { shutdown, live: Arc::default(), ready: Arc::default() }
     }
 
-    /// Registers a liveness check: only what a restart repairs. Checks are called per probe and must not block.
+    /// Registers a liveness check: only for faults that a restart repairs. Checks run per probe and must not block.
     ///
     /// # Panics
     /// On a name twice, an empty one, or more than [`CHECKS_MAX`]: bugs of the caller.
@@ -161,9 +161,9 @@ impl fmt::Debug for Health {
 
 fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, check: Check) {
     let mut checks = checks.write().unwrap_or_else(PoisonError::into_inner);
-    assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a name of its own");
+    assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a unique name");
     assert!(checks.iter().all(|(taken, _)| *taken != name), "check `{name}` is registered twice");
-    assert!(checks.len() < CHECKS_MAX, "more checks than anybody reads");
+    assert!(checks.len() < CHECKS_MAX, "too many health checks");
     checks.push((name, check));
 }
 
@@ -209,7 +209,7 @@ impl Report {
     }
 }
 
-/// `/livez`, `/readyz`, `/readyz/<name>`, `/metrics`; a process may merge routes of its own.
+/// `/livez`, `/readyz`, `/readyz/<name>`, `/metrics`; a process may merge further routes.
 pub fn router(health: Health, metrics: PrometheusHandle) -> Router {
     let page = move || async move {
         // Rendering walks every metric: not on a thread that carries requests.
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_ready_when_every_check_is_and_says_which_is_not() {
+    async fn a_process_is_ready_when_every_check_is_and_names_failing_checks() {
         let served = serve();
         assert_eq!(served.get("/readyz").await, (200, "ready\n".to_owned()));
         served.health.check_ready("store", || Ok(String::new()));

@@ -1,6 +1,6 @@
 //! Connections to a Unix socket, bounded for each user of this machine and in total.
 //!
-//! Invariant: no user can take the places of another. Every user who can reach the socket's folder may connect; the
+//! Invariant: no user can take the slots of another. Every user who can reach the socket's folder may connect; the
 //! kernel reports the user; above a bound the newest connection is closed.
 
 use std::future::poll_fn;
@@ -76,7 +76,7 @@ fn own_user() -> u32 {
 /// it, the folder's mode and the process's umask do.
 ///
 /// # Errors
-/// The system's; and when something that is no socket is in the way, or another process answers on it.
+/// The system's; and when something other than a socket is in the way, or another process answers on it.
 pub fn bind(path: &Path, mode: Option<u32>) -> io::Result<LocalListener> {
     if let Some(machine) = simulation::machine() {
         return Ok(LocalListener(Kind::Simulated(Mutex::new(simulation::listen(&*machine, path)))));
@@ -96,11 +96,11 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
             if std::os::unix::net::UnixStream::connect(path).is_ok() {
-                return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process answers on it"));
+                return Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by another process"));
             }
             std::fs::remove_file(path)?;
         }
-        Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "in the way, and no socket")),
+        Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "exists and is not a socket")),
         Err(_) => {}
     }
     UnixListener::bind(path)
@@ -156,7 +156,7 @@ impl LocalConnection {
             Ok(permit) => Some(Self { stream, peer, _permit: permit }),
             Err(full) => {
                 // At debug level: a refused caller can connect again as often as it likes.
-                tracing::debug!(user = peer.user, %full, "a local connection is refused");
+                tracing::debug!(user = peer.user, %full, "refused a local connection");
                 None
             }
         }

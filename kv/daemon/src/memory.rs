@@ -46,7 +46,7 @@ impl MemoryReport {
         if self.is_complete() {
             tracing::info!(protected = %self, "memory");
         } else {
-            tracing::warn!(protected = %self, "memory is protected in part only");
+            tracing::warn!(protected = %self, "memory is only partly protected");
         }
     }
 }
@@ -81,7 +81,7 @@ impl From<Result<(), Errno>> for Outcome {
     }
 }
 
-/// Protects this process's memory as far as the system lets it. Once is enough, before the first secret; children do not
+/// Protects this process's memory as far as the system allows. Once is enough, before the first secret; children do not
 /// inherit the lock.
 pub fn protect() -> MemoryReport {
     if simulation::is_on() {
@@ -103,13 +103,13 @@ pub fn use_small_pages() {
         return;
     }
     if let Err(error) = disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "the kernel may give huge pages");
+        tracing::debug!(%error, "cannot disable huge pages");
     }
 }
 
 fn lock() -> Outcome {
     let limit = getrlimit(Resource::Memlock);
-    // The hard limit is what an administrator allows, so the process may use all of it.
+    // An administrator sets the hard limit, so the process may use all of it.
     let raised = limit.maximum.is_none()
         && (limit.current.is_none() || setrlimit(Resource::Memlock, Rlimit { current: None, ..limit }).is_ok());
     let capable = capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
@@ -168,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn under_a_limit_nothing_is_locked_and_the_report_says_so() {
-        if !is_child("memory::tests::under_a_limit_nothing_is_locked_and_the_report_says_so") {
+    fn under_a_limit_nothing_is_locked_and_the_report_shows_it() {
+        if !is_child("memory::tests::under_a_limit_nothing_is_locked_and_the_report_shows_it") {
             return;
         }
         let mut sets = capabilities(None).unwrap();

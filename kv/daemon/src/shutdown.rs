@@ -56,7 +56,7 @@ impl Shutdown {
     /// [`EXIT_SIGTERM`] or [`EXIT_SIGINT`]. Call it once, inside a tokio runtime.
     ///
     /// # Errors
-    /// When the operating system does not let us handle signals.
+    /// If the operating system does not let us handle signals.
     pub fn from_signals() -> io::Result<Self> {
         let shutdown = Self::new();
         if simulation::is_on() {
@@ -119,7 +119,7 @@ async fn listen(token: CancellationToken, (mut terminate, mut interrupt): (Signa
             _ = interrupt.recv() => ("SIGINT", EXIT_SIGINT),
         };
         if token.is_cancelled() {
-            tracing::warn!(signal = name, "second signal: leaving without draining");
+            tracing::warn!(signal = name, "second signal: exiting without draining");
             end_log();
             exit(code);
         }
@@ -136,7 +136,7 @@ impl Hangup {
     /// Takes the signal over; until then it would end the process.
     ///
     /// # Errors
-    /// When the operating system does not let us handle signals.
+    /// If the operating system does not let us handle signals.
     pub fn new() -> io::Result<Self> {
         let signal = if simulation::is_on() { None } else { Some(signal(SignalKind::hangup())?) };
         Ok(Self(signal))

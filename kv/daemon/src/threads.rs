@@ -57,7 +57,7 @@ pub enum Turn {
 /// One turn of a worker. It may wait for work only if its argument is `true`.
 type Work = dyn FnMut(bool) -> Turn + Send;
 
-/// A thread that works in turns until there is no more work. Dropping it waits for that end, but not in the thread itself.
+/// A thread that works in turns until no work is left. Dropping it waits for that end, but not in the thread itself.
 pub struct Worker(Kind);
 
 enum Kind {
@@ -77,7 +77,7 @@ impl Worker {
     /// Starts a worker. The argument of `turn` tells whether it may wait for work.
     ///
     /// # Errors
-    /// When the system has no thread for it.
+    /// If the system has no thread for it.
     pub fn start(name: &str, mut turn: impl FnMut(bool) -> Turn + Send + 'static) -> io::Result<Self> {
         if !simulation::is_on() {
             let thread = std::thread::Builder::new().name(name.to_owned());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_simulated_process_ends_alone() {
+    async fn the_end_of_a_simulated_process_ends_no_other() {
         let machine = Rc::new(Simulated::default());
         let _entered = enter(machine.clone());
         let ended = blocking(|| exit(74));

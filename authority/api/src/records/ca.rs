@@ -1,7 +1,7 @@
 //! A change of the cluster's CA: the old CA, the new one, and the progress of the change.
 //!
 //! An operator's command writes the record, so the record-signing key vouches for the new CA; the old CA does, too,
-//! by the link. A reader believes a new CA only with both.
+//! by the link. A reader accepts a new CA only with both.
 
 use std::cmp::Ordering;
 
@@ -75,7 +75,7 @@ impl CaChange {
     pub fn check_follows(&self, before: &Self) -> Result<(), String> {
         let authorities = |change: &Self| (change.next.clone(), change.last.clone(), change.link.clone());
         let (step, step_before) = (self.step(), before.step());
-        // Which CA is valid is for the processes to judge: after a restore, the store may not know of the last change.
+        // The processes decide which CA is valid: after a restore, the store may not know of the last change.
         let problem = match self.started_ms.cmp(&before.started_ms) {
             // No honest authority writes a change from the future, and no process follows it.
             Ordering::Less if before.started_ms - self.started_ms > CHANGE_AHEAD_MS_MAX => return Ok(()),

@@ -39,7 +39,7 @@ impl Issued {
     fn check(&self) -> Result<(), String> {
         bounded("attributes", 1, ATTRIBUTES_MAX, self.attributes.len())?;
         if !self.attributes.windows(2).all(|pair| pair[0].0 < pair[1].0) {
-            return Err("attributes: labels ascend".to_owned());
+            return Err("attributes: labels must ascend".to_owned());
         }
         for (label, value) in &self.attributes {
             bounded("label or value", 1, 2 * WORD_BYTES_MAX + 1, label.len().max(value.len()))?;
@@ -48,7 +48,7 @@ impl Issued {
     }
 }
 
-/// A machine, and what was issued to it.
+/// A machine, and the attributes issued to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Id of the machine.
@@ -76,14 +76,14 @@ impl Content for Machine {
         bounded("address", 0, ADDRESS_BYTES_MAX, self.address.len())?;
         bounded("issued", 0, LIVE_GENERATIONS_MAX, self.issued.len())?;
         if !self.issued.windows(2).all(|pair| pair[0].generation < pair[1].generation) {
-            return Err("issued: generations ascend".to_owned());
+            return Err("issued: generations must ascend".to_owned());
         }
         self.issued.iter().try_for_each(Issued::check)
     }
 }
 
 /// The attributes in a machine's key of a past generation. Written when the generation leaves the machine's own record:
-/// whoever has the machine may have opened then what the key opened, and still knows it.
+/// whoever has the machine may still know every secret that this key could open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastIssued {
     /// Id of the machine.

@@ -40,7 +40,7 @@ impl From<PublishError> for Unwritten {
 
 /// The answer to a change that conflicted with others repeatedly.
 pub(super) fn contended() -> Problem {
-    Problem::new(Code::Conflict, "The policy's key was replaced meanwhile, again and again.").hint("Send it again.")
+    Problem::new(Code::Conflict, "The policy's key kept changing during the request.").hint("Send it again.")
 }
 
 impl Uploads {

@@ -216,7 +216,7 @@ impl Uploads {
             }
             let same = ready.checked.spki_sha256 == kept.spki_sha256 && this.is_under(&ready.decision, &kept.policy);
             if ready.checked.private_key_pkcs8.is_none() && !same {
-                let detail = "The key is closed to its policy: another policy or another key pair needs it again.";
+                let detail = "The key is encrypted to its policy: another policy or another key pair needs it again.";
                 return Err(Problem::new(Code::KeyRequired, detail)
                     .at("/private_key")
                     .hint("Send `private_key` with this change."));
@@ -318,7 +318,7 @@ impl Uploads {
 
     /// Reads a certificate's record again, and accepts it if only its wrapping has changed.
     async fn look_again(&self, before: &mut StoredCert) -> Result<(), Problem> {
-        let changed = || Problem::new(Code::Conflict, "The certificate was changed meanwhile; look at it again.");
+        let changed = || Problem::new(Code::Conflict, "The certificate was changed concurrently; read it again.");
         let (zone, id) = (&before.content.zone, &before.content.id);
         let now = self.cert(zone, id).await.map_err(|problem| match problem.code() {
             Code::NotFound => changed(),
@@ -472,7 +472,7 @@ fn check_room(directory: &Directory, fresh: &Cert) -> Result<(), Problem> {
         held.len() >= NAME_CERTS_MAX && held.iter().all(|one| one.id != fresh.id)
     };
     let Some(name) = fresh.hostnames.iter().find(is_full) else { return Ok(()) };
-    let detail = format!("`{name}` has {NAME_CERTS_MAX} certificates, as many as it may.");
+    let detail = format!("`{name}` has {NAME_CERTS_MAX} certificates, which is the limit.");
     Err(Problem::new(Code::Quota, detail).at("/certificate").hint("Delete those that are not used any more."))
 }
 
@@ -482,7 +482,7 @@ fn check_earlier(earlier: &[PolicyRef]) -> Result<(), Problem> {
     if earlier.len() <= EARLIER_POLICIES_MAX {
         return Ok(());
     }
-    let detail = format!("This private key has had {EARLIER_POLICIES_MAX} other policies, as many as it may.");
+    let detail = format!("This private key has had {EARLIER_POLICIES_MAX} other policies, which is the limit.");
     Err(Problem::new(Code::Quota, detail).hint("Replace the certificate with one for a new key pair."))
 }
 

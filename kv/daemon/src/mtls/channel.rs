@@ -60,12 +60,12 @@ impl Tls {
         }))
     }
 
-    /// One connection to `host:port`, as [`Tls::channel`] makes them. In TLS 1.3 the server judges our certificate
+    /// One connection to `host:port`, as [`Tls::channel`] makes them. In TLS 1.3 the server checks our certificate
     /// after this returns: its refusal is the first read's error.
     ///
     /// # Errors
     /// Of the dial; [`io::ErrorKind::TimedOut`] after [`HANDSHAKE_TIMEOUT`]; of the handshake, where
-    /// [`handshake_result`](super::handshake_result) tells why.
+    /// [`handshake_result`](super::handshake_result) gives the reason.
     pub async fn connect(
         &self,
         address: &str,

@@ -1,8 +1,8 @@
 //! Refused certificates in an operator's words: the owner, the reason, and both times where the clock decides.
 //!
-//! Flow: [`Tls::channel`] explains a server's certificate that is refused here, and each [`ClientIo`](super::ClientIo) the
-//! alert of a server that refuses ours. [`certificate_refusal`] finds either text in the error of a call.
-//! Invariant: a text says nothing that the peer wrote.
+//! Flow: [`Tls::channel`] explains a server's certificate that is refused here, and each [`ClientIo`](super::ClientIo)
+//! the alert of a server that refuses ours. [`certificate_refusal`] finds either text in the error of a call.
+//! Invariant: a text contains nothing that the peer wrote.
 
 use std::error::Error;
 use std::fmt;
@@ -64,15 +64,15 @@ pub fn server_refusal(error: &io::Error, address: &str, trusted: &str) -> Option
     let error = tls_error(error)?;
     let rustls::Error::InvalidCertificate(fault) = error else { return None };
     Some(match (fault, VerifyError::of_handshake(error)) {
-        // A signature that does not hold: the CA's name is the same, its key is another.
+        // An invalid signature: the CA has the same name but a different key.
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => {
-            format!("{address} has a certificate of no authority in {trusted}: is it the right CA?")
+            format!("{address} has a certificate not issued by a CA in {trusted}: is it the right CA?")
         }
         (_, Some(fault)) => format!("{address}: {}", text(&fault)),
         // The library's own name of the fault, which it gives in no other way.
         (CertificateError::Other(fault), None) if format!("{fault:?}").contains("CaUsedAsEndEntity") => format!(
-            "{address} has the certificate of an authority, where a server's belongs: make another one; \
-             `openssl req -x509` needs `-addext basicConstraints=critical,CA:FALSE`"
+            "{address} has a CA certificate instead of a server certificate: make another one; `openssl req -x509` \
+             needs `-addext basicConstraints=critical,CA:FALSE`"
         ),
         (fault, None) => format!("{address}: {fault}"),
     })
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_serves_an_authoritys_certificate_learns_how_to_make_another() {
+    fn the_error_for_serving_a_ca_certificate_explains_the_fix() {
         let fault = CertificateError::Other(OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity)));
         let error = io::Error::new(io::ErrorKind::InvalidData, rustls::Error::InvalidCertificate(fault));
         let refusal = server_refusal(&error, "keys.example:443", "web.pem").unwrap();

@@ -1,6 +1,6 @@
 //! Renewal: another certificate for an identity that has one, with the same key and names.
 //!
-//! Invariant: a renewed certificate is valid from the moment from which the first one was. Revocations name the time before
+//! Invariant: a renewed certificate has the same start time as the first one. Revocations name the time before
 //! which a certificate was issued, so one revocation covers all that were renewed from a stolen one, now and later.
 
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ pub const RENEWED_DAYS: u32 = 7;
 pub const SCRAPER_DAYS: u32 = 90;
 
 impl CertificateAuthority {
-    /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It ends no
-    /// later than the authority.
+    /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It
+    /// expires no later than the authority.
     ///
     /// # Errors
     /// [`PkiError::Request`] for another key than the old certificate's; otherwise as [`CertificateAuthority::issue`].
@@ -31,7 +31,7 @@ impl CertificateAuthority {
         now_unix_ms: u64,
         rng: &dyn Rng,
     ) -> Result<String, PkiError> {
-        let (_, old) = X509Certificate::from_der(old).map_err(|_| PkiError::Request("no certificate is renewed"))?;
+        let (_, old) = X509Certificate::from_der(old).map_err(|_| PkiError::Request("malformed old certificate"))?;
         if old.public_key().raw != request.public_key_der() {
             return Err(PkiError::Request("it is for another key than the certificate"));
         }
@@ -44,7 +44,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Names beside those that every certificate of the role has.
+/// Names beyond those that every certificate of the role has.
 fn names(certificate: &X509Certificate<'_>, identity: &Identity) -> Vec<San> {
     let Ok(Some(found)) = certificate.subject_alternative_name() else { return Vec::new() };
     let of_the_role = identity.server_name();

@@ -12,7 +12,7 @@ use crate::env::Rng;
 use crate::id::ClusterId;
 
 impl CertificateAuthority {
-    /// Makes the next CA of the cluster, and its link to this one, PEM. The link ends with this CA.
+    /// Makes the next CA of the cluster, and its link to this one, PEM. The link expires with this CA.
     ///
     /// # Errors
     /// As [`CertificateAuthority::create`].
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_its_issuers() {
+    fn a_certificate_is_matched_to_its_issuer() {
         let (ca, other) = (authority("prod"), authority("prod"));
         let leaf = ca.issue(&"spiffe://prod/voter/v1".parse().unwrap(), &[], Validity::days(7, NOW), &SystemRng);
         let leaf = der(&leaf.unwrap().certificate_pem);

@@ -33,7 +33,7 @@ fn entries_that_wait_for_a_truncation_are_read_as_they_will_be() {
 }
 
 #[test]
-fn a_read_goes_on_from_the_files_into_what_waits_to_be_written() {
+fn a_read_continues_from_the_files_into_queued_entries() {
     // If a read ended there, the rest would seem too much for its limits, and a replica would take a snapshot.
     let dir = tempfile::tempdir().unwrap();
     append(&open(dir.path()), 1..=10, 1);
@@ -57,7 +57,7 @@ fn a_read_goes_on_from_the_files_into_what_waits_to_be_written() {
 #[derive(Default)]
 struct Floor(StdMutex<(u64, u64)>);
 
-fn read_beside_the_writer(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
+fn read_during_writes(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
     let mut reads = 0;
     let mut at = 1;
     while !stop.load(Ordering::SeqCst) {
@@ -89,13 +89,13 @@ fn read_beside_the_writer(log: &Log, floor: &Floor, stop: &AtomicBool) -> u64 {
 }
 
 #[test]
-fn readers_beside_truncations_and_purges_never_see_a_wrong_entry() {
+fn readers_during_truncations_and_purges_never_see_a_wrong_entry() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     let (floor, stop) = (Floor::default(), AtomicBool::new(false));
     append(&log, 1..=60, 1);
     std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..3).map(|_| scope.spawn(|| read_beside_the_writer(&log, &floor, &stop))).collect();
+        let readers: Vec<_> = (0..3).map(|_| scope.spawn(|| read_during_writes(&log, &floor, &stop))).collect();
         for term in 2..400 {
             let last = log.last().index;
             let after = last - term * 13 % 35;

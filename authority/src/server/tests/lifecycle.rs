@@ -80,7 +80,7 @@ async fn the_facade_stores_shows_edits_and_deletes() {
 }
 
 #[tokio::test]
-async fn the_facade_returns_what_changes_nothing_as_it_was_sent() {
+async fn the_facade_echoes_fields_that_have_no_effect() {
     let world = World::new().await;
     let path = "/client/v4/zones/shop/custom_certificates";
     let call = async |method: &str, path: &str, body: Value| {
@@ -182,7 +182,7 @@ async fn zones_do_not_overlap_and_end_only_when_empty() {
     assert_eq!(zones("PATCH", "/shop", json!({ "domains": ["b.example"] })).await.code(), "zone-in-use");
     ok(&zones("PATCH", "/shop", json!({ "domains": ["www.shop.example", "b.example"] })).await, 200);
     // The new domain would cover the zone's own domain, but also one of another zone.
-    ok(&zones("POST", "", json!({ "id": "beside", "domains": ["zz.shop.example"] })).await, 201);
+    ok(&zones("POST", "", json!({ "id": "nearby", "domains": ["zz.shop.example"] })).await, 201);
     assert_eq!(zones("PATCH", "/shop", json!({ "domains": ["shop.example"] })).await.code(), "zone-overlap");
     let limited = ok(&zones("PATCH", "/shop", json!({ "limits": { "keys_max": 1 } })).await, 200);
     assert_eq!((&limited["limits"]["keys_max"], &limited["keys"]), (&json!(1), &json!(1)));
@@ -221,7 +221,7 @@ async fn a_token_opens_its_zone_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_zone_changes_as_much_a_minute_as_it_may() {
+async fn changes_per_minute_are_limited_for_each_zone() {
     let world = World::new().await;
     let limit = json!({ "limits": { "changes_per_minute": 2 } });
     ok(&world.call("PATCH", "/v1/zones/shop", Who::Operator, limit.to_string()).await, 200);
