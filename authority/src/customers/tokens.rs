@@ -1,7 +1,7 @@
 //! Tokens: the credentials of customers and of machines that enrol.
 //!
-//! Flow: [`mint`] creates a text, which is handed out once, and the record with its digest; [`PresentedToken::parse`] reads
-//! a text that was sent, [`PresentedToken::record`] finds its record.
+//! Flow: [`mint`] creates a text, which is handed out once, and the record with its digest; [`PresentedToken::parse`]
+//! reads a text that was sent, [`PresentedToken::record`] finds its record.
 //! Invariant: the text is never stored; a text has exactly one spelling and contains 256 random bits; digests are
 //! compared in constant time; the holder's permissions are in the record.
 //!

@@ -2,8 +2,8 @@
 //! for machines that report to another.
 //!
 //! Flow: while a rotation is under way, each process writes under `hearing/` how many of its machines are not ready
-//! ([`PeerTallies::exchange`]), and reads the others' counts before it switches or destroys a generation. A change of the
-//! cluster's CA does the same under `hearing-ca/`.
+//! ([`PeerTallies::exchange`]), and reads the others' counts before it switches or destroys a generation. A change of
+//! the cluster's CA does the same under `hearing-ca/`.
 //! Invariant: these counts can only make other processes wait. They are not signed: an attacker who could change them
 //! could also delete them, and the only effect is that some machines fetch their keys late. A process that writes
 //! nothing for a minute counts as ended.

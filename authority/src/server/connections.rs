@@ -1,10 +1,10 @@
 //! Room for customers' connections: a new one never waits, the oldest ones make room.
 //!
 //! Flow: a connection is counted for its source address, among silent connections until its ClientHello has arrived
-//! ([`ConnectionSlot::greeted`]), then among new ones. Once a request on it carries valid credentials ([`Authentication`]), it
-//! is counted for the client that they belong to, in room that new connections cannot take. A connection that must make
-//! room may finish its requests, in separate room for ending connections. Invariant: the number of open connections is
-//! limited, in total and per client, whatever clients send or omit.
+//! ([`ConnectionSlot::greeted`]), then among new ones. Once a request on it carries valid credentials
+//! ([`Authentication`]), it is counted for the client that they belong to, in room that new connections cannot take. A
+//! connection that must make room may finish its requests, in separate room for ending connections. Invariant: the
+//! number of open connections is limited, in total and per client, whatever clients send or omit.
 
 use std::net::IpAddr;
 use std::sync::Arc;
