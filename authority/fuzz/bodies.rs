@@ -125,7 +125,7 @@ pub fn upload_pem(data: &[u8]) -> bool {
     let alone = certificate::check(chain, None, NOW_S).expect("it was good with its key");
     assert_eq!((alone.chain, alone.spki_sha256), (whole.chain.clone(), whole.spki_sha256));
     let shown = certificate::describe(&whole.chain[0]).expect("it was checked");
-    assert_eq!((shown.leaf.not_before_s, shown.leaf.not_after_s), (whole.leaf.not_before_s, whole.leaf.not_after_s));
+    assert_eq!((shown.not_before_s, shown.not_after_s), (whole.leaf.not_before_s, whole.leaf.not_after_s));
     true
 }
 
