@@ -29,13 +29,14 @@ use tower::util::MapRequest;
 
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
-use crate::app::{App, Build, put_what_is_missing};
+use crate::app::{App, Build, config, failed, put_what_is_missing};
 use crate::audit::{Audit, acts};
 use crate::config::{AuthorityConfig, VOTERS_MAX};
 use crate::custody::{Custody, Opener, Secret};
 use crate::customers::policies::Policies;
 use crate::customers::policies::retirement::Retirement;
-use crate::customers::uploads::{Uploads, undo};
+use crate::customers::uploads::Uploads;
+use crate::customers::uploads::certificates::undo;
 use crate::customers::zones::Zones;
 use crate::fleet::format;
 use crate::fleet::inventory::Inventory;
@@ -45,7 +46,7 @@ use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
 use crate::issuer::control::Control;
 use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{Keys, Local};
+use crate::issuer::keys::{Keys, LocalKeys};
 use crate::issuer::remote::Remote;
 use crate::issuer::start::{cores, open_folder};
 use crate::limits::{
@@ -84,14 +85,6 @@ const HEAD_POLL: Duration = Duration::from_millis(20);
 const REVOKED_LOOK: Duration = Duration::from_secs(10);
 /// Maximum age of a voter's last checkpoint while the authority reports that it is ready.
 const STORE_SILENT_MAX: Duration = Duration::from_secs(10);
-
-fn config(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::config(error)
-}
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// Serves until it is asked to stop. `passphrase` opens the record-signing key, and the CA key if it is in this
 /// process.
@@ -226,7 +219,7 @@ fn open_issuer(
     );
     let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
-    let keys = Local { custody: custody.clone(), env: env.clone(), cores: cores.clone() };
+    let keys = LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() };
     let ca = Arc::new(IssuingCa::of(ca, custody.clone(), env.clone()));
     Ok((Keys::Here(keys), Arc::new(Certifier::Here { ca })))
 }
@@ -392,7 +385,7 @@ fn serve_callers(
     let rotations = Rotations::new(&process, app.issuer.clone(), reports.clone(), app.inventory.clone());
     let rotations = Arc::new(rotations);
     until_shutdown(shutdown, rotations.clone().run());
-    let machines = Machines::new(machines::Parts {
+    let machines = Machines::new(machines::Dependencies {
         publisher: app.publisher.clone(),
         inventory: app.inventory.clone(),
         issuer: app.issuer.clone(),
@@ -456,8 +449,8 @@ fn replace_ca(
     let (tls, follower) = (app.tls.clone(), CaFollower::new(app.tls.clone(), known).map_err(config)?);
     let (publisher, audit, env) = (app.publisher.clone(), app.audit.clone(), app.env.clone());
     let (follower, reports) = (Arc::new(follower), reports.clone());
-    let parts = cluster_ca::Parts { publisher, certifier, audit, tls, follower, reports, env };
-    let cluster_ca = Arc::new(ClusterCa::new(&process_name(&app.conf), parts));
+    let deps = cluster_ca::Dependencies { publisher, certifier, audit, tls, follower, reports, env };
+    let cluster_ca = Arc::new(ClusterCa::new(&process_name(&app.conf), deps));
     let _ = renewals.cluster_ca.set(cluster_ca.clone());
     until_shutdown(shutdown, cluster_ca.clone().run());
     Ok(cluster_ca)

@@ -22,17 +22,18 @@ use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_daemon::Clock;
 use cinnabar_daemon::threads::blocking;
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::watch;
 
 use self::webhook::Notice;
 use crate::customers::accepted::slower;
-use crate::customers::expiry::{self, Ending};
+use crate::customers::expiry::{self, ExpiryCounts};
 use crate::customers::policies::Warning;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{Latency, RoundTrips, latency};
 use crate::fleet::reports::Reports;
-use crate::machines::changes::{Lost, compare, lost};
+use crate::machines::changes::{LostAccess, compare, lost};
 use crate::metrics;
 use crate::records::directory::Directory;
 use crate::records::holders::HolderIndex;
@@ -49,7 +50,7 @@ const SHARE: u32 = 20;
 pub const POLICIES_NAMED_MAX: usize = 100;
 
 /// A policy in use that lost holders: fewer data centres hold it than its zone wants or has accepted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WeakPolicy {
     /// Its id, hexadecimal.
     pub policy: String,
@@ -60,13 +61,14 @@ pub struct WeakPolicy {
     /// Data centres that hold it.
     pub holders: usize,
     /// Data centres that should hold it.
+    #[schemars(range(min = 1))]
     pub least: usize,
     /// Number of the zone's certificates and secrets under it.
     pub keys: usize,
 }
 
 /// Alarms for operators.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Alarms {
     /// Policies in use that no data centre holds.
     pub without_holders: usize,
@@ -85,10 +87,10 @@ pub struct Alarms {
     /// Machines that have keys and are not in the inventory.
     pub unlisted: usize,
     /// Keys that machines may know but may no longer use.
-    pub lost: Lost,
+    pub lost: LostAccess,
     /// Customers' certificates that expire soon, and those that have expired.
     #[serde(flatten)]
-    pub ending: Ending,
+    pub ending: ExpiryCounts,
 }
 
 /// Sets the metrics of policies in use and their holders.

@@ -9,7 +9,6 @@
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use cinnabar_abe::limits::{CIPHERTEXT_BYTES_MAX, Limits};
 use cinnabar_abe::{Attributes, Part, Policy, PolicyError, PolicyId, Span, Spans, caret};
@@ -33,7 +32,8 @@ pub struct Vocabulary<'a> {
 }
 
 /// An error in a policy text. `Display` prints code and message, the line with a caret, and the hint.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("error[{code}]: {message}\n{}", caret(.text, *.span, .hint))]
 pub struct PolicyProblem {
     /// Stable name, for programs.
     pub code: &'static str,
@@ -46,14 +46,6 @@ pub struct PolicyProblem {
     /// The text.
     pub text: String,
 }
-
-impl fmt::Display for PolicyProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}\n{}", self.code, self.message, caret(&self.text, self.span, &self.hint))
-    }
-}
-
-impl std::error::Error for PolicyProblem {}
 
 /// A policy text that passed every check.
 #[derive(Debug, Clone)]
@@ -130,7 +122,7 @@ impl From<cinnabar_abe::Error> for Refused {
 }
 
 /// A condition whose words are known.
-struct Known {
+struct KnownCondition {
     label: String,
     value: String,
     compiled_label: String,
@@ -146,7 +138,7 @@ struct Fault {
 }
 
 impl Vocabulary<'_> {
-    fn look_up(&self, label: &str, value: &str) -> Result<Known, Fault> {
+    fn look_up(&self, label: &str, value: &str) -> Result<KnownCondition, Fault> {
         if label.eq_ignore_ascii_case(CLUSTER) {
             let hint = "leave the policy out to have a key everywhere".to_owned();
             return Err(Fault {
@@ -194,7 +186,7 @@ impl Vocabulary<'_> {
             let hint = "wait until `cinnabar schema show` does not list it any more".to_owned();
             return Err(Fault { code: "not-issued-yet", at_label: false, message, hint });
         }
-        Ok(Known { label: name, value, compiled_label, compiled_value })
+        Ok(KnownCondition { label: name, value, compiled_label, compiled_value })
     }
 
     fn country(&self, value: &str) -> Result<String, String> {

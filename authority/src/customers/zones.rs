@@ -14,12 +14,14 @@ use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
 use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use cinnabar_daemon::{Env, NodeName};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens as texts;
-use crate::customers::tokens::{Presented, TokenText};
+use crate::customers::tokens::PresentedToken;
+use crate::input::fields::SecretText;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
 use crate::problem::{Code, Problem, echo, not_found};
@@ -57,7 +59,7 @@ pub const LIMITS_DEFAULT: ZoneLimits = ZoneLimits {
 };
 
 /// A zone as operators and its own customers see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ZoneView {
     /// Its id.
     pub id: ZoneId,
@@ -70,25 +72,29 @@ pub struct ZoneView {
 }
 
 /// A token as it is listed, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct TokenView {
     /// Its public id.
     pub id: CertId,
     /// The name that its owner gave it.
     pub name: String,
-    /// Last valid moment, in milliseconds since 1970; 0 if it does not expire.
-    pub expires_ms: u64,
+    /// Last valid moment, RFC 3339; none if it does not expire.
+    pub expires_on: Option<String>,
     /// The operator who created it; none for a token of an older version.
+    #[schemars(with = "Option<String>")]
     pub made_by: Option<NodeName>,
 }
 
 /// A newly created token.
-#[derive(Debug)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct NewToken {
     /// The token as it will be listed.
+    #[serde(flatten)]
     pub view: TokenView,
     /// The text to send with requests; shown only this once.
-    pub text: TokenText,
+    #[serde(rename = "token", serialize_with = "SecretText::reveal")]
+    #[schemars(with = "String")]
+    pub text: SecretText,
 }
 
 /// The holder of a zone's token.
@@ -104,7 +110,7 @@ pub struct Holder {
 
 /// The caller that a token identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Shown {
+pub enum TokenOwner {
     /// A zone's program.
     Zone(Holder),
     /// An operator's program: the operator who created the token, its public id and its name.
@@ -239,8 +245,8 @@ impl Zones {
     }
 
     /// The caller that this text identifies; none if it is not a token, or a machine's, revoked or expired.
-    pub fn authenticate(&self, text: &str) -> Option<Shown> {
-        let presented = Presented::parse(text).ok()?;
+    pub fn authenticate(&self, text: &str) -> Option<TokenOwner> {
+        let presented = PresentedToken::parse(text).ok()?;
         let directory = self.publisher.directory().read();
         let token = presented.record(&directory, self.env.clock.unix_ms()).ok()?;
         match &token.scope {
@@ -248,10 +254,10 @@ impl Zones {
             // The token's name is free text, so the responsible operator comes first.
             TokenScope::Operator => {
                 let maker = directory.maker(&token.id).map_or("?", |maker| maker.operator.as_str());
-                Some(Shown::Operator(format!("{maker} by token {} ({})", token.id, token.name)))
+                Some(TokenOwner::Operator(format!("{maker} by token {} ({})", token.id, token.name)))
             }
             TokenScope::Zone(zone) => directory.zones().contains_key(zone).then(|| {
-                Shown::Zone(Holder { zone: zone.clone(), token: token.id.clone(), expires_ms: token.expires_ms })
+                TokenOwner::Zone(Holder { zone: zone.clone(), token: token.id.clone(), expires_ms: token.expires_ms })
             }),
         }
     }

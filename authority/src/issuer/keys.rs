@@ -26,13 +26,13 @@ use crate::records::publisher::Publisher;
 /// Location of the system secret keys.
 pub enum Keys {
     /// In this process.
-    Here(Local),
+    Here(LocalKeys),
     /// In the issuer's process.
     Elsewhere(Arc<Remote>),
 }
 
 /// The system secret keys of this process.
-pub struct Local {
+pub struct LocalKeys {
     /// Has the keys while they are unsealed.
     pub custody: Arc<Custody>,
     /// Randomness.
@@ -144,9 +144,7 @@ impl Keys {
             Self::Elsewhere(remote) => remote.destroy_generation(generation).await,
         }
     }
-}
 
-impl Keys {
     /// Asks the issuer's process whether the authority may continue with a restored store. Without such a process, no
     /// approval is needed.
     ///
@@ -193,7 +191,7 @@ impl fmt::Display for State {
     }
 }
 
-impl Local {
+impl LocalKeys {
     /// State of the keys. Reads the folder.
     pub fn state(&self) -> State {
         State::of(&self.custody)
@@ -287,7 +285,7 @@ pub async fn on_core<T: Send + 'static>(
         let _permit = permit;
         work()
     });
-    done.await.map_err(|error| internal("the issuer's task was aborted", &error))
+    done.await.map_err(|error| internal("a blocking task was aborted", &error))
 }
 
 /// Error for a system secret key that cannot be used, with advice for operators.

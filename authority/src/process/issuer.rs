@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unattended::Unattended;
+use crate::app::failed;
 use crate::audit::Audit;
 use crate::audit::acts::{resume, tell};
 use crate::config::{IssuerConfig, IssuerLimits};
@@ -36,7 +37,7 @@ use crate::issuer::calls::{
 use crate::issuer::certifier::{certify, identity, renew, renewable};
 use crate::issuer::control::Control;
 use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{Local, of_custody};
+use crate::issuer::keys::{LocalKeys, of_custody};
 use crate::issuer::start::{cores, open_folder};
 use crate::issuer::{Access, metrics};
 use crate::limits::{GENERATIONS_SKIPPED_MAX, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
@@ -51,10 +52,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The period in which calls are counted.
 const HOUR: Duration = Duration::from_secs(3600);
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// Serves calls until it is asked to stop. `passphrase` opens the CA key.
 ///
@@ -89,7 +86,7 @@ pub async fn run(
     let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
     let approvals = approvals(&conf, nobody)?;
     shutdown.spawn(control.approving(approvals.clone()).serve(shutdown.clone()));
-    let keys = Local { custody, env, cores: cores() };
+    let keys = LocalKeys { custody, env, cores: cores() };
     let users = if conf.users.is_empty() { vec![rustix::process::geteuid().as_raw()] } else { conf.users };
     let listener = bind(&conf.socket, &users)?;
     let server = Server::new(keys, ca, (audit.clone(), approvals), users, &conf.limits);
@@ -150,7 +147,7 @@ fn bind(path: &Path, users: &[u32]) -> Result<LocalListener, ProcessError> {
 
 /// Executes and answers calls.
 pub struct Server {
-    keys: Local,
+    keys: LocalKeys,
     ca: IssuingCa,
     audit: Arc<Audit>,
     approvals: Arc<Approvals>,
@@ -168,7 +165,7 @@ pub struct Server {
 impl Server {
     /// Answers these users within these limits.
     pub fn new(
-        keys: Local,
+        keys: LocalKeys,
         ca: Arc<CertificateAuthority>,
         (audit, approvals): (Arc<Audit>, Arc<Approvals>),
         users: Vec<u32>,

@@ -32,9 +32,9 @@ use tokio::sync::OnceCell;
 
 use self::records::{Exchange, Rewrapped};
 use crate::audit::acts::tell;
-use crate::customers::policies::effective::{Effective, Own};
+use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
-use crate::customers::policies::key::{NewKey, Next, rest_on_rules};
+use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -123,14 +123,14 @@ pub fn pending(directory: &Directory) -> Pending {
 }
 
 /// An old policy key, opened when the first secret under it is wrapped again.
-struct Old {
+struct OldPolicyKey {
     policy: PolicyRef,
     /// The key's private half; none if it does not open.
     secret: OnceCell<Option<PolicySecretKey>>,
 }
 
 /// Secrets under one policy key, as many as are read at once.
-type Batch = (Arc<Old>, Vec<RecordKey>);
+type Batch = (Arc<OldPolicyKey>, Vec<RecordKey>);
 
 /// Service that wraps secrets again.
 pub struct Wrapping {
@@ -201,13 +201,13 @@ impl Wrapping {
 
     /// Makes the next key of every policy in use that has no usable one. The system secret keys may be sealed.
     async fn renew(&self) -> Result<(), Problem> {
-        let wanted: Vec<Own> = {
+        let wanted: Vec<OwnPolicy> = {
             let directory = self.publisher().directory().read();
             let rules = Rules::new(&directory);
             let mut known = HashSet::new();
             let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
             let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
-            without.filter_map(|(policy, _)| Own::of(&directory, &policy)).collect()
+            without.filter_map(|(policy, _)| OwnPolicy::of(&directory, &policy)).collect()
         };
         let mut made = stream::iter(wanted).map(|own| self.make(own)).buffer_unordered(MINTED_AT_ONCE);
         let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -224,14 +224,14 @@ impl Wrapping {
     }
 
     /// Makes a policy's next key; none for a policy that cannot have one.
-    async fn make(&self, own: Own) -> Result<Option<NewKey>, Problem> {
+    async fn make(&self, own: OwnPolicy) -> Result<Option<NewKey>, Problem> {
         let made = self.uploads.blocking(move |uploads| {
             let (restriction, cluster) = {
                 let directory = uploads.publisher.directory().read();
                 (directory.rotations().restriction().cloned(), &uploads.cluster)
             };
             let policy = Effective::of(own, restriction.as_ref(), cluster)?;
-            let next = Next::of(&uploads.publisher.directory().read(), &policy.id)?;
+            let next = KeyRequirements::of(&uploads.publisher.directory().read(), &policy.id)?;
             NewKey::make(&policy, next, cluster, &*uploads.env.rng)
         });
         match made.await {
@@ -397,7 +397,7 @@ fn batches(directory: &Directory) -> Vec<Batch> {
     }
     let mut batches = Vec::new();
     for (policy, keys) in groups {
-        let old = Arc::new(Old { policy, secret: OnceCell::new() });
+        let old = Arc::new(OldPolicyKey { policy, secret: OnceCell::new() });
         batches.extend(keys.chunks(REWRAPPED_AT_ONCE).map(|keys| (old.clone(), keys.to_vec())));
     }
     batches

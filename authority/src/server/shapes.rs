@@ -16,6 +16,7 @@
 //! - `null` means absent, so an edit cannot remove a policy with it; the policy for everywhere can only be set
 //!   natively.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::input::fields::{Fields, SecretText};
@@ -99,7 +100,7 @@ impl CreateRequest {
     /// `malformed-json`, `missing-field`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
         let mut fields = Fields::parse(body)?;
-        let shared = Shared::take(&mut fields)?;
+        let shared = EditRequest::take(&mut fields)?;
         let certificate = shared.certificate.ok_or_else(|| fields.missing("certificate"))?;
         let private_key = shared.private_key.ok_or_else(|| fields.missing("private_key"))?;
         fields.finish()?;
@@ -128,21 +129,12 @@ impl EditRequest {
     /// `malformed-json`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
         let mut fields = Fields::parse(body)?;
-        let Shared { certificate, private_key, policy, bundle_method } = Shared::take(&mut fields)?;
+        let request = Self::take(&mut fields)?;
         fields.finish()?;
-        Ok(Self { certificate, private_key, policy, bundle_method })
+        Ok(request)
     }
-}
 
-/// Fields of both requests.
-struct Shared {
-    certificate: Option<String>,
-    private_key: Option<SecretText>,
-    policy: Option<PolicyText>,
-    bundle_method: Option<BundleMethod>,
-}
-
-impl Shared {
+    /// Takes the fields of both requests.
     fn take(fields: &mut Fields) -> Result<Self, Problem> {
         // The key first: from here on it is wiped in every case.
         let private_key = fields.secret("private_key")?;
@@ -214,11 +206,13 @@ fn geo_label(fields: &mut Fields) -> Result<Option<GeoLabel>, Problem> {
 }
 
 /// The requested page of a list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Paging {
     /// From 1.
+    #[schemars(range(min = 1))]
     pub page: u32,
-    /// Entries on a page, 1 to [`PAGE_LEN_MAX`].
+    /// Entries on a page.
+    #[schemars(range(min = 1, max = PAGE_LEN_MAX))]
     pub per_page: u32,
 }
 
@@ -253,7 +247,8 @@ impl Paging {
 // === Answers ===
 
 /// The outer object of every answer.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(inline)]
 pub struct Envelope<T> {
     /// Did the request succeed?
     pub success: bool,
@@ -269,16 +264,16 @@ pub struct Envelope<T> {
 }
 
 /// An error or a message.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Message {
-    /// The number, see [`number`].
+    /// The number; `docs/errors.md` lists those of errors.
     pub code: u32,
     /// The text.
     pub message: String,
 }
 
 /// The position of an answer in its list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ResultInfo {
     /// From 1.
     pub page: u32,
@@ -327,7 +322,7 @@ impl Envelope<()> {
 }
 
 /// The state of a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
     /// In use.
@@ -341,7 +336,7 @@ pub enum Status {
 }
 
 /// One certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CertificateResult {
     /// Its id.
     pub id: String,
@@ -374,7 +369,7 @@ pub struct CertificateResult {
 }
 
 /// The older form of a policy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct GeoRestrictions {
     /// One of `us`, `eu`, `highest_security`.
     pub label: &'static str,
@@ -389,7 +384,7 @@ impl GeoRestrictions {
 }
 
 /// The result of `DELETE`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DeleteResult {
     /// The id of the deleted certificate.
     pub id: String,

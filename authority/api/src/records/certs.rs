@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, Kind as SecretKind, WrappedSecret};
 use cinnabar_daemon::id::ClusterId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, First, PolicyIdField, bounded};
@@ -85,14 +86,14 @@ pub struct Cert {
     /// one.
     pub uploaded_ms: u64,
     /// Options that are returned as they were sent.
-    pub sent: Sent,
+    pub sent: EchoedOptions,
     /// Policy keys that the private key was wrapped to before: see [`wrapped_before`].
     pub earlier: Vec<PolicyRef>,
 }
 
 /// Options of a customer that change nothing here: they are returned as they were sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Sent {
+pub struct EchoedOptions {
     /// The requested way to complete the chain.
     pub bundle_method: BundleMethod,
     /// Was the policy sent as a label?
@@ -100,7 +101,7 @@ pub struct Sent {
 }
 
 /// Chain bundling method of the API that the facade imitates; it has no effect here.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BundleMethod {
     /// The chain that most clients know.
@@ -212,7 +213,7 @@ impl First<Cert> for FirstCert {
             created_ms: self.created_ms,
             // Writers of format 1 write a certificate when it is uploaded, and show every label that the policy fits.
             uploaded_ms: time_ms,
-            sent: Sent { policy_by_label: true, ..Sent::default() },
+            sent: EchoedOptions { policy_by_label: true, ..EchoedOptions::default() },
             earlier: first_version(self.policy),
         }
     }

@@ -7,21 +7,23 @@ use cinnabar_authority_api::records::{CaChange, CaStep};
 use cinnabar_authority_api::trust::pem;
 use cinnabar_daemon::Role;
 use cinnabar_daemon::timestamp::rfc3339;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::ClusterCa;
 use crate::digest::sha256;
+use crate::rotation::Share;
 
 /// Something that a change waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Wait {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct CaWait {
     /// The process, as `ROLE/NAME`; none if the change waits for something else.
     pub process: Option<String>,
     /// Reason for the wait.
     pub reason: String,
 }
 
-impl fmt::Display for Wait {
+impl fmt::Display for CaWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.process {
             Some(process) => write!(f, "{process} {}", self.reason),
@@ -30,19 +32,11 @@ impl fmt::Display for Wait {
     }
 }
 
-/// Number of processes that have done the present step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Processes {
-    /// Processes that have done it.
-    pub done: usize,
-    /// All live processes.
-    pub of: usize,
-}
-
 /// The newest change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ChangeView {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct CaChangeView {
     /// `trust`, `cancelled`, `issue` or `ended`.
+    #[schemars(extend("enum" = ["trust", "cancelled", "issue", "ended"]))]
     pub step: &'static str,
     /// SHA-256 of the new CA's certificate, in hexadecimal.
     pub sha256: String,
@@ -59,28 +53,28 @@ pub struct ChangeView {
     /// May the old CA's key be stolen?
     pub stolen: bool,
     /// Progress of the step.
-    pub processes: Processes,
+    pub processes: Share,
     /// Waits of the next step.
-    pub waits_for: Vec<Wait>,
+    pub waits_for: Vec<CaWait>,
 }
 
 /// The cluster's CA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaView {
     /// SHA-256 of the certificate of the CA that issues, in hexadecimal.
     pub sha256: String,
     /// The newest change; none before the first.
-    pub change: Option<ChangeView>,
+    pub change: Option<CaChangeView>,
 }
 
 impl ClusterCa {
     /// The CA that issues, and the progress of a change.
     pub fn view(&self) -> CaView {
-        let issuing = super::der(&self.parts.certifier.ca_pem()).unwrap_or_default();
+        let issuing = super::der(&self.deps.certifier.ca_pem()).unwrap_or_default();
         CaView { sha256: hex::encode(sha256(&issuing)), change: self.change().map(|change| self.view_of(&change)) }
     }
 
-    fn view_of(&self, change: &CaChange) -> ChangeView {
+    fn view_of(&self, change: &CaChange) -> CaChangeView {
         let (all, mut waits_for) = match change.step().is_under_way() {
             true => (self.processes(change), self.waits(change)),
             false if change.stolen && change.step() == CaStep::Ended => (BTreeMap::new(), self.still_open(change)),
@@ -88,10 +82,10 @@ impl ClusterCa {
         };
         if let Some(problem) = self.fault.lock().as_ref() {
             let reason = [problem.detail(), problem.advice().unwrap_or_default()].join(" ").trim_end().to_owned();
-            waits_for.insert(0, Wait { process: None, reason });
+            waits_for.insert(0, CaWait { process: None, reason });
         }
         let time = |ms: u64| (ms > 0).then(|| rfc3339(ms / 1_000));
-        ChangeView {
+        CaChangeView {
             step: match change.step() {
                 CaStep::Trust => "trust",
                 CaStep::Cancelled => "cancelled",
@@ -105,19 +99,19 @@ impl ClusterCa {
             ended_on: time(change.ended_ms),
             hurried: change.hurried,
             stolen: change.stolen,
-            processes: Processes { done: all.values().filter(|missing| missing.is_none()).count(), of: all.len() },
+            processes: Share { done: all.values().filter(|missing| missing.is_none()).count(), of: all.len() },
             waits_for,
         }
     }
 
     /// After a theft: processes that still accept certificates of the old CA, because they have one themselves.
-    fn still_open(&self, change: &CaChange) -> Vec<Wait> {
+    fn still_open(&self, change: &CaChange) -> Vec<CaWait> {
         let left = self.processes(change).into_iter().filter(|(process, missing)| {
             // Edge machines renew their certificates immediately.
             missing.is_some() && !process.starts_with(Role::Edge.as_str())
         });
         let reason =
             "still trusts the stolen CA: stop it until it has a new certificate, or for good if you do not know it";
-        left.map(|(process, _)| Wait { process: Some(process), reason: reason.to_owned() }).collect()
+        left.map(|(process, _)| CaWait { process: Some(process), reason: reason.to_owned() }).collect()
     }
 }

@@ -13,14 +13,16 @@ use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::records::{Cert, Content, PolicyRef, Undo, Zone};
 use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::again::{Unwritten, contended, pause};
-use super::{CertView, Ready, Stored, Upload, Uploads, check_earlier, check_room};
+use super::{CertView, CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room};
+use crate::audit::acts::tell;
 use crate::customers::expiry;
-use crate::customers::policies::effective::Own;
+use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::{Exposure, earlier};
 use crate::customers::policies::{OF_NO_POLICY, has_room};
+use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::input::certificate::validity;
 use crate::limits::{COMPARED_SETS_MAX, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
 use crate::problem::{Code, Problem, not_found};
@@ -32,7 +34,7 @@ use crate::records::serving;
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Actions that the owner of a certificate should or can take.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Outlook {
     /// Has it expired or does it expire soon, and has one of its names no other certificate that is valid longer?
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -43,7 +45,7 @@ pub struct Outlook {
 }
 
 /// A certificate that was brought back.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Undone {
     /// The certificate as it is now.
     #[serde(flatten)]
@@ -55,7 +57,7 @@ pub struct Undone {
 // === Replacing ===
 
 /// Plans the copy of a certificate that `fresh` replaces.
-pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &Stored, fresh: &Cert, now_ms: u64) {
+pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
     let before = &old.content;
     let is_same_chain = before.chain == fresh.chain && before.served_by == fresh.served_by;
     if is_same_chain && is_same_policy(directory, before, fresh) {
@@ -108,7 +110,7 @@ impl Uploads {
     ///
     /// # Errors
     /// `invalid-field` if its key is compromised and the new certificate has the same key.
-    pub(super) fn may_return(&self, upload: &Upload, old: &Cert, ready: &Ready) -> Result<bool, Problem> {
+    pub(super) fn may_return(&self, upload: &Upload, old: &Cert, ready: &CheckedUpload) -> Result<bool, Problem> {
         if upload.compromised && ready.checked.spki_sha256 == old.spki_sha256 {
             let detail = "The new certificate has the key pair that is compromised.";
             return Err(Problem::new(Code::InvalidField, detail)
@@ -120,7 +122,7 @@ impl Uploads {
             if upload.compromised || may_be_known(&directory, &Exposure::of(&directory), &old.policy, &old.earlier) {
                 return Ok(false);
             }
-            Own::of(&directory, &old.policy).and_then(|own| own.compiled.policy().ok())
+            OwnPolicy::of(&directory, &old.policy).and_then(|own| own.compiled.policy().ok())
         };
         let is_same = self.is_under(&ready.decision, &old.policy);
         Ok(is_same || before.is_some_and(|before| !is_wider(&before, &ready.decision.compiled.policy)))
@@ -164,13 +166,13 @@ fn is_wider(old: &Policy, new: &Policy) -> bool {
 // === Going back ===
 
 /// The state that decides whether certificates can be brought back.
-struct Moment<'a> {
+struct UndoContext<'a> {
     directory: &'a Directory,
     exposure: Exposure,
     now_ms: u64,
 }
 
-impl<'a> Moment<'a> {
+impl<'a> UndoContext<'a> {
     fn new(directory: &'a Directory, now_ms: u64) -> Self {
         Self { directory, exposure: Exposure::of(directory), now_ms }
     }
@@ -200,7 +202,7 @@ impl Uploads {
         let info = directory.certs().get(&(zone.clone(), id.clone()));
         Outlook {
             renewal_due: info.is_some_and(|info| expiry::is_due(&directory, info, now_ms / 1000)),
-            undo_until_ms: Moment::new(&directory, now_ms).returning(zone, id).map(|copy| copy.until_ms),
+            undo_until_ms: UndoContext::new(&directory, now_ms).returning(zone, id).map(|copy| copy.until_ms),
         }
     }
 
@@ -218,7 +220,7 @@ impl Uploads {
         let (mut cert, mut version) = self.copy(zone, id).await?;
         let names = cert.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("names", names.as_str()), ("key", &hex::encode(cert.spki_sha256))];
-        self.tell(actor, "undo replacement", &key, &details).await?;
+        tell(&self.audit, actor, "undo replacement", &key, &details).await?;
         for n in 0..TRIES_MAX {
             let written = self.publisher.transact(|directory| {
                 if directory.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
@@ -252,7 +254,7 @@ impl Uploads {
     }
 
     fn bring_back(&self, directory: &Directory, mut cert: Cert, now_ms: u64) -> Result<Plan, Problem> {
-        Moment::new(directory, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
+        UndoContext::new(directory, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
         let owner = directory.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
         let present = directory.certs().get(&(cert.zone.clone(), cert.id.clone()));
         let present = present.ok_or_else(|| not_found("certificate"))?;
@@ -285,7 +287,7 @@ impl Uploads {
     pub async fn end_copies(&self) -> Result<usize, Problem> {
         let useless: Vec<(ZoneId, CertId)> = {
             let directory = self.publisher.directory().read();
-            let moment = Moment::new(&directory, self.env.clock.unix_ms());
+            let moment = UndoContext::new(&directory, self.env.clock.unix_ms());
             let copies = directory.rotations().replaced().keys();
             let useless = copies.filter(|(zone, id)| moment.returning(zone, id).is_none());
             useless.take(UNDO_ENDED_AT_ONCE).cloned().collect()
@@ -298,7 +300,7 @@ impl Uploads {
         crate::audit::acts::tell(&self.audit, "authority", "end replaced certificates", &subject, &[("ids", &names)])
             .await?;
         let written = self.publisher.transact(|directory| {
-            let (mut plan, moment) = (Plan::new(), Moment::new(directory, self.env.clock.unix_ms()));
+            let (mut plan, moment) = (Plan::new(), UndoContext::new(directory, self.env.clock.unix_ms()));
             for (zone, id) in useless.iter().filter(|(zone, id)| moment.returning(zone, id).is_none()) {
                 end(directory, &mut plan, zone, id);
             }
