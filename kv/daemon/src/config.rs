@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
-use self::tree::{Node, Origin};
+use self::tree::Node;
 pub use self::units::{Bytes, DurationMs, UnitError};
 use crate::file;
 
@@ -28,7 +28,7 @@ pub const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 pub const KEY_DEPTH_MAX: usize = 8;
 /// The prefix of our environment variables.
 pub const ENV_PREFIX: &str = "CINNABAR_";
-/// Variables with our prefix that are no configuration keys: `CINNABAR_LOG` (level filter, see `telemetry`),
+/// Variables with our prefix that are no configuration keys: `CINNABAR_LOG` (reserved),
 /// `CINNABAR_CONFIG` (the file's path, read by the command line), `CINNABAR_COMMIT` and `CINNABAR_VECTORS` (build and
 /// tests), and those of the command line. Written without the prefix.
 pub const ENV_ALLOWED: &[&str] =
@@ -47,14 +47,10 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is not TOML.
-    #[error("{}:{line}:{column}: {problem}", path.display())]
+    #[error("{origin}: {problem}")]
     Syntax {
-        /// The file.
-        path: PathBuf,
-        /// Line, from 1.
-        line: usize,
-        /// Column in characters, from 1.
-        column: usize,
+        /// `file:line:column`, both from 1; the column is in characters.
+        origin: String,
         /// The parser's message.
         problem: String,
     },
@@ -146,7 +142,7 @@ pub fn load_with<T: DeserializeOwned>(
 ) -> Result<T, ConfigError> {
     let mut root = match path {
         Some(path) => read_file(path)?,
-        None => Node::table(Origin::Nowhere),
+        None => Node::table("configuration"),
     };
     let mut variables = Vec::new();
     for (name, value) in environment {
@@ -155,13 +151,13 @@ pub fn load_with<T: DeserializeOwned>(
     // The order of the environment depends on the operating system; the errors must not.
     variables.sort();
     for (name, keys, value) in variables {
-        lay(&mut root, &keys, value, Origin::Variable(name))?;
+        lay(&mut root, &keys, &value, format!("environment variable {name}"))?;
     }
     for (key, value) in overrides {
         let keys: Vec<String> = key.split('.').map(str::to_owned).collect();
-        lay(&mut root, &keys, value.clone(), Origin::Flag(key.clone()))?;
+        lay(&mut root, &keys, value, format!("flag for `{key}`"))?;
     }
-    de::read(&root).map_err(|fault| fault.into_error(path, env_prefix))
+    de::read(&root, env_prefix)
 }
 
 fn read_file(path: &Path) -> Result<Node, ConfigError> {
@@ -169,12 +165,13 @@ fn read_file(path: &Path) -> Result<Node, ConfigError> {
     let bytes = file::read_bounded(path, CONFIG_BYTES_MAX).map_err(failed)?;
     let text = String::from_utf8(bytes)
         .map_err(|error| failed(std::io::Error::new(std::io::ErrorKind::InvalidData, error.utf8_error())))?;
-    tree::parse(&text).map_err(|fault| ConfigError::Syntax {
-        path: path.to_owned(),
-        line: fault.line,
-        column: fault.column,
-        problem: fault.problem,
-    })
+    let origin = |at: usize| {
+        let before = text.get(..at).unwrap_or(&text);
+        let column = before.chars().rev().take_while(|character| *character != '\n').count() + 1;
+        format!("{}:{}:{column}", path.display(), before.matches('\n').count() + 1)
+    };
+    let syntax = |(at, problem)| ConfigError::Syntax { origin: origin(at), problem };
+    Ok(Node { origin: path.display().to_string(), value: tree::parse(&text, &origin).map_err(syntax)? })
 }
 
 /// Name, keys and value of a variable with our prefix; `None` for all others.
@@ -196,13 +193,12 @@ fn variable(
     Ok(Some((shown.to_string(), keys, value.to_owned())))
 }
 
-fn lay(root: &mut Node, keys: &[String], value: String, origin: Origin) -> Result<(), ConfigError> {
+fn lay(root: &mut Node, keys: &[String], value: &str, origin: String) -> Result<(), ConfigError> {
     if keys.len() > KEY_DEPTH_MAX || keys.iter().any(String::is_empty) {
-        return Err(ConfigError::UnknownKey { origin: origin.show(None), field: keys.join("."), hint: None });
+        return Err(ConfigError::UnknownKey { origin, field: keys.join("."), hint: None });
     }
-    let shown = origin.show(None);
-    root.lay(keys, value, &origin).map_err(|at| ConfigError::Value {
-        origin: shown,
+    root.set(keys, Node::raw(&origin, value)).map_err(|at| ConfigError::Value {
+        origin,
         field: keys[..at].join("."),
         problem: "is a single value, not a table".to_owned(),
     })

@@ -1,47 +1,20 @@
-//! A configuration as a tree of values, each with the place it came from.
+//! A configuration as a tree of values, each with its origin.
 //!
 //! Invariant: a value from the environment or a flag stays text ([`Value::Raw`]) until a field determines its type.
+//! A `toml::Table` has neither origins nor such values.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Source of a value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// In no file: the empty tree that a process without a file starts from.
-    Nowhere,
-    /// In the file; line and column from 1.
-    File { line: usize, column: usize },
-    /// In a variable, with its full name.
-    Variable(String),
-    /// In a flag, with its dotted key.
-    Flag(String),
-}
-
-impl Origin {
-    pub(super) fn show(&self, path: Option<&Path>) -> String {
-        match (self, path) {
-            (Self::File { line, column }, Some(path)) => format!("{}:{line}:{column}", path.display()),
-            (Self::File { line, column }, None) => format!("{line}:{column}"),
-            (Self::Variable(name), _) => format!("environment variable {name}"),
-            (Self::Flag(key), _) => format!("flag for `{key}`"),
-            (Self::Nowhere, Some(path)) => path.display().to_string(),
-            (Self::Nowhere, None) => "configuration".to_owned(),
-        }
-    }
-}
-
-/// A value and its place; for a table's entry, the place of its key.
-#[derive(Debug, Clone)]
+/// A value and its origin.
 pub(super) struct Node {
-    pub(super) origin: Origin,
+    /// `file:line:column`, the variable or the flag. For a table's entry, the position of its key.
+    pub(super) origin: String,
     pub(super) value: Value,
 }
 
-#[derive(Debug, Clone)]
 pub(super) enum Value {
     Bool(bool),
     Integer(i64),
@@ -52,101 +25,70 @@ pub(super) enum Value {
     Table(BTreeMap<String, Node>),
 }
 
-/// Reason why a text is not TOML.
-#[derive(Debug)]
-pub(super) struct SyntaxFault {
-    pub(super) line: usize,
-    pub(super) column: usize,
-    pub(super) problem: String,
-}
+/// Byte offset and description of an error in a TOML text.
+type SyntaxFault = (usize, String);
 
 impl Node {
-    pub(super) fn table(origin: Origin) -> Self {
-        Self { origin, value: Value::Table(BTreeMap::new()) }
+    pub(super) fn table(origin: &str) -> Self {
+        Self { origin: origin.to_owned(), value: Value::Table(BTreeMap::new()) }
     }
 
-    /// Sets a raw value at a path of at least one key and creates missing tables. The error is the number of keys that
-    /// lead to something that is not a table.
-    pub(super) fn lay(&mut self, keys: &[String], raw: String, origin: &Origin) -> Result<(), usize> {
-        let Some((last, tables)) = keys.split_last() else { return Ok(()) };
+    pub(super) fn raw(origin: &str, text: &str) -> Self {
+        Self { origin: origin.to_owned(), value: Value::Raw(text.to_owned()) }
+    }
+
+    /// Sets the node at a path and creates missing tables. The error is the number of keys that lead to something that
+    /// is not a table.
+    pub(super) fn set(&mut self, keys: &[String], new: Self) -> Result<(), usize> {
         let mut node = self;
-        for (depth, key) in tables.iter().enumerate() {
+        for (depth, key) in keys.iter().enumerate() {
             let Value::Table(entries) = &mut node.value else { return Err(depth) };
-            node = entries.entry(key.clone()).or_insert_with(|| Self::table(origin.clone()));
+            node = entries.entry(key.clone()).or_insert_with(|| Self::table(&new.origin));
         }
-        let Value::Table(entries) = &mut node.value else { return Err(tables.len()) };
-        entries.insert(last.clone(), Self { origin: origin.clone(), value: Value::Raw(raw) });
+        *node = new;
         Ok(())
+    }
+
+    /// Origin of the last node on a path of keys and list positions.
+    pub(super) fn origin_of(&self, path: &[String]) -> &str {
+        let child = path.first().and_then(|key| match &self.value {
+            Value::Table(entries) => entries.get(key),
+            Value::Array(items) => items.get(key.parse::<usize>().ok()?),
+            _ => None,
+        });
+        child.map_or(&self.origin, |child| child.origin_of(&path[1..]))
     }
 }
 
-/// Parses a whole file.
-pub(super) fn parse(text: &str) -> Result<Node, SyntaxFault> {
-    let places = Places::of(text);
-    let fault = |at: usize, problem: &str| {
-        let (line, column) = places.line_and_column(at);
-        SyntaxFault { line, column, problem: problem.trim_end().to_owned() }
-    };
-    let document =
-        DeTable::parse(text).map_err(|error| fault(error.span().map_or(0, |span| span.start), error.message()))?;
-    let origin = |at: usize| {
-        let (line, column) = places.line_and_column(at);
-        Origin::File { line, column }
-    };
-    let value = table(document.get_ref(), &origin).map_err(|(at, problem)| fault(at, problem))?;
-    Ok(Node { origin: Origin::Nowhere, value })
+/// Parses a whole file. `origin` describes a byte offset.
+pub(super) fn parse(text: &str, origin: &dyn Fn(usize) -> String) -> Result<Value, SyntaxFault> {
+    let document = DeTable::parse(text)
+        .map_err(|error| (error.span().map_or(0, |span| span.start), error.message().trim_end().to_owned()))?;
+    convert(&Spanned::new(document.span(), DeValue::Table(document.into_inner())), origin)
 }
 
 /// Parses one value as the right side of a TOML assignment; `None` if it is not one.
-pub(super) fn parse_value(text: &str, origin: &Origin) -> Option<Node> {
-    let parsed = DeValue::parse(text.trim()).ok()?;
-    let value = value(&parsed, &|_| origin.clone()).ok()?;
-    Some(Node { origin: origin.clone(), value })
+pub(super) fn parse_value(text: &str) -> Option<Value> {
+    convert(&DeValue::parse(text.trim()).ok()?, &|_| String::new()).ok()
 }
 
-type Fault = (usize, &'static str);
-
-fn table(entries: &DeTable<'_>, origin: &dyn Fn(usize) -> Origin) -> Result<Value, Fault> {
-    let node = |(key, entry): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
-        let (name, at): (&std::borrow::Cow<'_, str>, _) = (key.get_ref(), key.span().start);
-        Ok((name.to_string(), Node { origin: origin(at), value: value(entry, origin)? }))
-    };
-    Ok(Value::Table(entries.iter().map(node).collect::<Result<_, Fault>>()?))
-}
-
-fn value(parsed: &Spanned<DeValue<'_>>, origin: &dyn Fn(usize) -> Origin) -> Result<Value, Fault> {
-    let at = parsed.span().start;
+fn convert(parsed: &Spanned<DeValue<'_>>, origin: &dyn Fn(usize) -> String) -> Result<Value, SyntaxFault> {
+    let fault = |problem: &str| (parsed.span().start, problem.to_owned());
+    let node = |at, child| convert(child, origin).map(|value| Node { origin: origin(at), value });
     Ok(match parsed.get_ref() {
         DeValue::String(text) => Value::Text(text.to_string()),
         DeValue::Integer(number) => Value::Integer(
-            i64::from_str_radix(number.as_str(), number.radix()).map_err(|_| (at, "integer outside 64 bits"))?,
+            i64::from_str_radix(number.as_str(), number.radix()).map_err(|_| fault("integer outside 64 bits"))?,
         ),
-        DeValue::Float(number) => Value::Float(number.as_str().parse().map_err(|_| (at, "not a number"))?),
+        DeValue::Float(number) => Value::Float(number.as_str().parse().map_err(|_| fault("not a number"))?),
         DeValue::Boolean(flag) => Value::Bool(*flag),
         DeValue::Datetime(time) => Value::Text(time.to_string()),
         DeValue::Array(items) => {
-            let node = |item: &Spanned<DeValue<'_>>| {
-                Ok(Node { origin: origin(item.span().start), value: value(item, origin)? })
-            };
-            Value::Array(items.iter().map(node).collect::<Result<_, Fault>>()?)
+            Value::Array(items.iter().map(|item| node(item.span().start, item)).collect::<Result<_, _>>()?)
         }
-        DeValue::Table(entries) => table(entries, origin)?,
+        DeValue::Table(entries) => {
+            let nodes = entries.iter().map(|(key, entry)| Ok((key.to_string(), node(key.span().start, entry)?)));
+            Value::Table(nodes.collect::<Result<_, SyntaxFault>>()?)
+        }
     })
-}
-
-/// Finds lines and columns of byte offsets.
-struct Places<'a> {
-    text: &'a str,
-}
-
-impl<'a> Places<'a> {
-    fn of(text: &'a str) -> Self {
-        Self { text }
-    }
-
-    fn line_and_column(&self, at: usize) -> (usize, usize) {
-        let before = self.text.get(..at).unwrap_or(self.text);
-        let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
-        (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
-    }
 }

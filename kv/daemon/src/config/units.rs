@@ -30,14 +30,6 @@ const DURATION_UNITS: &str = "ms, s, m, h, d";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Bytes(pub u64);
 
-impl Bytes {
-    /// The size as a `usize`; saturates on machines with smaller ones.
-    #[must_use]
-    pub fn as_usize(self) -> usize {
-        usize::try_from(self.0).unwrap_or(usize::MAX)
-    }
-}
-
 /// A duration in milliseconds: `250ms`, `5s`, `3d`. Displays in the largest unit that is exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct DurationMs(pub u64);
