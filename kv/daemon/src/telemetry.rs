@@ -17,9 +17,9 @@ use metrics::{Unit, counter, describe_counter};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use serde::{Deserialize, Serialize};
 use tracing::Subscriber;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt;
 
 pub use self::writer::DROPPED;
 use self::writer::Writer;
@@ -30,8 +30,6 @@ use crate::threads::blocking;
 
 /// Default level filter.
 pub const LOG_FILTER_DEFAULT: &str = "info";
-/// The variable that operators set the filter with.
-pub const LOG_VARIABLE: &str = "CINNABAR_LOG";
 /// Upper bounds of the buckets of every metric named `*_seconds`: 50 us, doubling, 3.2768 s.
 pub const SECONDS_BUCKETS: [f64; 17] = {
     let mut buckets = [50e-6; 17];
@@ -155,6 +153,16 @@ fn prometheus() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
 }
 
+/// Parses a log filter: levels and `target=level` pairs, separated by commas.
+///
+/// # Errors
+/// [`TelemetryError::Filter`].
+pub fn parse_filter(filter: &str) -> Result<Targets, TelemetryError> {
+    // `Targets` would read an empty item as the level `error`, and a space as part of a target.
+    let items: Vec<&str> = filter.split(',').map(str::trim).filter(|item| !item.is_empty()).collect();
+    items.join(",").parse().map_err(|source| TelemetryError::Filter { filter: filter.to_owned(), source })
+}
+
 fn subscriber<W>(
     format: LogFormat,
     filter: &str,
@@ -163,13 +171,11 @@ fn subscriber<W>(
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let filter = EnvFilter::builder()
-        .parse(filter)
-        .map_err(|source| TelemetryError::Filter { filter: filter.to_owned(), source })?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
+    let filter = parse_filter(filter)?;
+    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_ansi(false);
     Ok(match format {
-        LogFormat::Text => Box::new(builder.with_writer(OneLine(writer)).finish()),
-        LogFormat::Json => Box::new(builder.json().flatten_event(true).with_writer(writer).finish()),
+        LogFormat::Text => Box::new(builder.with_writer(OneLine(writer)).finish().with(filter)),
+        LogFormat::Json => Box::new(builder.json().flatten_event(true).with_writer(writer).finish().with(filter)),
     })
 }
 
@@ -273,6 +279,7 @@ mod tests {
         let text = logged(LogFormat::Text, "info", events);
         assert!(text.contains("WARN") && text.contains("loud") && text.contains("log_index=7"), "{text}");
         assert!(!text.contains("quiet"));
+        assert_eq!(logged(LogFormat::Text, "error, cinnabar_daemon=debug,", events).lines().count(), 2);
         let json = logged(LogFormat::Json, "debug", events);
         assert_eq!(json.lines().count(), 2);
         assert!(json.contains("\"log_index\":7") && json.contains("\"message\":\"loud\""), "{json}");

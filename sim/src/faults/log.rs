@@ -3,9 +3,11 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tracing_subscriber::EnvFilter;
+use cinnabar_daemon::telemetry::parse_filter;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
+use tracing_subscriber::prelude::*;
 
 /// Simulated time, in microseconds.
 static NOW_US: AtomicU64 = AtomicU64::new(0);
@@ -28,7 +30,7 @@ impl FormatTime for Simulated {
 /// # Errors
 /// When the filter cannot be parsed.
 pub fn show(filter: &str) -> anyhow::Result<()> {
-    let builder = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_timer(Simulated);
-    builder.with_writer(std::io::stderr).with_ansi(false).init();
+    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_timer(Simulated);
+    builder.with_writer(std::io::stderr).with_ansi(false).finish().with(parse_filter(filter)?).init();
     Ok(())
 }
