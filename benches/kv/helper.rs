@@ -77,7 +77,7 @@ impl Default for Lags {
 
 /// Text that identifies a state, for comparisons with other nodes.
 pub fn state_name(index: u64, hash: &[u8]) -> String {
-    hash.iter().fold(format!("{index}:"), |name, byte| format!("{name}{byte:02x}"))
+    format!("{index}:{}", hex::encode(hash))
 }
 
 /// Answers requests until the end of the input.

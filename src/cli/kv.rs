@@ -16,7 +16,7 @@ use super::bench;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
 use super::files::Source;
-use super::report::{Format, behind_ms, hex, print, print_text};
+use super::report::{Format, behind_ms, print, print_text};
 use super::store::Process;
 
 /// `cinnabar kv ...`
@@ -170,7 +170,7 @@ async fn get(client: &Client, request: GetRequest, format: Format) -> Result<(),
     let report = json!({
         "key": name,
         "value": text(&answer.value),
-        "value_hex": hex(&answer.value),
+        "value_hex": hex::encode(&answer.value),
         "mod_index": answer.mod_index,
         "applied_index": stamp.applied_index,
         "behind_ms": behind_ms(stamp.behind_ms),
@@ -252,7 +252,10 @@ async fn list(
 
 async fn export(client: &Client, prefix: String) -> Result<(), CliError> {
     pages(client, prefix, false, |at, record| {
-        let line = json!({ "key": text(&record.key), "key_hex": hex(&record.key), "value_hex": hex(&record.value), "mod_index": record.mod_index, "at_index": at });
+        let line = json!({
+            "key": text(&record.key), "key_hex": hex::encode(&record.key), "value_hex": hex::encode(&record.value),
+            "mod_index": record.mod_index, "at_index": at,
+        });
         print_text(&format!("{line}\n"))?;
         Ok(true)
     })

@@ -83,11 +83,6 @@ impl Live {
     }
 }
 
-/// Bytes in base 16, lower case.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// An age in milliseconds; null when there is nothing yet that could have one.
 pub fn behind_ms(ms: u64) -> Value {
     if ms == u64::MAX { Value::Null } else { ms.into() }

@@ -17,7 +17,7 @@ use super::authority::{At, show, take_restored_store};
 use super::backup::Signed;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
-use super::report::{Format, hex, print, print_error};
+use super::report::{Format, print, print_error};
 
 /// Longest wait for a voter that has just been started, or that elects itself.
 const VOTER_WAIT: Duration = Duration::from_secs(30);
@@ -109,7 +109,7 @@ async fn begin(backup: &Signed, addresses: &[String], connect: &Connect) -> Resu
             _ => {}
         }
     }
-    Ok(hex(&restored.store_id))
+    Ok(hex::encode(&restored.store_id))
 }
 
 /// Waits until the replicas that `--server` names and all machines follow the new store; returns those that do not,
@@ -142,8 +142,10 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
         for address in replicas {
             let target = Target::Tcp { addresses: vec![address.clone()], tls: connect.tls()?, roles: COPY_ROLES };
             match connect.client_of(target)?.status().await {
-                Ok(status) if hex(&status.store_id) == store_id && status.health == "ok" => {}
-                Ok(status) => left.push(format!("{address}: store {}, {}", hex(&status.store_id), status.health)),
+                Ok(status) if hex::encode(&status.store_id) == store_id && status.health == "ok" => {}
+                Ok(status) => {
+                    left.push(format!("{address}: store {}, {}", hex::encode(&status.store_id), status.health))
+                }
                 Err(error) => left.push(format!("{address}: {error}")),
             }
         }

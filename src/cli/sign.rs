@@ -9,7 +9,7 @@ use super::connect::block_on;
 use super::edge::Local;
 use super::error::CliError;
 use super::files::{Destination, Secrecy, Source};
-use super::report::{Format, hex, print};
+use super::report::{Format, print};
 
 /// `cinnabar sign HOSTNAME`
 #[derive(clap::Args)]
@@ -62,7 +62,7 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     let report = json!({
         "signed_by": signed.machine, "data_center": signed.data_center,
         "where": if signed.remote { "elsewhere" } else { "here" },
-        "elapsed_us": signed.elapsed_us, "signature": hex(&signed.signature),
+        "elapsed_us": signed.elapsed_us, "signature": hex::encode(&signed.signature),
     });
     print(format, &report, command.out.as_ref())
 }

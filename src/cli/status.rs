@@ -23,7 +23,7 @@ use super::connect::{Connect, block_on};
 use super::context;
 use super::error::CliError;
 use super::people;
-use super::report::{Format, behind_ms, hex, print, print_text};
+use super::report::{Format, behind_ms, print, print_text};
 
 /// File with the names of nodes, next to the contexts.
 const NAMES: &str = "nodes.json";
@@ -258,12 +258,12 @@ fn row(status: &StatusResponse, address: &str) -> Value {
         "version": status.version,
         "address": address,
         "cluster": status.cluster,
-        "store_id": hex(&status.store_id),
+        "store_id": hex::encode(&status.store_id),
         "node_id": status.node_id,
         "term": status.term,
         "leader": status.leader,
-        "chain_head": hex(&status.chain_head),
-        "state_hash": hex(&status.state_hash),
+        "chain_head": hex::encode(&status.chain_head),
+        "state_hash": hex::encode(&status.state_hash),
         "records": status.records,
         "first_log_index": status.first_log_index,
         "upstreams": upstreams,

@@ -25,7 +25,7 @@ use super::authority::show;
 use super::backup::Signed;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
-use super::report::{Format, hex, print, print_text};
+use super::report::{Format, print, print_text};
 use super::restore;
 use super::status;
 
@@ -212,7 +212,7 @@ pub fn cluster(command: Cluster, connect: &Connect, format: Format) -> Result<()
         let report = match command {
             Cluster::Init { addresses } => {
                 let made = cluster.init(proto::InitRequest { addresses }).await.map_err(status)?.into_inner();
-                json!({ "store_id": hex(&made.store_id), "node_ids": made.node_ids })
+                json!({ "store_id": hex::encode(&made.store_id), "node_ids": made.node_ids })
             }
             Cluster::AddVoter { address } => {
                 membership(cluster.add_voter(proto::AddVoterRequest { address }).await.map_err(status)?.into_inner())

@@ -29,7 +29,7 @@ macro_rules! hash_type {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+                f.write_str(&hex::encode(self.0))
             }
         }
 
@@ -84,14 +84,6 @@ impl std::str::FromStr for StoreId {
     fn from_str(text: &str) -> Result<Self, crate::Error> {
         let malformed =
             || crate::Error::Malformed { what: "store id", problem: "not 32 hexadecimal digits".to_owned() };
-        // The digits are looked at one by one: the standard parser takes a sign as well.
-        if text.len() != 32 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(malformed());
-        }
-        let mut id = [0; 16];
-        for (n, byte) in id.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * n..2 * n + 2], 16).map_err(|_| malformed())?;
-        }
-        Ok(Self(id))
+        hex::FromHex::from_hex(text).map(Self).map_err(|_| malformed())
     }
 }

@@ -66,10 +66,6 @@ fn frame(entries: Vec<Entry>) -> Frame {
     Frame { after_index: 41, entries, checkpoint: signed() }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 // === Values ===
 
 fn any_bytes(max: usize) -> impl Strategy<Value = Bytes> {
@@ -233,20 +229,20 @@ fn the_formats_are_these_bytes() {
         answered_below: 2,
         ..write(Vec::new())
     });
-    assert_eq!(hex(&command.encode()), COMMAND_HEX);
-    assert_eq!(hex(&command.to_payload()), format!("01{COMMAND_HEX}"));
+    assert_eq!(hex::encode(command.encode()), COMMAND_HEX);
+    assert_eq!(hex::encode(command.to_payload()), format!("01{COMMAND_HEX}"));
     let Command::Write(write) = command else { unreachable!("as it was made") };
     let command = Command::SessionWrite { session: ClientId([8; 16]), write };
     // The same after another format, another alternative, and the session.
-    assert_eq!(hex(&command.encode()), format!("0203000000{}{}", "08".repeat(16), &COMMAND_HEX[10..]));
-    assert_eq!(hex(&checkpoint().encode()), CHECKPOINT_HEX);
+    assert_eq!(hex::encode(command.encode()), format!("0203000000{}{}", "08".repeat(16), &COMMAND_HEX[10..]));
+    assert_eq!(hex::encode(checkpoint().encode()), CHECKPOINT_HEX);
     let entries = vec![
         Entry { term: 1, payload: Bytes::from_static(&[Entry::BLANK]) },
         Entry { term: 2, payload: Bytes::from_static(&[Entry::MEMBERSHIP, 0xaa, 0xbb]) },
     ];
-    assert_eq!(hex(&frame(entries).encode()), FRAME_HEX);
-    assert_eq!(hex(&history().encode()), HISTORY_HEX);
-    assert_eq!(hex(&Command::AllocateNode.encode()), "0102000000");
+    assert_eq!(hex::encode(frame(entries).encode()), FRAME_HEX);
+    assert_eq!(hex::encode(history().encode()), HISTORY_HEX);
+    assert_eq!(hex::encode(Command::AllocateNode.encode()), "0102000000");
     assert_eq!(
         ChainHead::GENESIS.next(1, 2, b"payload").to_string(),
         CHAIN_HEX,

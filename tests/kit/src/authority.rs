@@ -103,9 +103,7 @@ pub struct Rig {
 
 /// The value in the output of `cinnabar kv get`.
 pub fn value(found: &Json) -> Option<Vec<u8>> {
-    let text = found["value_hex"].as_str()?;
-    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(byte).collect()
+    hex::decode(found["value_hex"].as_str()?).ok()
 }
 
 impl Rig {
