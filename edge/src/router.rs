@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
+use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_daemon::{Env, Shutdown, Tls};
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
@@ -341,10 +342,7 @@ impl Router {
 
     /// A uniformly distributed random number, not secret: SplitMix64.
     fn draw(&self) -> u64 {
-        let mut z = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        split_mix(self.random.fetch_add(SPLIT_MIX_STEP, Ordering::Relaxed))
     }
 
     /// The same trace with a new span: W3C Trace Context section 3.2.2.4.

@@ -1,4 +1,5 @@
-//! Random numbers for the cryptography, from the process's only source of random bytes.
+//! Random numbers for the cryptography, from the process's only source of random bytes; and repeatable numbers for
+//! choices that are not secret.
 //!
 //! Invariant: no key is made without random bytes. The process's source can return an error, the cryptography's
 //! generator cannot: so the source is tried once, with an error, and from then on a failure ends the process.
@@ -40,3 +41,15 @@ impl TryRng for Seam<'_> {
 }
 
 impl TryCryptoRng for Seam<'_> {}
+
+/// Distance between two successive states of [`split_mix`].
+pub const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The number for a state of SplitMix64: uniform and repeatable, so never a secret. Source: Steele, Lea and Flood,
+/// "Fast splittable pseudorandom number generators", 2014.
+#[must_use]
+pub const fn split_mix(state: u64) -> u64 {
+    let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}

@@ -3,6 +3,8 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
+use cinnabar_kit::random::Random;
+
 /// Planned events, the earliest first; those of one moment in the order in which they were planned.
 #[derive(Debug)]
 pub struct Events<E> {
@@ -54,27 +56,19 @@ impl<E> Events<E> {
     }
 }
 
-/// Random numbers: the same for the same seed, on every machine. Source: Steele, Lea and Flood, "Fast splittable
-/// pseudorandom number generators", 2014 (SplitMix64).
+/// Random numbers: the same for the same seed, on every machine.
 #[derive(Debug, Clone)]
-pub struct Chance(u64);
+pub struct Chance(Random);
 
 impl Chance {
     /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        Self(Random::from_seed(seed))
     }
 
     /// A random number from 0 to 1, without 1.
     pub fn share(&mut self) -> f64 {
-        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+        (self.0.bits() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// A random whole number below `end`.

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -107,12 +108,9 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Numbers that look random and are the same in every run (splitmix64; Steele, Lea and Flood, OOPSLA 2014).
+/// Numbers that look random and are the same in every run.
 pub fn scatter(seed: u64) -> u64 {
-    let mut mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    split_mix(seed.wrapping_add(SPLIT_MIX_STEP))
 }
 
 /// A key of `keys` under a prefix, by a client and how many operations it has done.

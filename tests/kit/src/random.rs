@@ -3,6 +3,8 @@
 //! Source: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014). Good enough for
 //! varied choices; no secret comes from here.
 
+use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
+
 /// A generator.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
@@ -15,11 +17,8 @@ impl Random {
 
     /// The next 64 bits.
     pub fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0 = self.0.wrapping_add(SPLIT_MIX_STEP);
+        split_mix(self.0)
     }
 
     /// The next 128 bits.

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cinnabar_kit::random::Random;
 use disk::Cut;
 use rig::{Kind, Rig};
 use tokio::time::Instant;
@@ -45,22 +46,18 @@ impl From<std::io::Error> for Problem {
     }
 }
 
-/// splitmix64: the choices of a run depend only on its seed; the scheduling of its processes does not.
-pub struct Rng(u64);
+/// The choices of a run depend only on its seed; the scheduling of its processes does not.
+pub struct Rng(Random);
 
 impl Rng {
     /// A generator with this seed.
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(Random::from_seed(seed))
     }
 
     /// The next 64 bits.
     pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.bits()
     }
 
     /// A number below `bound`, which must not be 0.
