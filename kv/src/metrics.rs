@@ -1,13 +1,11 @@
 //! Metrics of the store. Invariant: labels come from fixed sets, every value starts at zero, and none contains a key or
 //! a customer's name. docs/metrics.md lists the metrics, and a test checks that list.
 
+use cinnabar_daemon::telemetry::{MetricSpec, register};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-/// A metric: its name, its label with all values, if it has one, and its description.
-pub type Described = (&'static str, &'static [(&'static str, &'static [&'static str])], &'static str);
-
 /// Every metric of the store.
-pub const METRICS: &[Described] = &[
+pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_raft_is_leader", &[], "1 while this voter leads"),
     ("cinnabar_raft_has_leader", &[], "1 while this voter knows a leader"),
     ("cinnabar_raft_leader_changes_total", &[], "Leaders seen since the start"),
@@ -94,16 +92,7 @@ pub struct Metrics {
 impl Metrics {
     /// Creates every handle, describes every metric, and starts every label value at zero.
     pub fn new() -> Self {
-        for (name, labels, text) in METRICS {
-            describe(name, text);
-            let values: Vec<Option<(&str, &str)>> = match labels.first() {
-                Some((label, values)) => values.iter().map(|value| Some((*label, *value))).collect(),
-                None => vec![None],
-            };
-            for value in values {
-                start(name, value);
-            }
-        }
+        METRICS.iter().for_each(register);
         Self {
             is_leader: gauge!("cinnabar_raft_is_leader"),
             has_leader: gauge!("cinnabar_raft_has_leader"),
@@ -156,39 +145,5 @@ impl Metrics {
 impl Default for Metrics {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-fn describe(name: &'static str, text: &'static str) {
-    match kind(name) {
-        Kind::Counter => metrics::describe_counter!(name, text),
-        Kind::Histogram => metrics::describe_histogram!(name, metrics::Unit::Seconds, text),
-        Kind::Gauge => metrics::describe_gauge!(name, text),
-    }
-}
-
-fn start(name: &'static str, label: Option<(&'static str, &'static str)>) {
-    let labels: Vec<(&'static str, &'static str)> = label.into_iter().collect();
-    match kind(name) {
-        Kind::Counter => counter!(name, &labels).increment(0),
-        Kind::Gauge => gauge!(name, &labels).increment(0.0),
-        // A histogram appears with its first observation; creating the handle registers it.
-        Kind::Histogram => drop(histogram!(name, &labels)),
-    }
-}
-
-enum Kind {
-    Counter,
-    Gauge,
-    Histogram,
-}
-
-fn kind(name: &str) -> Kind {
-    if name.ends_with("_total") {
-        Kind::Counter
-    } else if name.ends_with("_duration_seconds") {
-        Kind::Histogram
-    } else {
-        Kind::Gauge
     }
 }

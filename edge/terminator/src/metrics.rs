@@ -1,10 +1,8 @@
 //! Metrics of a terminator. Invariant: labels have fixed sets of values, every value starts at zero, and no label
 //! contains a name. A test checks that docs/metrics.md lists all of them.
 
+use cinnabar_daemon::telemetry::{MetricSpec, register};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
-
-/// A metric: its name, its labels with all their values, and its description.
-pub type Described = (&'static str, &'static [(&'static str, &'static [&'static str])], &'static str);
 
 const HANDSHAKES: &str = "cinnabar_terminator_handshakes_total";
 
@@ -25,7 +23,7 @@ pub const RESULTS: &[&str] = &[
 ];
 
 /// Every metric of the terminator.
-pub const METRICS: &[Described] = &[
+pub const METRICS: &[MetricSpec] = &[
     (
         HANDSHAKES,
         &[("result", RESULTS), ("version", &["none", "1.2", "1.3"]), ("resumed", &["no", "yes"])],
@@ -75,9 +73,7 @@ pub struct Metrics {
 impl Metrics {
     /// Creates every handle, describes every metric, and starts every possible label value at zero.
     pub fn new() -> Self {
-        for (name, labels, text) in METRICS {
-            describe(name, labels, text);
-        }
+        METRICS.iter().for_each(register);
         for result in &RESULTS[1..] {
             count(result, "none", false, 0);
         }
@@ -122,25 +118,6 @@ impl Default for Metrics {
 fn count(result: &'static str, version: &'static str, resumed: bool, by: u64) {
     let resumed = if resumed { "yes" } else { "no" };
     counter!(HANDSHAKES, "result" => result, "version" => version, "resumed" => resumed).increment(by);
-}
-
-fn describe(name: &'static str, labels: &[(&'static str, &'static [&'static str])], text: &'static str) {
-    let label = match labels {
-        [(label, values)] => values.iter().map(|value| vec![(*label, *value)]).collect(),
-        [] => vec![Vec::new()],
-        // Not every combination is possible: the caller starts the possible ones.
-        _ => Vec::new(),
-    };
-    if name.ends_with("_total") {
-        metrics::describe_counter!(name, text);
-        label.iter().for_each(|label| counter!(name, label).increment(0));
-    } else if name.ends_with("_duration_seconds") {
-        metrics::describe_histogram!(name, metrics::Unit::Seconds, text);
-        label.iter().for_each(|label| drop(histogram!(name, label)));
-    } else {
-        metrics::describe_gauge!(name, text);
-        label.iter().for_each(|label| gauge!(name, label).increment(0.0));
-    }
 }
 
 /// Raises a gauge by one as long as this value exists.

@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use metrics::{Unit, counter, describe_counter};
+use metrics::{Unit, counter, describe_counter, gauge, histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use serde::{Deserialize, Serialize};
 use tracing::Subscriber;
@@ -147,6 +147,29 @@ pub fn install_metrics(shutdown: &Shutdown) -> Result<PrometheusHandle, Telemetr
         }
     });
     Ok(handle)
+}
+
+/// A metric: its name, its labels with all their values, and its description.
+pub type MetricSpec = (&'static str, &'static [(&'static str, &'static [&'static str])], &'static str);
+
+/// Describes a metric and starts it at zero. The end of its name determines its type.
+pub fn register(&(name, labels, text): &MetricSpec) {
+    let label = match labels {
+        [(label, values)] => values.iter().map(|value| vec![(*label, *value)]).collect(),
+        [] => vec![Vec::new()],
+        // Not every combination is possible: the caller starts the possible ones.
+        _ => Vec::new(),
+    };
+    if name.ends_with("_total") {
+        describe_counter!(name, text);
+        label.iter().for_each(|label| counter!(name, label).increment(0));
+    } else if name.ends_with("_duration_seconds") {
+        metrics::describe_histogram!(name, Unit::Seconds, text);
+        label.iter().for_each(|label| drop(histogram!(name, label)));
+    } else {
+        metrics::describe_gauge!(name, text);
+        label.iter().for_each(|label| gauge!(name, label).increment(0.0));
+    }
 }
 
 fn prometheus() -> Result<PrometheusBuilder, BuildError> {
