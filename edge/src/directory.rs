@@ -252,15 +252,10 @@ struct Shared {
 }
 
 /// The verified records of this machine's copy of the store. Clones share everything.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Directory {{ me: {:?}, .. }}", self.shared.me)]
 pub struct Directory {
     shared: Arc<Shared>,
-}
-
-impl std::fmt::Debug for Directory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Directory").field("me", &self.shared.me).finish_non_exhaustive()
-    }
 }
 
 impl Directory {

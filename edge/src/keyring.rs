@@ -99,15 +99,10 @@ struct Shared {
 }
 
 /// The decrypted keys of this machine. Clones share everything.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Keyring {{ policies: {:?}, .. }}", self.shared.policies.len())]
 pub struct Keyring {
     shared: Arc<Shared>,
-}
-
-impl std::fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keyring").field("policies", &self.shared.policies.len()).finish_non_exhaustive()
-    }
 }
 
 fn policy_key(policy: &PolicyView) -> PolicyKey {

@@ -75,6 +75,8 @@ pub struct Health {
 }
 
 /// Requests signatures from other machines.
+#[derive(derive_more::Debug)]
+#[debug("Router {{ me: {me:?}, .. }}")]
 pub struct Router {
     config: RouterConfig,
     me: MachineId,
@@ -88,12 +90,6 @@ pub struct Router {
     surveys: Mutex<HashMap<DataCenterId, Instant>>,
     random: AtomicU64,
     metrics: SignMetrics,
-}
-
-impl std::fmt::Debug for Router {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Router").field("me", &self.me).finish_non_exhaustive()
-    }
 }
 
 impl Router {

@@ -4,7 +4,6 @@
 //! a second. The bytes of entries accepted since then are subtracted, so that a burst of large writes does not use up
 //! the reserve between two measurements. Writes have priority: snapshots leave [`SNAPSHOT_RESERVE_BYTES`] for them.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
@@ -45,15 +44,11 @@ impl Seen {
 }
 
 /// The disk of one node's folder.
+#[derive(derive_more::Debug)]
+#[debug("Disk({:?})", self.seen.lock())]
 pub struct Disk {
     measure: Box<Measure>,
     seen: Mutex<Seen>,
-}
-
-impl fmt::Debug for Disk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Disk({:?})", self.seen.lock())
-    }
 }
 
 impl Disk {

@@ -77,6 +77,8 @@ impl Default for LocalOptions {
 }
 
 /// The copy of the store, shared by everything in a node that reads or writes it.
+#[derive(derive_more::Debug)]
+#[debug("Local({:?} at {})", self.options.dir, self.applied_index())]
 pub struct Local {
     options: LocalOptions,
     current: ArcSwap<State>,
@@ -90,12 +92,6 @@ pub struct Local {
     checkpoint_ms: AtomicU64,
     /// Highest log index known to be committed.
     committed: AtomicU64,
-}
-
-impl std::fmt::Debug for Local {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Local({:?} at {})", self.options.dir, self.applied_index())
-    }
 }
 
 fn engine_in(options: &LocalOptions, name: &str) -> Result<Arc<dyn Engine>, StoreError> {

@@ -75,17 +75,12 @@ fn is_unanswered(status: &Status) -> bool {
 }
 
 /// A client for local services. Clones share connection and stream.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("EdgeClient {{ .. }}")]
 pub struct EdgeClient {
     channel: Channel,
     stream: Arc<tokio::sync::Mutex<Option<Arc<Stream>>>>,
     next_id: Arc<AtomicU64>,
-}
-
-impl std::fmt::Debug for EdgeClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EdgeClient").finish_non_exhaustive()
-    }
 }
 
 impl EdgeClient {

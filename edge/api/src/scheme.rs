@@ -2,11 +2,10 @@
 //!
 //! Invariant: there are only schemes that a TLS server needs for its signatures. There is no raw RSA and no decryption.
 
-use std::fmt;
-
 /// A TLS SignatureScheme that this system supports, RFC 8446 section 4.2.3. PKCS #1 is for TLS 1.2 only.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 #[allow(missing_docs, reason = "the names are the RFC's")]
+#[display("{}", self.as_str())]
 pub enum Scheme {
     RsaPkcs1Sha256,
     RsaPkcs1Sha384,
@@ -99,12 +98,6 @@ impl Scheme {
             Self::RsaPssRsaeSha512 => "rsa_pss_rsae_sha512",
             Self::Ed25519 => "ed25519",
         }
-    }
-}
-
-impl fmt::Display for Scheme {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

@@ -6,7 +6,6 @@
 //! copied. This replaces the files, and works while its edge node runs. Invariant: the private key never leaves this
 //! machine. An answer is accepted only if it comes from the CA that the token names, for this machine and this key.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use cinnabar_abe::SecretBytes;
@@ -50,17 +49,13 @@ pub enum EnrolError {
 }
 
 /// An enrolment in progress: the token, and the new key.
+#[derive(derive_more::Debug)]
+#[debug("Enrolment({token:?})")]
 pub struct Enrolment {
     token: EnrolmentToken,
     key: NewKey,
     /// Does it replace the files of an earlier enrolment?
     again: bool,
-}
-
-impl fmt::Debug for Enrolment {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Enrolment").field(&self.token).finish()
-    }
 }
 
 impl Enrolment {

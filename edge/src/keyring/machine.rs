@@ -42,7 +42,8 @@ struct Held {
 type Keys = BTreeMap<Generation, Held>;
 
 /// This machine's attribute keys. Clones share them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("MachineKeys({:?})", keys.load().keys().map(|key| key.get()).collect::<Vec<_>>())]
 pub struct MachineKeys {
     keys: Arc<ArcSwap<Keys>>,
     changed: Arc<watch::Sender<u64>>,
@@ -52,12 +53,6 @@ pub struct MachineKeys {
 impl Default for MachineKeys {
     fn default() -> Self {
         Self { keys: Arc::default(), changed: Arc::new(watch::Sender::new(0)), settled: Arc::default() }
-    }
-}
-
-impl std::fmt::Debug for MachineKeys {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("MachineKeys").field(&self.keys.load().keys().map(|key| key.get()).collect::<Vec<_>>()).finish()
     }
 }
 

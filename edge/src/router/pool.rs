@@ -45,6 +45,8 @@ struct Connection {
 }
 
 /// A connected machine.
+#[derive(derive_more::Debug)]
+#[debug("Target({}, {}, {})", self.machine, self.data_center, self.address)]
 pub struct Target {
     /// The machine.
     pub machine: MachineId,
@@ -59,12 +61,6 @@ pub struct Target {
     /// Time of the last request; none if there were only probes.
     asked: Mutex<Option<Instant>>,
     seconds: Histogram,
-}
-
-impl std::fmt::Debug for Target {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Target({}, {}, {})", self.machine, self.data_center, self.address)
-    }
 }
 
 /// Counts a request while it is open.

@@ -4,7 +4,6 @@
 //! Flow: [`connections`] gives every accepted connection a [`PeerPermit`]; the signer renews it with each request that
 //! comes over the connection. Probes do not renew it, because every node probes its peers all the time.
 
-use std::fmt;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,6 +51,8 @@ pub fn connections(
 }
 
 /// A connection that fails as soon as a newer one has replaced it.
+#[derive(derive_more::Debug)]
+#[debug("PeerConnection {{ io: {io:?}, .. }}")]
 pub struct PeerConnection {
     io: TlsIo,
     permit: PeerPermit,
@@ -64,12 +65,6 @@ impl PeerConnection {
     fn new(io: TlsIo, permit: PeerPermit, closed: Counter) -> Self {
         let held = permit.clone();
         Self { io, permit, taken: Box::pin(async move { held.revoked().await }), is_taken: false, closed }
-    }
-}
-
-impl fmt::Debug for PeerConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerConnection").field("io", &self.io).finish_non_exhaustive()
     }
 }
 

@@ -84,6 +84,8 @@ impl<K: Hash + Eq + Clone> Counts<K> {
 type Throttled = Arc<RateLimiter<NotKeyed, InMemoryState, LimiterClock, NoOpMiddleware<Nanos>>>;
 
 /// Rate limits for signatures.
+#[derive(derive_more::Debug)]
+#[debug("Rates")]
 pub struct Rates {
     peers: Counts<MachineId>,
     zones: Counts<ZoneId>,
@@ -93,12 +95,6 @@ pub struct Rates {
     /// Counts of throttled zones, with their limits in signatures per second.
     throttled: Mutex<HashMap<ZoneId, (u32, Throttled)>>,
     seam: LimiterClock,
-}
-
-impl std::fmt::Debug for Rates {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Rates")
-    }
 }
 
 impl Rates {

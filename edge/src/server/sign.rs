@@ -15,7 +15,6 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -122,6 +121,8 @@ pub struct SignCounts {
 }
 
 /// Serves requests for signatures.
+#[derive(derive_more::Debug)]
+#[debug("SignService {{ me: {:?}, .. }}", self.parts.me)]
 pub struct SignService {
     itself: Weak<Self>,
     parts: SignParts,
@@ -134,12 +135,6 @@ pub struct SignService {
     here: AtomicU64,
     elsewhere: AtomicU64,
     for_others: AtomicU64,
-}
-
-impl fmt::Debug for SignService {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SignService").field("me", &self.parts.me).finish_non_exhaustive()
-    }
 }
 
 /// The caller, identified by the connection.

@@ -57,7 +57,8 @@ const NO_SCHEME: &str = "none";
 pub const SIGNED: &str = "signed";
 
 /// Handles of the metrics.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SignMetrics")]
 pub struct SignMetrics {
     /// By place and scheme: the counters of results, first for signatures and then for each of [`CODES`], and the
     /// duration.
@@ -69,12 +70,6 @@ pub struct SignMetrics {
     pub(crate) probes_answered: Counter,
     pub(crate) probes_failed: Counter,
     pub(crate) closed: Counter,
-}
-
-impl std::fmt::Debug for SignMetrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SignMetrics")
-    }
 }
 
 impl SignMetrics {

@@ -3,7 +3,6 @@
 //! `h(0)` is 32 zero bytes; `h(i) = BLAKE3(domain || h(i-1) || index || term || payload)`, numbers as 8 bytes
 //! little-endian, the payload as it was received. Two logs with one head at one index are the same log.
 
-use std::fmt;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -17,25 +16,28 @@ pub const STATE_HASH_BYTES: usize = 32;
 macro_rules! hash_type {
     ($name:ident, $bytes:expr, $doc:literal) => {
         #[doc = $doc]
-        #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+        #[derive(
+            Clone,
+            Copy,
+            PartialEq,
+            Eq,
+            Hash,
+            PartialOrd,
+            Ord,
+            Default,
+            Serialize,
+            Deserialize,
+            derive_more::Debug,
+            derive_more::Display,
+        )]
+        #[debug("{}", hex::encode(_0))]
+        #[display("{}", hex::encode(_0))]
         pub struct $name(pub [u8; $bytes]);
 
         impl $name {
             /// The bytes, as messages carry them.
             pub fn to_bytes(&self) -> Bytes {
                 Bytes::copy_from_slice(&self.0)
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&hex::encode(self.0))
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{self}")
             }
         }
 

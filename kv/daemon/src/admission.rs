@@ -51,6 +51,8 @@ pub enum Full {
 }
 
 /// A bound on the number of open things. `K` is the source: a [`Source`], a certificate's identity, a customer's zone.
+#[derive(derive_more::Debug)]
+#[debug("Admission {{ total_max: {}, per_source_max: {} }}", self.0.total_max, self.0.per_source_max)]
 pub struct Admission<K>(Arc<Shared<K>>);
 
 impl<K> Clone for Admission<K> {
@@ -73,6 +75,8 @@ struct Open<K> {
 }
 
 /// Permission for one connection, request or stream. Dropping it makes room.
+#[derive(derive_more::Debug)]
+#[debug("Permit {{ number: {number:?}, .. }}")]
 pub struct Permit<K: Eq + Hash> {
     shared: Arc<Shared<K>>,
     /// Changed under the lock of `shared` only.
@@ -207,19 +211,6 @@ impl<K: Eq + Hash> Permit<K> {
 impl<K: Eq + Hash> Drop for Permit<K> {
     fn drop(&mut self) {
         self.shared.lock().remove(self.number.load(Ordering::Relaxed));
-    }
-}
-
-impl<K> fmt::Debug for Admission<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (total_max, per_source_max) = (self.0.total_max, self.0.per_source_max);
-        f.debug_struct("Admission").field("total_max", &total_max).field("per_source_max", &per_source_max).finish()
-    }
-}
-
-impl<K: Eq + Hash> fmt::Debug for Permit<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Permit").field("number", &self.number).finish_non_exhaustive()
     }
 }
 

@@ -3,7 +3,6 @@
 //! Invariant: a delay lies between half its step and its whole step. So many nodes that lose one upstream at the same
 //! moment do not all reconnect at the same moment, and none reconnects immediately.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ pub const FIRST_DEFAULT: Duration = Duration::from_millis(50);
 pub const MAX_DEFAULT: Duration = Duration::from_secs(5);
 
 /// The delays between attempts at one thing.
+#[derive(derive_more::Debug)]
+#[debug("Backoff {{ step: {step:?}, max: {max:?}, .. }}")]
 pub struct Backoff {
     first: Duration,
     max: Duration,
@@ -52,12 +53,6 @@ impl Backoff {
     /// Starts over after a success.
     pub fn reset(&mut self) {
         self.step = self.first;
-    }
-}
-
-impl fmt::Debug for Backoff {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backoff").field("step", &self.step).field("max", &self.max).finish_non_exhaustive()
     }
 }
 

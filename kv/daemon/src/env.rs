@@ -4,7 +4,6 @@
 //! nothing outside this file reads a clock, asks the operating system for random bytes or opens a socket on its own;
 //! `clippy.toml` refuses the standard library's calls everywhere else.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -86,7 +85,8 @@ pub enum RngError {
 }
 
 /// The three interfaces as one value; cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Env {{ .. }}")]
 pub struct Env {
     /// Time.
     pub clock: Arc<dyn Clock>,
@@ -101,12 +101,6 @@ impl Env {
     #[must_use]
     pub fn system() -> Self {
         Self { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), net: Arc::new(SystemNet) }
-    }
-}
-
-impl fmt::Debug for Env {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Env").finish_non_exhaustive()
     }
 }
 

@@ -169,15 +169,11 @@ fn on_disk<T>(act: impl FnOnce(&dyn Disk) -> T) -> T {
 }
 
 /// An open file. Reading and writing through [`Read`] and [`Write`] go on from one place, which starts at 0.
+#[derive(derive_more::Debug)]
+#[debug("File {{ place: {place:?}, .. }}")]
 pub struct File {
     file: Box<dyn DiskFile>,
     place: u64,
-}
-
-impl std::fmt::Debug for File {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("File").field("place", &self.place).finish_non_exhaustive()
-    }
 }
 
 #[allow(clippy::missing_errors_doc)]

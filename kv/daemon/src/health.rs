@@ -7,7 +7,6 @@
 //! [`scrape`](crate::scrape) serves the same pages to other hosts.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -87,7 +86,8 @@ impl AdminError {
 }
 
 /// The named checks of a process; cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Health {{ ready: {:?}, .. }}", self.ready())]
 pub struct Health {
     shutdown: Shutdown,
     live: Arc<RwLock<Vec<(&'static str, Check)>>>,
@@ -150,12 +150,6 @@ impl Health {
         let shutdown = if self.shutdown.is_triggered() { Err("in progress".to_owned()) } else { Ok(String::new()) };
         findings.push((SHUTDOWN, shutdown));
         Report { word: "ready", findings }
-    }
-}
-
-impl fmt::Debug for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Health").field("ready", &self.ready()).finish_non_exhaustive()
     }
 }
 

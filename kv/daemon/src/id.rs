@@ -5,7 +5,6 @@
 //! in another case or percent-encoded, so that comparing identities is comparing strings. Source: SPIFFE-ID
 //! specification, section 2 (our names are a subset of what it allows).
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -56,8 +55,12 @@ pub enum IdError {
 }
 
 /// Name of a cluster: 1 to 63 bytes of `[a-z0-9-]`, not starting or ending with `-`. Cheap to clone.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display, derive_more::Debug,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{}", self.0)]
+#[debug("ClusterId({self})")]
 pub struct ClusterId(Arc<str>);
 
 impl ClusterId {
@@ -79,8 +82,12 @@ impl FromStr for ClusterId {
 
 /// Name of a process in its cluster and role: 1 to 63 bytes of `[a-z0-9-.]`, neither `-` nor `.` first or last, no
 /// `..`. Cheap to clone.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display, derive_more::Debug,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{}", self.0)]
+#[debug("NodeName({self})")]
 pub struct NodeName(Arc<str>);
 
 impl NodeName {
@@ -101,8 +108,9 @@ impl FromStr for NodeName {
 }
 
 /// Role of a certificate's holder.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{}", self.as_str())]
 pub enum Role {
     /// Member of the raft group.
     Voter,
@@ -152,8 +160,12 @@ impl FromStr for Role {
 }
 
 /// Identity of a process. `Display` writes `spiffe://<cluster>/<role>/<name>`, parsing takes exactly that.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display, derive_more::Debug,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)]
+#[debug("Identity({self})")]
 pub struct Identity {
     /// The cluster it belongs to; nothing crosses clusters.
     pub cluster: ClusterId,
@@ -182,12 +194,6 @@ impl FromStr for Identity {
             return Err(IdError::Form);
         };
         Ok(Self { cluster: cluster.parse()?, role: role.parse()?, name: name.parse()? })
-    }
-}
-
-impl fmt::Display for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)
     }
 }
 
@@ -249,42 +255,6 @@ macro_rules! text_conversions {
 }
 
 text_conversions!(ClusterId, NodeName, Role, Identity);
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Display for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterId({self})")
-    }
-}
-
-impl fmt::Debug for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeName({self})")
-    }
-}
-
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Identity({self})")
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,8 @@ use rustix::thread::{CapabilitySet, capabilities, disable_transparent_huge_pages
 use crate::simulation;
 
 /// Result of each protection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("no core file: {no_core_file}; not dumpable: {not_dumpable}; locked in memory: {locked}")]
 pub struct MemoryReport {
     /// RLIMIT_CORE is 0: the kernel writes no core file.
     pub no_core_file: Outcome,
@@ -48,16 +49,6 @@ impl MemoryReport {
         } else {
             tracing::warn!(protected = %self, "memory is protected in part only");
         }
-    }
-}
-
-impl fmt::Display for MemoryReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "no core file: {}; not dumpable: {}; locked in memory: {}",
-            self.no_core_file, self.not_dumpable, self.locked
-        )
     }
 }
 

@@ -21,7 +21,6 @@ mod signed;
 mod tests;
 mod verify;
 
-use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -117,6 +116,8 @@ pub enum Reload {
 }
 
 /// The current certificates of this process, and everything that is made with them.
+#[derive(derive_more::Debug)]
+#[debug("Tls {{ identity: {identity:?}, files: {files:?}, .. }}")]
 pub struct Tls {
     files: TlsFiles,
     cluster: ClusterId,
@@ -432,12 +433,6 @@ impl Tls {
     }
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("identity", &self.identity).field("files", &self.files).finish_non_exhaustive()
-    }
-}
-
 // === impl Loaded ===
 
 impl Loaded {
@@ -588,6 +583,8 @@ fn unix_time(unix_ms: u64) -> UnixTime {
 }
 
 /// Our clock behind the interface that rustls requires.
+#[derive(derive_more::Debug)]
+#[debug("WallTime")]
 struct WallTime(Arc<dyn Clock>);
 
 fn wall_time(clock: &Arc<dyn Clock>) -> Arc<WallTime> {
@@ -597,11 +594,5 @@ fn wall_time(clock: &Arc<dyn Clock>) -> Arc<WallTime> {
 impl TimeProvider for WallTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(unix_time(self.0.unix_ms()))
-    }
-}
-
-impl fmt::Debug for WallTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WallTime")
     }
 }

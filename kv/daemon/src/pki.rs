@@ -9,7 +9,6 @@ mod renewal;
 mod request;
 mod successor;
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -152,6 +151,8 @@ pub enum San {
 }
 
 /// A certificate with its private key, both PEM. `Debug` does not show the key; it is wiped when dropped.
+#[derive(derive_more::Debug)]
+#[debug("Issued {{ certificate_pem: {certificate_pem:?}, .. }}")]
 pub struct Issued {
     /// The certificate.
     pub certificate_pem: String,
@@ -169,13 +170,9 @@ impl Issued {
     }
 }
 
-impl fmt::Debug for Issued {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Issued").field("certificate_pem", &self.certificate_pem).finish_non_exhaustive()
-    }
-}
-
 /// The authority that certifies a cluster's identities.
+#[derive(derive_more::Debug)]
+#[debug("CertificateAuthority {{ cluster: {cluster:?}, .. }}")]
 pub struct CertificateAuthority {
     cluster: ClusterId,
     not_after_s: u64,
@@ -315,12 +312,6 @@ impl CertificateAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: Zeroizing::new(key.serialize_pem()) })
-    }
-}
-
-impl fmt::Debug for CertificateAuthority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateAuthority").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
 

@@ -54,6 +54,8 @@ struct Open {
 }
 
 /// The certificate of an open connection. Drop it when the connection ends.
+#[derive(derive_more::Debug)]
+#[debug("OpenCertificate({})", self.number)]
 pub struct OpenCertificate {
     revocations: Arc<Revocations>,
     number: u64,
@@ -165,12 +167,6 @@ impl fmt::Debug for Revocations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let known = self.lock();
         write!(f, "Revocations({}, {} connections)", known.issued_before_ms.len(), known.open.len())
-    }
-}
-
-impl fmt::Debug for OpenCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "OpenCertificate({})", self.number)
     }
 }
 

@@ -58,6 +58,8 @@ pub enum Turn {
 type Work = dyn FnMut(bool) -> Turn + Send;
 
 /// A thread that works in turns until there is no more work. Dropping it waits for that end, but not in the thread itself.
+#[derive(derive_more::Debug)]
+#[debug("Worker {{ .. }}")]
 pub struct Worker(Kind);
 
 enum Kind {
@@ -65,12 +67,6 @@ enum Kind {
     Thread(Option<JoinHandle<()>>),
     /// Taken when it has ended.
     Simulated(Arc<Mutex<Option<Box<Work>>>>),
-}
-
-impl std::fmt::Debug for Worker {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Worker").finish_non_exhaustive()
-    }
 }
 
 impl Worker {

@@ -1,8 +1,6 @@
 //! Our types for openraft, and the conversion between its indexes and ours: openraft counts entries from 0, everything
 //! else here from 1, so that 0 can mean "none".
 
-use std::fmt;
-
 use bytes::Bytes;
 use cinnabar_kv_api::{Entry as Wire, codec};
 use openraft::EntryPayload;
@@ -26,20 +24,10 @@ pub struct Node {
 }
 
 /// A proposed command: the payload of a log entry, kind byte first.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug, derive_more::Display)]
+#[debug("Proposal({} bytes)", self.0.len())]
+#[display("{} bytes", self.0.len())]
 pub struct Proposal(pub Bytes);
-
-impl fmt::Debug for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Proposal({} bytes)", self.0.len())
-    }
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
 
 openraft::declare_raft_types!(
     /// openraft with one leader per term, as in the Raft paper.

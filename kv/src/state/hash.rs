@@ -45,15 +45,10 @@ pub fn digest(space: Space, key: &[u8], mod_index: u64, value: &[u8]) -> Digest 
 }
 
 /// The running sum.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Sum({:04x}..)", self.lanes[0])]
 pub struct Sum {
     lanes: Box<[u16; LANES]>,
-}
-
-impl std::fmt::Debug for Sum {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Sum({:04x}..)", self.lanes[0])
-    }
 }
 
 /// Key of the expansion: BLAKE3's derived key of its domain, computed once.

@@ -5,7 +5,6 @@
 //! certificate that no process trusts: the authority's port accepts it ([`Tls::let_return`]) if it knows the key.
 //! Invariant: the trust file is replaced as a whole, and only by one that loads.
 
-use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -24,7 +23,8 @@ use crate::id::{Identity, Role};
 pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
 
 /// An authority that was replaced, for as long as machines may reconnect with its certificates.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Returning({})", self.0.load().is_some())]
 pub(super) struct Returning(ArcSwapOption<(Roots, Arc<IsKnown>)>);
 
 impl Returning {
@@ -34,12 +34,6 @@ impl Returning {
         let (roots, is_known) = &*returning;
         let found = roots.verify(leaf, &[], Purpose::Client, now).ok()?;
         (found.role == Role::Edge && is_known(&found, leaf.as_ref())).then_some(found)
-    }
-}
-
-impl fmt::Debug for Returning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Returning({})", self.0.load().is_some())
     }
 }
 

@@ -4,7 +4,6 @@
 //! extensions, services ask it who calls. Invariant: a `PeerInfo` with an identity was made from a verified
 //! certificate.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -48,18 +47,14 @@ impl PeerInfo {
 }
 
 /// One accepted, authenticated connection. Holds its place among the open connections until it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("TlsIo {{ info: {info:?}, .. }}")]
 pub struct TlsIo {
     pub(super) stream: RevocableIo<TlsStream<BoxIo>>,
     pub(super) info: PeerInfo,
     /// Bytes that the acceptor read and its user has not read yet: the rest of the HTTP/2 preface.
     pub(super) unread: &'static [u8],
     pub(super) _open: OpenConnection,
-}
-
-impl fmt::Debug for TlsIo {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsIo").field("info", &self.info).finish_non_exhaustive()
-    }
 }
 
 impl TlsIo {

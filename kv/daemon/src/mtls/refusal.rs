@@ -5,7 +5,6 @@
 //! Invariant: a text says nothing that the peer wrote.
 
 use std::error::Error;
-use std::fmt;
 use std::io;
 use std::iter::successors;
 use std::path::PathBuf;
@@ -25,16 +24,11 @@ pub const REVOKED: &str = "this certificate was revoked: issue another one";
 const MARK: &str = "certificate refused: ";
 
 /// The error of a handshake with its explanation.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{MARK}{}", self.text)]
 struct Explained {
     text: String,
     source: rustls::Error,
-}
-
-impl fmt::Display for Explained {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{MARK}{}", self.text)
-    }
 }
 
 impl Error for Explained {
@@ -127,6 +121,8 @@ impl Tls {
 }
 
 /// Our certificate, as it was presented to one server.
+#[derive(derive_more::Debug)]
+#[debug("Presented({} to {})", self.path.display(), self.to)]
 pub(super) struct Presented {
     to: String,
     path: PathBuf,
@@ -155,12 +151,6 @@ impl Presented {
             _ => return error,
         };
         explained(error, text)
-    }
-}
-
-impl fmt::Debug for Presented {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Presented({} to {})", self.path.display(), self.to)
     }
 }
 

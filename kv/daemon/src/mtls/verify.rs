@@ -6,7 +6,6 @@
 //! next. DNS names are never looked at. Source: RFC 5280 section 6; X509-SVID section 5 (exactly one URI SAN).
 
 use std::cmp::Reverse;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -224,7 +223,8 @@ pub(super) enum Purpose {
 }
 
 /// The authorities we trust and the cluster they vouch for.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Roots({} of cluster {})", self.anchors.len(), self.cluster)]
 pub(super) struct Roots {
     /// The one that lasts longest first.
     anchors: Arc<[TrustAnchor<'static>]>,
@@ -289,12 +289,6 @@ impl Roots {
 
     pub(super) fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
         &self.algorithms
-    }
-}
-
-impl fmt::Debug for Roots {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Roots({} of cluster {})", self.anchors.len(), self.cluster)
     }
 }
 

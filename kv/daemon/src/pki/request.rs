@@ -5,8 +5,6 @@
 //! [`CertificateAuthority::issue_for`](super::CertificateAuthority::issue_for). Invariant: only the public key of a
 //! request is used. Names, extensions and purposes in it are ignored: the issuer chooses them. Source: RFC 2986.
 
-use std::fmt;
-
 use rcgen::{
     CertificateParams, CertificateSigningRequest, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SubjectPublicKeyInfo,
 };
@@ -25,6 +23,8 @@ const PEM_START: &[u8] = b"-----BEGIN ";
 const ECDSA_WITH_SHA256: &str = "1.2.840.10045.4.3.2";
 
 /// The public key of a request whose signature was made with the private one.
+#[derive(derive_more::Debug)]
+#[debug("CertificateRequest {{ .. }}")]
 pub struct CertificateRequest {
     key: SubjectPublicKeyInfo,
 }
@@ -79,13 +79,9 @@ impl CertificateRequest {
     }
 }
 
-impl fmt::Debug for CertificateRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateRequest").finish_non_exhaustive()
-    }
-}
-
 /// A new key and the request for its certificate. `Debug` does not show the key; it is wiped when dropped.
+#[derive(derive_more::Debug)]
+#[debug("NewKey {{ .. }}")]
 pub struct NewKey {
     /// The private key, PKCS #8 PEM.
     pub key_pem: Zeroizing<String>,
@@ -121,12 +117,6 @@ fn request(key: &KeyPair) -> Result<CertificateSigningRequest, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     Ok(params.serialize_request(key)?)
-}
-
-impl fmt::Debug for NewKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NewKey").finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -96,19 +96,14 @@ impl From<ReadError> for Failure {
 }
 
 /// A client's text in an error: limited in length, with everything escaped that is not a visible ASCII character.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{}", self.0.escape_ascii())]
 pub struct Quoted(Vec<u8>);
 
 impl Quoted {
     /// Takes the first [`QUOTED_BYTES_MAX`] bytes.
     pub fn new(words: &[u8]) -> Self {
         Self(words[..words.len().min(QUOTED_BYTES_MAX)].to_vec())
-    }
-}
-
-impl fmt::Display for Quoted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0.escape_ascii())
     }
 }
 
