@@ -8,11 +8,6 @@ use std::time::Duration;
 
 use crate::env::Rng;
 
-/// First step, unless the caller has a reason for another.
-pub const FIRST_DEFAULT: Duration = Duration::from_millis(50);
-/// Largest step, unless the caller has a reason for another.
-pub const MAX_DEFAULT: Duration = Duration::from_secs(5);
-
 /// The delays between attempts at one thing.
 #[derive(derive_more::Debug)]
 #[debug("Backoff {{ step: {step:?}, max: {max:?}, .. }}")]
@@ -32,12 +27,6 @@ impl Backoff {
     pub fn new(first: Duration, max: Duration, rng: Arc<dyn Rng>) -> Self {
         assert!(!first.is_zero() && first <= max, "steps grow from above zero to the largest");
         Self { first, max, step: first, rng }
-    }
-
-    /// [`FIRST_DEFAULT`] to [`MAX_DEFAULT`].
-    #[must_use]
-    pub fn with_defaults(rng: Arc<dyn Rng>) -> Self {
-        Self::new(FIRST_DEFAULT, MAX_DEFAULT, rng)
     }
 
     /// The delay before the next attempt: between half the current step and all of it.
@@ -96,8 +85,13 @@ mod tests {
 
     #[test]
     fn two_nodes_do_not_wait_equally_long() {
-        let mut all: Vec<_> =
-            (0..8).map(|_| Backoff::with_defaults(Arc::new(SystemRng)).next_delay().as_nanos()).collect();
+        let mut all: Vec<_> = (0..8)
+            .map(|_| {
+                Backoff::new(Duration::from_millis(50), Duration::from_secs(5), Arc::new(SystemRng))
+                    .next_delay()
+                    .as_nanos()
+            })
+            .collect();
         all.sort_unstable();
         all.dedup();
         assert!(all.len() > 1);
