@@ -3,6 +3,9 @@
 //! Flow: a connection that [`DistantNet`] dials goes through two pipes. Each pipe delays data by half of the round trip
 //! to the data centre at that address. Invariant: the order is kept, the data in transit is limited, and there is no
 //! delay for unknown addresses. A changed round trip applies to open connections from the next byte on.
+//!
+//! A proxy outside the process cannot do this simply. A delay belongs to a pair of data centres, but all nodes dial
+//! the one address in a peer's signed record, and `SetDistance` changes delays through the node's own socket.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
