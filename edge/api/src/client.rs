@@ -9,11 +9,12 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use cinnabar_daemon::mtls::uds_channel;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -213,7 +214,7 @@ impl EdgeClient {
         request.id = id;
         let (answered, answer) = oneshot::channel();
         {
-            let mut open = lock(&stream.open);
+            let mut open = stream.open.lock();
             open.insert(id, answered);
             // The reader first marks the stream as broken and then drops its open requests, so no request is left
             // waiting.
@@ -263,14 +264,14 @@ impl EdgeClient {
         let stream = Arc::new(Stream { requests, places: places.clone(), open: open.clone(), broken: broken.clone() });
         tokio::spawn(async move {
             while let Ok(Some(answer)) = answers.message().await {
-                if let Some(waiting) = lock(&open).remove(&answer.id) {
+                if let Some(waiting) = open.lock().remove(&answer.id) {
                     let _ = waiting.send(answer);
                 }
             }
             broken.store(true, Ordering::Release);
             places.close();
             // Dropping the senders ends the open requests.
-            lock(&open).clear();
+            open.lock().clear();
         });
         *current = Some(stream.clone());
         Ok(stream)
@@ -286,10 +287,6 @@ fn late() -> Refusal {
     Refusal::new(RefusalCode::Deadline, "the edge node does not answer")
 }
 
-fn lock(open: &Open) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<SignAnswer>>> {
-    open.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 struct Forget<'a> {
     open: &'a Open,
     id: u64,
@@ -297,6 +294,6 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        lock(self.open).remove(&self.id);
+        self.open.lock().remove(&self.id);
     }
 }

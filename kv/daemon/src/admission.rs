@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The source of a connection: an IPv4 address, or the /64 network of an IPv6 address, which one host can fill at will.
@@ -101,7 +102,7 @@ impl<K: Clone + Eq + Hash> Admission<K> {
     /// # Errors
     /// [`Full`] names the bound that was reached.
     pub fn try_admit(&self, source: K) -> Result<Permit<K>, Full> {
-        let mut open = self.0.lock();
+        let mut open = self.0.open.lock();
         if open.of(&source) >= self.0.per_source_max {
             return Err(Full::Source);
         }
@@ -114,7 +115,7 @@ impl<K: Clone + Eq + Hash> Admission<K> {
     /// A permit in any case. Without room, the source's own oldest permit is revoked, or else the oldest of all.
     #[must_use]
     pub fn admit(&self, source: K) -> Permit<K> {
-        let mut open = self.0.lock();
+        let mut open = self.0.open.lock();
         if open.of(&source) >= self.0.per_source_max {
             let oldest = open.sources.get(&source).and_then(BTreeSet::first).copied();
             open.revoke(oldest);
@@ -127,7 +128,7 @@ impl<K: Clone + Eq + Hash> Admission<K> {
 
     /// Revokes the oldest permit of all, to free another scarce resource that its holder uses. False if there is none.
     pub fn revoke_oldest(&self) -> bool {
-        let mut open = self.0.lock();
+        let mut open = self.0.open.lock();
         let oldest = open.permits.keys().next().copied();
         open.revoke(oldest);
         oldest.is_some()
@@ -136,7 +137,7 @@ impl<K: Clone + Eq + Hash> Admission<K> {
     /// Permits in use.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.lock().permits.len()
+        self.0.open.lock().permits.len()
     }
 
     /// Is no permit in use?
@@ -149,12 +150,6 @@ impl<K: Clone + Eq + Hash> Admission<K> {
         let revoked = CancellationToken::new();
         let number = AtomicU64::new(open.insert(source, revoked.clone()));
         Permit { shared: Arc::clone(&self.0), number, revoked }
-    }
-}
-
-impl<K> Shared<K> {
-    fn lock(&self) -> MutexGuard<'_, Open<K>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -194,7 +189,7 @@ impl<K: Eq + Hash> Open<K> {
 impl<K: Clone + Eq + Hash> Permit<K> {
     /// Makes this the youngest permit. A revoked one stays revoked.
     pub fn renew(&self) {
-        let mut open = self.shared.lock();
+        let mut open = self.shared.open.lock();
         if let Some((source, revoked)) = open.remove(self.number.load(Ordering::Relaxed)) {
             self.number.store(open.insert(source, revoked), Ordering::Relaxed);
         }
@@ -210,7 +205,7 @@ impl<K: Eq + Hash> Permit<K> {
 
 impl<K: Eq + Hash> Drop for Permit<K> {
     fn drop(&mut self) {
-        self.shared.lock().remove(self.number.load(Ordering::Relaxed));
+        self.shared.open.lock().remove(self.number.load(Ordering::Relaxed));
     }
 }
 
@@ -247,7 +242,10 @@ mod tests {
         drop((first, other));
         assert_eq!(admission.len(), 3, "a revoked permit frees its room once");
         drop((second, third, newcomer));
-        assert!(admission.is_empty() && admission.0.lock().sources.is_empty(), "nothing is kept of sources that left");
+        assert!(
+            admission.is_empty() && admission.0.open.lock().sources.is_empty(),
+            "nothing is kept of sources that left"
+        );
     }
 
     #[test]

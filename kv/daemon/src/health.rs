@@ -9,7 +9,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -22,6 +22,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::RwLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -154,7 +155,7 @@ impl Health {
 }
 
 fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, check: Check) {
-    let mut checks = checks.write().unwrap_or_else(PoisonError::into_inner);
+    let mut checks = checks.write();
     assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a name of its own");
     assert!(checks.iter().all(|(taken, _)| *taken != name), "check `{name}` is registered twice");
     assert!(checks.len() < CHECKS_MAX, "more checks than anybody reads");
@@ -163,7 +164,7 @@ fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, che
 
 fn ask(checks: &RwLock<Vec<(&'static str, Check)>>) -> Vec<(&'static str, Finding)> {
     // Copied out, so that a slow check never keeps others from registering.
-    let checks = checks.read().unwrap_or_else(PoisonError::into_inner).clone();
+    let checks = checks.read().clone();
     checks.iter().map(|(name, check)| (*name, check())).collect()
 }
 

@@ -8,11 +8,11 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -60,7 +60,7 @@ impl LocalListener {
                 Ok((Box::new(stream), LocalPeer { user }))
             }
             Kind::Simulated(calls) => {
-                let next = |cx: &mut Context<'_>| calls.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(cx);
+                let next = |cx: &mut Context<'_>| calls.lock().poll_recv(cx);
                 let stream = poll_fn(next).await.ok_or(io::ErrorKind::NotConnected)?;
                 Ok((Box::new(stream), LocalPeer { user: own_user() }))
             }

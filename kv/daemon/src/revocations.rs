@@ -7,8 +7,9 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::id::{Identity, NodeName, Role};
@@ -66,7 +67,7 @@ impl Revocations {
     /// Replaces all revocations, and ends the connections whose certificates are now revoked. False if nothing changed.
     pub fn replace(&self, revocations: impl IntoIterator<Item = Revocation>) -> bool {
         let all = revocations.into_iter().map(|one| ((one.role, one.name), one.issued_before_ms)).collect();
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if known.issued_before_ms == all {
             return false;
         }
@@ -89,18 +90,18 @@ impl Revocations {
     pub fn check(&self, identity: &Identity, certificate: &[u8]) -> Result<(), VerifyError> {
         let subject = (identity.role, identity.name.clone());
         // Most identities have no record: their certificates need not be read again.
-        if !self.lock().issued_before_ms.contains_key(&subject) {
+        if !self.0.lock().issued_before_ms.contains_key(&subject) {
             return Ok(());
         }
         let issued_ms = issued_ms(certificate)?;
-        if self.lock().is_revoked(&subject, issued_ms) { Err(VerifyError::Revoked) } else { Ok(()) }
+        if self.0.lock().is_revoked(&subject, issued_ms) { Err(VerifyError::Revoked) } else { Ok(()) }
     }
 
     /// Is a certificate of this identity that was issued at this time revoked? For tokens, which outlive the
     /// certificate that made them.
     #[must_use]
     pub fn is_revoked(&self, role: Role, name: &NodeName, issued_ms: u64) -> bool {
-        self.lock().is_revoked(&(role, name.clone()), issued_ms)
+        self.0.lock().is_revoked(&(role, name.clone()), issued_ms)
     }
 
     /// As [`Revocations::check`], for a connection that is open from now on.
@@ -109,7 +110,7 @@ impl Revocations {
     /// [`VerifyError::Revoked`].
     pub fn open(self: &Arc<Self>, identity: &Identity, certificate: &[u8]) -> Result<OpenCertificate, VerifyError> {
         let (subject, issued_ms) = ((identity.role, identity.name.clone()), issued_ms(certificate)?);
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if known.is_revoked(&subject, issued_ms) {
             return Err(VerifyError::Revoked);
         }
@@ -124,17 +125,13 @@ impl Revocations {
     pub fn end(&self, is_refused: impl Fn(&[u8]) -> bool) {
         // Judged without the lock: that takes a while.
         let open: Vec<(Arc<[u8]>, CancellationToken)> =
-            self.lock().open.values().map(|open| (open.certificate.clone(), open.revoked.clone())).collect();
+            self.0.lock().open.values().map(|open| (open.certificate.clone(), open.revoked.clone())).collect();
         for (certificate, revoked) in open {
             if !revoked.is_cancelled() && is_refused(&certificate) {
                 tracing::warn!("certificate not trusted any more: connection closed");
                 revoked.cancel();
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -159,13 +156,13 @@ impl OpenCertificate {
 
 impl Drop for OpenCertificate {
     fn drop(&mut self) {
-        self.revocations.lock().open.remove(&self.number);
+        self.revocations.0.lock().open.remove(&self.number);
     }
 }
 
 impl fmt::Debug for Revocations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known = self.lock();
+        let known = self.0.lock();
         write!(f, "Revocations({}, {} connections)", known.issued_before_ms.len(), known.open.len())
     }
 }
@@ -224,6 +221,6 @@ mod tests {
         assert!(old.is_revoked() && !new.is_revoked() && !other.is_revoked());
         assert_eq!(revocations.open(&alice, &issued(&alice, NOW - DAY)).unwrap_err(), VerifyError::Revoked);
         drop((old, new, other));
-        assert!(revocations.lock().open.is_empty());
+        assert!(revocations.0.lock().open.is_empty());
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -21,6 +21,7 @@ use axum::routing::get;
 use futures::StreamExt;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -90,7 +91,7 @@ struct Pace(Mutex<HashMap<NodeName, Instant>>);
 impl Pace {
     /// Time at which a request that arrives now is answered.
     fn next(&self, scraper: &NodeName, now: Instant) -> Instant {
-        let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut turns = self.0.lock();
         turns.retain(|_, free_at| *free_at > now);
         let free_at = turns.entry(scraper.clone()).or_insert(now);
         // Requests that were given up while they waited must not keep the next one waiting for ever.

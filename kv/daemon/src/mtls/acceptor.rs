@@ -12,12 +12,13 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
 use metrics::counter;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, yield_now};
@@ -303,7 +304,7 @@ impl Handshaker {
 
     fn log(&self, peer_addr: SocketAddr, result: &'static str, error: &str) {
         let now = self.tls.clock.now();
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL) {
             *logged = Some(now);
             tracing::warn!(%peer_addr, result, %error, "a connection was not accepted");

@@ -6,8 +6,8 @@
 //! section 4.4.3 starts with 64 spaces) and none of a handshake is one of these.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustls::SignatureScheme;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::EndEntityCert;
@@ -69,7 +69,7 @@ impl VerifiedCertificates {
     /// Number of certificates in memory.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().len()
+        self.entries.lock().len()
     }
 
     /// Are there none?
@@ -85,13 +85,13 @@ impl VerifiedCertificates {
         certificate: &CertificateDer<'_>,
         now: UnixTime,
     ) -> Result<Identity, VerifyError> {
-        if let Some(verified) = self.lock().get(certificate.as_ref()) {
+        if let Some(verified) = self.entries.lock().get(certificate.as_ref()) {
             return verified.holds_at(now.as_secs());
         }
         // Every certificate we issue may authenticate a client; one that may not does not speak for a node.
         let identity = roots.verify(certificate, &[], Purpose::Client, now)?;
         let (not_before_s, not_after_s) = read_validity(certificate)?;
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         if entries.len() >= VERIFIED_CERTIFICATES_MAX {
             // Only members can fill this, so which one goes hardly matters: it costs one chain walk.
             let first = entries.keys().next().cloned();
@@ -100,11 +100,6 @@ impl VerifiedCertificates {
         let verified = Verified { identity: identity.clone(), not_before_s, not_after_s };
         entries.insert(certificate.as_ref().to_vec(), verified);
         Ok(identity)
-    }
-
-    // The map is consistent after every step, so a panic elsewhere while the lock was held leaves nothing incomplete.
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Vec<u8>, Verified>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
