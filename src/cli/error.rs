@@ -10,13 +10,15 @@ use serde_json::{Value, json};
 use super::report::{Format, print_error};
 
 /// A failed command.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub enum CliError {
     /// The arguments do not fit together.
     Usage(String),
     /// A file could not be read or written.
+    #[display("{path}: {problem}")]
     File { path: String, problem: String },
     /// The library refused; `subject` names the file or argument.
+    #[display("{}", abe_message(subject, error))]
     Abe { subject: String, error: Error },
     /// Something else failed.
     Failed(String),
@@ -29,15 +31,11 @@ pub enum CliError {
     /// The key or node is not there, or something else came first.
     Conflict(String),
     /// The authority answered with a problem.
+    #[display("{}", _0.message())]
     Refused(Box<super::authority::Refusal>),
     /// A process of the store could not start or had to end.
+    #[display("{message}")]
     Process { message: String, code: u8 },
-}
-
-impl std::fmt::Display for CliError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message())
-    }
 }
 
 impl CliError {
@@ -112,24 +110,8 @@ impl CliError {
         }
     }
 
-    fn message(&self) -> String {
-        match self {
-            Self::Usage(message)
-            | Self::Failed(message)
-            | Self::Unreachable(message)
-            | Self::Denied(message)
-            | Self::Certificate(message)
-            | Self::Conflict(message)
-            | Self::Process { message, .. } => message.clone(),
-            Self::Refused(refusal) => refusal.message(),
-            Self::File { path, problem } => format!("{path}: {problem}"),
-            Self::Abe { error: Error::Policy(error), .. } => error.message().to_owned(),
-            Self::Abe { subject, error } => format!("{subject}: {error}"),
-        }
-    }
-
     fn to_json(&self) -> Value {
-        let mut error = json!({ "code": self.code(), "message": self.message() });
+        let mut error = json!({ "code": self.code(), "message": self.to_string() });
         match self {
             Self::Abe { error: Error::Policy(policy), .. } => {
                 error["span"] = json!({ "start": policy.span().start, "end": policy.span().end });
@@ -153,7 +135,11 @@ impl CliError {
                 print_error(&format!("{error}\n{way_out}"));
             }
             (Format::Text, Self::Refused(refusal)) => print_error(&refusal.text()),
-            (Format::Text, _) => print_error(&format!("error[{}]: {}\n", self.code(), self.message())),
+            (Format::Text, _) => print_error(&format!("error[{}]: {self}\n", self.code())),
         }
     }
+}
+
+fn abe_message(subject: &str, error: &Error) -> String {
+    if let Error::Policy(error) = error { error.message().to_owned() } else { format!("{subject}: {error}") }
 }

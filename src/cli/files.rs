@@ -4,7 +4,6 @@
 //! their owner only from the first byte on.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -23,11 +22,13 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const TEMPORARY_PREFIX: &str = ".cinnabar-";
 
 /// Input of a command: a file, or standard input for `-`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}", _0.as_deref().map_or("standard input".to_owned(), printable))]
 pub struct Source(Option<PathBuf>);
 
 /// Output of a command: a file, or standard output for `-`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}", _0.as_deref().map_or("standard output".to_owned(), printable))]
 pub struct Destination(Option<PathBuf>);
 
 /// Permissions of a written file.
@@ -59,24 +60,6 @@ impl From<OsString> for Destination {
 fn printable(path: &Path) -> String {
     let text = path.to_string_lossy();
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(path) => f.write_str(&printable(path)),
-            None => f.write_str("standard input"),
-        }
-    }
-}
-
-impl fmt::Display for Destination {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(path) => f.write_str(&printable(path)),
-            None => f.write_str("standard output"),
-        }
-    }
 }
 
 impl Source {

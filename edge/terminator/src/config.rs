@@ -1,6 +1,5 @@
 //! Configuration of a terminator: one TOML file. Every key is documented here, and unknown keys are refused.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -111,11 +110,12 @@ fn alpn() -> Vec<String> {
 }
 
 /// Server that receives the decrypted connections: `host:port` or `unix:PATH`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum Upstream {
     /// TCP, `host:port`.
     Tcp(String),
     /// A Unix socket.
+    #[display("unix:{}", _0.display())]
     Unix(PathBuf),
 }
 
@@ -131,15 +131,6 @@ impl FromStr for Upstream {
             return Err("write `host:port` or `unix:PATH`; the port is 1 to 65535");
         }
         Ok(Self::Tcp(text.to_owned()))
-    }
-}
-
-impl fmt::Display for Upstream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(address) => f.write_str(address),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-        }
     }
 }
 
