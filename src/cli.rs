@@ -97,77 +97,77 @@ enum Command {
     /// Check and explain policies.
     Policy {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Policy,
     },
     /// Store, replace and delete certificates with their keys.
     Cert {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Cert,
     },
     /// Store, replace and delete other secrets.
     Secret {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Secret,
     },
     /// Manage zones: customers' domains and limits.
     Zone {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Zone,
     },
     /// Create, list and revoke tokens of customers and operators.
     Token {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Token,
     },
     /// Create enrolment tokens for machines, list machines, and revoke them.
     Machine {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Machine,
     },
     /// Drain data centres, and end a drain.
     Dc {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::DataCenter,
     },
     /// Show and check the attribute schema.
     Schema {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Schema,
     },
     /// Replace keys without downtime: as a routine, or after the loss of a machine or of the system secret key.
     Rotate {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Rotate,
     },
     /// Add a condition to all customers' policies for a limited time.
     Restrict {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(flatten)]
         command: authority::Restrict,
     },
     /// Reload the authority's inventory and schema.
     Inventory {
         #[command(flatten)]
-        at: authority::At,
+        at: authority::AuthorityArgs,
         #[command(subcommand)]
         command: authority::Inventory,
     },

@@ -16,7 +16,7 @@ use cinnabar_edge::distance::{Distances, DistantNet};
 use cinnabar_edge::limits::PEER_CONNECTIONS_MAX;
 use cinnabar_edge::router::{Peers, Router, RouterConfig};
 use cinnabar_edge::server::rates::{Rates, SignRates};
-use cinnabar_edge::server::sign::{Keys, Records, SignParts, SignService};
+use cinnabar_edge::server::sign::{Keys, Records, SignParams, SignService};
 use cinnabar_edge::server::{serve_local, serve_peers, signer};
 use cinnabar_edge::signer::{SignMetrics, Signer, SigningKey};
 use cinnabar_edge_api::Refusal;
@@ -139,7 +139,7 @@ impl Inside {
         let who = (me.clone(), data_center);
         let times = RouterConfig::default();
         let router = Router::new(times, who.clone(), tls.clone(), env.clone(), facts.clone(), metrics.clone());
-        let service = SignService::new(SignParts {
+        let service = SignService::new(SignParams {
             me,
             data_center: who.1,
             records: facts.clone(),

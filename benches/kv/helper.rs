@@ -23,7 +23,7 @@ use cinnabar_kv::log::Log;
 use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::milestones::Milestones;
 use cinnabar_kv::node::log_options;
-use cinnabar_kv::replica::{Parts, Reader, Replica};
+use cinnabar_kv::replica::{Reader, Replica, ReplicaParams};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -188,7 +188,7 @@ impl Copy {
         let log_dir = folder.join("log");
         let log = Log::open(&log_dir, log_options(&metrics, false))?;
         let milestones = Arc::new(Milestones::open(Some(&log_dir), log.last().index)?);
-        let replica = Replica::open(Parts {
+        let replica = Replica::open(ReplicaParams {
             local: local.clone(),
             log,
             milestones,

@@ -21,20 +21,20 @@ use cinnabar_kv::process::EmbeddedReplica;
 use cinnabar_kv::replica::Replica;
 use tonic::service::Routes as Grpc;
 
+use crate::adapter::Adapter;
 use crate::config::EdgeConfig;
-use crate::directory::{Directory, Parts, Staleness};
+use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
-use crate::glue::Glue;
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
 use crate::limits::{LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
-use crate::server::agent::{AgentParts, AgentService};
+use crate::server::agent::{AgentParams, AgentService};
 use crate::server::local::users;
 use crate::server::rates::{Rates, SignRates};
-use crate::server::sign::{SignParts, SignService};
+use crate::server::sign::{SignParams, SignService};
 use crate::server::{peer_limits, serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer};
 
@@ -87,7 +87,7 @@ pub async fn run_seen(
     let key = TlsKey::open(&conf.replica.tls.key, &sealing, &pins.cluster);
     let key = Arc::new(key.map_err(|error| config(format!("replica.tls.key: {error}")))?);
     conf.replica.tls.key = key.path();
-    let begun = Begun::default();
+    let begun = LoadedState::default();
     let checks = |health: &Health| check_health(health, &begun, conf.staleness());
     let believed = Some(believed(conf.trust()));
     let replica = EmbeddedReplica::start(env.clone(), &conf.replica, version, believed, checks).await?;
@@ -148,7 +148,7 @@ fn start_signing(
     version: &str,
 ) -> Result<Routing, ProcessError> {
     let routing = Routing::default();
-    let here = Here {
+    let here = SigningSetup {
         distances: load_distances(conf)?,
         env: env.clone(),
         directory: directory.clone(),
@@ -210,7 +210,7 @@ async fn open_directory(
 ) -> Result<Directory, ProcessError> {
     let key = pins.record_key().map_err(|problem| config(format!("{}: {problem}", conf.trust().display())))?;
     let log = replica.log().clone();
-    let parts = Parts {
+    let params = DirectoryParams {
         verifier: Verifier::new(pins.cluster.clone(), key),
         local: replica.local().clone(),
         chain: Box::new(move |index| log.head_at(index)),
@@ -218,7 +218,7 @@ async fn open_directory(
         me,
         dir: (!conf.replica.in_memory).then(|| conf.replica.data_dir.clone()),
     };
-    blocking(move || Directory::open(parts)).await.map_err(failed)?.map_err(failed)
+    blocking(move || Directory::open(params)).await.map_err(failed)?.map_err(failed)
 }
 
 /// Refuses settings that are allowed in demonstrations only.
@@ -237,9 +237,9 @@ fn refuse_demo_only(conf: &EdgeConfig) -> Result<(), ProcessError> {
 }
 
 /// Records and keys, as soon as they are loaded.
-type Begun = Arc<OnceLock<(Directory, Keyring)>>;
+type LoadedState = Arc<OnceLock<(Directory, Keyring)>>;
 
-fn check_health(health: &Health, begun: &Begun, limits: Staleness) {
+fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
     const READING: &str = "the copy's records are being read";
     let known = begun.clone();
     health.check_ready("records", move || {
@@ -302,7 +302,7 @@ pub(crate) fn signs_in(directory: &Directory, keyring: &Keyring) -> Option<DataC
 }
 
 /// Everything that signing needs except this machine's data centre, which its record names.
-struct Here {
+struct SigningSetup {
     conf: EdgeConfig,
     env: Env,
     directory: Directory,
@@ -315,7 +315,7 @@ struct Here {
     shutdown: Shutdown,
 }
 
-impl Here {
+impl SigningSetup {
     /// Waits until this machine's data centre and keys are known, and signs from then on.
     async fn start(self, peers: BoxListener, local: LocalListener) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
@@ -324,7 +324,7 @@ impl Here {
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
-        let agent = AgentService::server(AgentParts {
+        let agent = AgentService::server(AgentParams {
             directory: self.directory.clone(),
             keyring: self.keyring.clone(),
             router,
@@ -380,8 +380,8 @@ impl Here {
             }
             None => self.env.clone(),
         };
-        let glue = Glue::new(self.directory.clone(), self.keyring.clone(), self.conf.staleness());
-        let glue = Arc::new(glue);
+        let adapter = Adapter::new(self.directory.clone(), self.keyring.clone(), self.conf.staleness());
+        let adapter = Arc::new(adapter);
         let times = RouterConfig {
             deadline: self.conf.router.deadline.as_duration(),
             attempt_timeout: self.conf.router.attempt.as_duration(),
@@ -389,13 +389,13 @@ impl Here {
         };
         let me = self.directory.me().clone();
         let place = (me.clone(), data_center.clone());
-        let router = Router::new(times, place, self.tls.clone(), env, glue.clone(), metrics.clone());
+        let router = Router::new(times, place, self.tls.clone(), env, adapter.clone(), metrics.clone());
         let cores = threads::cores();
-        let service = SignService::new(SignParts {
+        let service = SignService::new(SignParams {
             me,
             data_center,
-            records: glue.clone(),
-            keys: glue,
+            records: adapter.clone(),
+            keys: adapter,
             signer: Arc::new(Signer::start(cores, clock.clone(), metrics).map_err(failed)?),
             router: router.clone(),
             rates: Rates::new(SignRates::default(), clock.clone()),

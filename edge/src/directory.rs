@@ -169,8 +169,8 @@ impl From<Unusable> for Refusal {
 /// Returns the store's chain head at a log index, if the log still contains it.
 pub type Chain = Box<dyn Fn(u64) -> Option<ChainHead> + Send + Sync>;
 
-/// Parts of a [`Directory`].
-pub struct Parts {
+/// Parameters of a [`Directory`].
+pub struct DirectoryParams {
     /// Checks every record.
     pub verifier: Verifier,
     /// The embedded copy.
@@ -225,7 +225,7 @@ struct Inner {
     /// Time at which the newest head arrived.
     head_came: Instant,
     /// Data of the previous copy, after another copy replaced it.
-    before: Option<Arc<history::Before>>,
+    before: Option<Arc<history::PreviousCopy>>,
     forked: bool,
     /// Log index of the newest entry whose changes were applied.
     followed: u64,
@@ -244,7 +244,7 @@ struct Shared {
     inner: ArcSwap<Inner>,
     /// Lock for writing the next value of `inner`.
     changing: Mutex<()>,
-    place: Mutex<follow::Place>,
+    place: Mutex<follow::Position>,
     gate: AtomicU8,
     /// Replaced certificates with the time of their replacement.
     replaced: Cache<(ZoneId, CertId), (Instant, CertRef)>,
@@ -264,8 +264,8 @@ impl Directory {
     ///
     /// # Errors
     /// An I/O error if the saved data cannot be read.
-    pub fn open(parts: Parts) -> std::io::Result<Self> {
-        let Parts { verifier, local, chain, clock, me, dir } = parts;
+    pub fn open(params: DirectoryParams) -> std::io::Result<Self> {
+        let DirectoryParams { verifier, local, chain, clock, me, dir } = params;
         let file = KeptFile::new(dir);
         let kept = file.load()?;
         let cluster = verifier.cluster().clone();

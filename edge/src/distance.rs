@@ -162,13 +162,13 @@ impl Net for DistantNet {
             // The TCP handshake takes one round trip, too.
             tokio::time::sleep(self.distances.one_way(address) * 2).await;
             let (near, far) = tokio::io::duplex(DISTANT_PIECE_BYTES);
-            let way = Way {
+            let way = Direction {
                 address: address.to_owned(),
                 distances: self.distances.clone(),
                 clock: self.clock.clone(),
                 room: Arc::new(Semaphore::new(DISTANT_BYTES_MAX)),
             };
-            let back = Way { room: Arc::new(Semaphore::new(DISTANT_BYTES_MAX)), ..way.clone() };
+            let back = Direction { room: Arc::new(Semaphore::new(DISTANT_BYTES_MAX)), ..way.clone() };
             let ((far_in, far_out), (stream_in, stream_out)) = (tokio::io::split(far), tokio::io::split(stream));
             tokio::spawn(async move {
                 let mut back = pin!(back.carry(stream_in, far_out));
@@ -189,7 +189,7 @@ impl Net for DistantNet {
 
 /// One direction of a connection.
 #[derive(Clone)]
-struct Way {
+struct Direction {
     address: String,
     distances: Arc<Distances>,
     clock: Arc<dyn Clock>,
@@ -203,7 +203,7 @@ struct Piece {
     _room: OwnedSemaphorePermit,
 }
 
-impl Way {
+impl Direction {
     /// Copies everything from one side to the other until the end of the data.
     async fn carry(self, from: impl AsyncRead + Unpin, to: impl AsyncWrite + Unpin) {
         let (pieces, arriving) = mpsc::channel(PIECES_MAX);

@@ -24,7 +24,7 @@ use cinnabar_kv_api::{ChainHead, ClientId, Command, Key, Op, StoreId, Write};
 use parking_lot::Mutex;
 use rcgen::PublicKeyData;
 
-use crate::directory::{Directory, Parts};
+use crate::directory::{Directory, DirectoryParams};
 
 pub const NOW_MS: u64 = 1_800_000_000_000;
 /// The id of restored stores.
@@ -217,7 +217,7 @@ impl Store {
     /// A directory for the copy in its current state.
     pub fn directory(&self, dir: Option<&Path>) -> Directory {
         let chain = self.chain.clone();
-        Directory::open(Parts {
+        Directory::open(DirectoryParams {
             verifier: self.verifier(),
             local: self.local.clone(),
             chain: Box::new(move |index| chain.lock().get(&index).copied()),
@@ -236,13 +236,13 @@ pub type Day = (i32, u8, u8);
 pub type MadePolicy = (PolicyRef, PolicySecretKey);
 
 /// A later generation of the system key pair.
-pub struct Later {
+pub struct LaterGeneration {
     pub generation: Generation,
     pub public: PublicKey,
     pub secret: SystemSecretKey,
 }
 
-impl Later {
+impl LaterGeneration {
     pub fn new(number: u32) -> Self {
         let (public, secret) = cinnabar_abe::setup(&mut rng()).unwrap();
         Self { generation: generation(number), public, secret }
@@ -320,7 +320,7 @@ impl World {
     }
 
     /// Prepares a generation.
-    pub fn prepare(&mut self, later: &Later) {
+    pub fn prepare(&mut self, later: &LaterGeneration) {
         let (generation, mode) = (later.generation, self.systems[&generation(1)].mode);
         let system = System { generation, public_key: later.public.to_bytes().into(), state: State::Prepared, mode };
         self.systems.insert(generation, system.clone());

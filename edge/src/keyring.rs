@@ -43,7 +43,7 @@ const FIRST_LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Reason why this machine does not have a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NotHere {
+pub enum KeyUnavailable {
     /// This machine's attributes do not satisfy the policy.
     #[error("this machine's attributes do not satisfy the policy")]
     NotSatisfied,
@@ -65,14 +65,16 @@ pub enum NotHere {
     Busy,
 }
 
-impl From<NotHere> for cinnabar_edge_api::Refusal {
-    fn from(error: NotHere) -> Self {
+impl From<KeyUnavailable> for cinnabar_edge_api::Refusal {
+    fn from(error: KeyUnavailable) -> Self {
         use cinnabar_edge_api::refusal::RefusalCode;
         let code = match error {
-            NotHere::NotSatisfied | NotHere::NoKey | NotHere::NoCiphertext => RefusalCode::NotPermitted,
-            NotHere::Rejected(_) => RefusalCode::UnknownCertificate,
-            NotHere::Record(error) => return error.into(),
-            NotHere::Busy => RefusalCode::Overloaded,
+            KeyUnavailable::NotSatisfied | KeyUnavailable::NoKey | KeyUnavailable::NoCiphertext => {
+                RefusalCode::NotPermitted
+            }
+            KeyUnavailable::Rejected(_) => RefusalCode::UnknownCertificate,
+            KeyUnavailable::Record(error) => return error.into(),
+            KeyUnavailable::Busy => RefusalCode::Overloaded,
         };
         Self::new(code, error.to_string())
     }
@@ -136,8 +138,8 @@ impl Keyring {
     /// The key of a certificate, ready to sign. It is taken from memory, or decrypted now.
     ///
     /// # Errors
-    /// [`NotHere`].
-    pub async fn key(&self, cert: &CertRef) -> Result<Arc<SigningKey>, NotHere> {
+    /// [`KeyUnavailable`].
+    pub async fn key(&self, cert: &CertRef) -> Result<Arc<SigningKey>, KeyUnavailable> {
         let record = &cert.cert;
         let policy = self.allowed(&record.policy)?;
         self.check_opens(&policy)?;
@@ -154,8 +156,8 @@ impl Keyring {
     /// A secret that is not the key of a certificate.
     ///
     /// # Errors
-    /// [`NotHere`].
-    pub async fn secret(&self, zone: &ZoneId, name: &SecretName) -> Result<SecretBytes, NotHere> {
+    /// [`KeyUnavailable`].
+    pub async fn secret(&self, zone: &ZoneId, name: &SecretName) -> Result<SecretBytes, KeyUnavailable> {
         let record = self.shared.directory.secret(zone, name)?;
         let policy = self.allowed(&record.policy)?;
         self.check_opens(&policy)?;
@@ -167,8 +169,8 @@ impl Keyring {
     /// Checks whether this machine may open a policy with its attributes; the error is the reason if not.
     ///
     /// # Errors
-    /// [`NotHere`].
-    pub fn could_open(&self, policy: &PolicyRef) -> Result<(), NotHere> {
+    /// [`KeyUnavailable`].
+    pub fn could_open(&self, policy: &PolicyRef) -> Result<(), KeyUnavailable> {
         let policy = self.allowed(policy)?;
         self.check_opens(&policy)
     }
@@ -195,17 +197,17 @@ impl Keyring {
     }
 
     /// The policy's record, unless its key is destroyed.
-    fn allowed(&self, policy: &PolicyRef) -> Result<Arc<PolicyView>, NotHere> {
+    fn allowed(&self, policy: &PolicyRef) -> Result<Arc<PolicyView>, KeyUnavailable> {
         let view = self.shared.directory.policy(policy).ok_or(Unusable::Missing("policy's record"))?;
         let usable = view.record.state.decrypts();
         if usable { Ok(view) } else { Err(Unusable::Missing("policy's key").into()) }
     }
 
     /// This machine's key of a generation, if its own signed record allows it.
-    fn machine_key(&self, generation: Generation) -> Result<Arc<AttributeKey>, NotHere> {
+    fn machine_key(&self, generation: Generation) -> Result<Arc<AttributeKey>, KeyUnavailable> {
         let directory = &self.shared.directory;
-        let me = directory.machine(directory.me()).ok_or(NotHere::NoKey)?;
-        self.shared.machine.usable(generation, &me).map_err(|_| NotHere::NoKey)
+        let me = directory.machine(directory.me()).ok_or(KeyUnavailable::NoKey)?;
+        self.shared.machine.usable(generation, &me).map_err(|_| KeyUnavailable::NoKey)
     }
 
     /// The ways to open a policy, the newest generation first.
@@ -217,44 +219,50 @@ impl Keyring {
     }
 
     /// Is there a way to open a policy? Costs no group operation.
-    fn check_opens(&self, policy: &PolicyView) -> Result<(), NotHere> {
-        let mut problem = NotHere::NoKey;
+    fn check_opens(&self, policy: &PolicyView) -> Result<(), KeyUnavailable> {
+        let mut problem = KeyUnavailable::NoKey;
         for generation in self.shared.directory.live_generations() {
             let Ok(key) = self.machine_key(generation) else { continue };
             if policy.policy.is_satisfied_by(key.attributes()) {
                 return Ok(());
             }
-            problem = NotHere::NotSatisfied;
+            problem = KeyUnavailable::NotSatisfied;
         }
         Err(problem)
     }
 
-    async fn policy_key(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, NotHere> {
+    async fn policy_key(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
         self.shared.policies.get_or_insert_async(&policy_key(policy), self.decrypt(policy)).await
     }
 
     /// Decrypts a policy's key through the newest generation that works.
-    async fn decrypt(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, NotHere> {
-        let mut problem = NotHere::NoKey;
+    async fn decrypt(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
+        let mut problem = KeyUnavailable::NoKey;
         let openings: Vec<Opening> = self.openings(policy).collect();
         for opening in openings {
             match self.decrypt_through(policy, opening).await {
                 Ok(opened) => return Ok(opened),
-                Err(NotHere::Busy) => return Err(NotHere::Busy),
+                Err(KeyUnavailable::Busy) => return Err(KeyUnavailable::Busy),
                 // `NoCiphertext` stays the error, whatever is wrong with the other generation: it means that another
                 // machine may be able to sign.
-                Err(_) if problem == NotHere::NoCiphertext => {}
+                Err(_) if problem == KeyUnavailable::NoCiphertext => {}
                 Err(error) => problem = error,
             }
         }
         Err(problem)
     }
 
-    async fn decrypt_through(&self, policy: &PolicyView, opening: Opening) -> Result<Arc<PolicySecretKey>, NotHere> {
+    async fn decrypt_through(
+        &self,
+        policy: &PolicyView,
+        opening: Opening,
+    ) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
         let (shared, name) = (&self.shared, policy.reference());
         let Opening { key, generation } = opening;
         let record = match shared.directory.ciphertext(&name, generation) {
-            Err(Unusable::Unknown | Unusable::Ended | Unusable::Missing(_)) => return Err(NotHere::NoCiphertext),
+            Err(Unusable::Unknown | Unusable::Ended | Unusable::Missing(_)) => {
+                return Err(KeyUnavailable::NoCiphertext);
+            }
             found => found?,
         };
         let cluster = shared.directory.cluster().clone();
@@ -268,7 +276,9 @@ impl Keyring {
         metrics::policy_opened(opened.is_ok());
         let opened = opened.map_err(rejected)?;
         if opened.public_key().as_bytes() != &policy.record.public_key {
-            return Err(NotHere::Rejected("the policy's ciphertext holds another key than its record".to_owned()));
+            return Err(KeyUnavailable::Rejected(
+                "the policy's ciphertext holds another key than its record".to_owned(),
+            ));
         }
         shared.proof.note(policy_key(policy), generation);
         Ok(Arc::new(opened))
@@ -353,7 +363,7 @@ impl Keyring {
             open.spawn(async move {
                 match keyring.policy_key(&policy).await {
                     // The ciphertext may still arrive.
-                    Ok(_) | Err(NotHere::NoCiphertext) => {}
+                    Ok(_) | Err(KeyUnavailable::NoCiphertext) => {}
                     Err(error) => {
                         tracing::warn!(%error, policy = %policy.record.id.0, "a policy's key is not opened");
                     }
@@ -381,19 +391,19 @@ impl Threads {
     /// Runs `work` on one of the threads.
     ///
     /// # Errors
-    /// [`NotHere::Busy`] if the queue is full.
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, NotHere> {
+    /// [`KeyUnavailable::Busy`] if the queue is full.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, KeyUnavailable> {
         let before = self.waiting.fetch_add(1, Ordering::AcqRel);
         let _waiting = Waiting(&self.waiting);
         if before >= self.waiting_max {
-            return Err(NotHere::Busy);
+            return Err(KeyUnavailable::Busy);
         }
-        let thread = self.free.clone().acquire_owned().await.map_err(|_| NotHere::Busy)?;
+        let thread = self.free.clone().acquire_owned().await.map_err(|_| KeyUnavailable::Busy)?;
         let done = blocking(move || {
             let _thread = thread;
             work()
         });
-        done.await.map_err(|_| NotHere::Rejected("opening it failed".to_owned()))
+        done.await.map_err(|_| KeyUnavailable::Rejected("opening it failed".to_owned()))
     }
 }
 
@@ -406,8 +416,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-fn rejected(error: impl std::fmt::Display) -> NotHere {
-    NotHere::Rejected(error.to_string())
+fn rejected(error: impl std::fmt::Display) -> KeyUnavailable {
+    KeyUnavailable::Rejected(error.to_string())
 }
 
 /// Unwraps a customer's key and compares it with its certificate.
@@ -415,14 +425,14 @@ fn unwrap(
     cert: &CertRef,
     cluster: &cinnabar_daemon::ClusterId,
     secret: &PolicySecretKey,
-) -> Result<Arc<SigningKey>, NotHere> {
+) -> Result<Arc<SigningKey>, KeyUnavailable> {
     let record = &cert.cert;
     let wrapped = WrappedSecret::from_bytes(&record.wrapped_key).map_err(rejected)?;
     let pkcs8 = secret.unwrap(&record.context(cluster), &wrapped).map_err(rejected)?;
     let key = SigningKey::from_pkcs8(pkcs8.expose(), record.key_type).map_err(rejected)?;
     let spki = key.public_key_der().map_err(rejected)?;
     if digest(&SHA256, &spki).as_ref() != record.spki_sha256 {
-        return Err(NotHere::Rejected("it is another key than the certificate's".to_owned()));
+        return Err(KeyUnavailable::Rejected("it is another key than the certificate's".to_owned()));
     }
     Ok(Arc::new(key))
 }

@@ -9,13 +9,13 @@
 //! unencrypted.
 #![forbid(unsafe_code)]
 
+pub mod adapter;
 pub mod app;
 pub mod config;
 pub mod directory;
 pub mod distance;
 #[cfg(test)]
 pub(crate) mod fixture;
-pub mod glue;
 pub mod identity;
 pub mod keyring;
 pub mod limits;

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 pub use self::candidates::Ranked;
 use self::latency::Latency;
-use self::pool::{Patience, Pool, Probed, Target, Verdict};
+use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
 use self::retries::RetryBudget;
 use crate::directory::{Holder, Holders};
 use crate::limits::{
@@ -215,10 +215,10 @@ impl Router {
 
     /// Time limit of an attempt: as configured, or longer if the round trips to the peer need it, but at most the
     /// remaining time.
-    fn patience(&self, target: &Target, round_trip: Duration, left: Duration) -> Patience {
+    fn patience(&self, target: &Target, round_trip: Duration, left: Duration) -> AttemptLimit {
         let trips = if target.is_connected() { ATTEMPT_ROUND_TRIPS } else { COLD_ROUND_TRIPS };
         let full = self.config.attempt_timeout.max(round_trip * trips);
-        Patience { timeout: left.min(full), is_full: left >= full }
+        AttemptLimit { timeout: left.min(full), is_full: left >= full }
     }
 
     async fn attempt(

@@ -41,7 +41,7 @@ use crate::directory::{CertRef, CertView, Holder, Holders, MachineView};
 use crate::limits::PEER_CONNECTIONS_MAX;
 use crate::router::{Peers, Router, RouterConfig};
 use crate::server::rates::{Rates, SignRates};
-use crate::server::sign::{Keys, Records, SignParts, SignService};
+use crate::server::sign::{Keys, Records, SignParams, SignService};
 use crate::server::{serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer, SigningKey};
 
@@ -402,7 +402,7 @@ impl Build<'_> {
         let (keys, shutdown) = (Arc::new(keys), Shutdown::new());
         let who = (machine.clone(), data_center.clone());
         let router = Router::new(config, who, tls.clone(), env.clone(), records.clone(), metrics.clone());
-        let service = SignService::new(SignParts {
+        let service = SignService::new(SignParams {
             me: machine.clone(),
             data_center: data_center.clone(),
             records: records.clone(),

@@ -21,11 +21,11 @@ pub struct Budget(Arc<Shared>);
 struct Shared {
     total_max: usize,
     per_caller_max: usize,
-    held: Mutex<Held>,
+    held: Mutex<Usage>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct Usage {
     total: usize,
     callers: HashMap<Identity, usize>,
 }

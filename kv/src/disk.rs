@@ -23,7 +23,7 @@ type Measure = dyn Fn() -> io::Result<u64> + Send + Sync;
 pub struct DiskFull;
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Measurement {
     /// Free bytes at the last measurement; none before the first.
     free: Option<u64>,
     /// Bytes of entries accepted since then.
@@ -35,7 +35,7 @@ struct Seen {
     full: bool,
 }
 
-impl Seen {
+impl Measurement {
     /// Estimate of the free bytes after an entry of `bytes` is accepted as well.
     fn left_after(&self, bytes: u64) -> u64 {
         let taken = (self.accepted + self.accepted_before + bytes).saturating_mul(DISK_BYTES_PER_WRITTEN);
@@ -48,7 +48,7 @@ impl Seen {
 #[debug("Disk({:?})", self.seen.lock())]
 pub struct Disk {
     measure: Box<Measure>,
-    seen: Mutex<Seen>,
+    seen: Mutex<Measurement>,
 }
 
 impl Disk {
@@ -73,7 +73,7 @@ impl Disk {
         // not full.
         let again = if seen.full || seen.refused { DISK_RESERVE_BYTES / 4 } else { 0 };
         let full = free < DISK_RESERVE_BYTES + again;
-        *seen = Seen { free: Some(free), accepted: 0, accepted_before: seen.accepted, refused: false, full };
+        *seen = Measurement { free: Some(free), accepted: 0, accepted_before: seen.accepted, refused: false, full };
         Ok(full)
     }
 

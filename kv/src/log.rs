@@ -523,7 +523,7 @@ impl Log {
     /// # Errors
     /// [`LogError::Purged`]; [`LogError::Damaged`] if the disk no longer has the bytes that were written.
     pub fn read(&self, from: u64, entries_max: usize, bytes_max: usize) -> Result<Vec<LogEntry>, LogError> {
-        let mut found = Found { entries: Vec::new(), bytes: 0, entries_max, bytes_max };
+        let mut found = ReadBatch { entries: Vec::new(), bytes: 0, entries_max, bytes_max };
         let (mut next, mut begun) = (from, None);
         loop {
             let (extents, upto, truncations) = {
@@ -560,14 +560,14 @@ impl Log {
 }
 
 /// Entries that a read has collected, within its limits.
-struct Found {
+struct ReadBatch {
     entries: Vec<LogEntry>,
     bytes: usize,
     entries_max: usize,
     bytes_max: usize,
 }
 
-impl Found {
+impl ReadBatch {
     /// Adds an entry if there is room for it; returns whether there may be room for another.
     fn take(&mut self, entry: LogEntry) -> bool {
         let bytes = self.bytes + entry.payload.len();

@@ -30,7 +30,7 @@ use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
-use crate::raft::{Parts, RaftProblem, Timing, Voter};
+use crate::raft::{RaftProblem, Timing, Voter, VoterParams};
 use crate::replica::Replica;
 use crate::restore;
 use crate::snapshot_files::{IsRevoked, SnapshotFiles, Source};
@@ -157,7 +157,7 @@ pub struct Node {
 }
 
 /// Parameters of a new node.
-pub struct NodeParts {
+pub struct NodeParams {
     /// Clocks, randomness, dialling.
     pub env: Env,
     /// Identity, certificate and key.
@@ -218,24 +218,24 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::InUse`], or I/O errors.
-    pub fn new(parts: NodeParts) -> Result<Arc<Self>, NodeError> {
-        let lock = if parts.in_memory { None } else { Some(lock_folder(&parts.data_dir)?) };
+    pub fn new(params: NodeParams) -> Result<Arc<Self>, NodeError> {
+        let lock = if params.in_memory { None } else { Some(lock_folder(&params.data_dir)?) };
         let local_options = LocalOptions {
-            dir: (!parts.in_memory).then(|| parts.data_dir.join("state")),
-            cache_bytes: parts.cache_bytes,
-            engine_cache_bytes: parts.engine_cache_bytes,
+            dir: (!params.in_memory).then(|| params.data_dir.join("state")),
+            cache_bytes: params.cache_bytes,
+            engine_cache_bytes: params.engine_cache_bytes,
         };
         Ok(Arc::new(Self {
-            env: parts.env,
-            tls: parts.tls,
-            metrics: parts.metrics,
-            shutdown: parts.shutdown,
-            advertise: parts.advertise,
-            version: parts.build.version,
-            formats: Arc::new(Formats::new(parts.build.newest_format)),
+            env: params.env,
+            tls: params.tls,
+            metrics: params.metrics,
+            shutdown: params.shutdown,
+            advertise: params.advertise,
+            version: params.build.version,
+            formats: Arc::new(Formats::new(params.build.newest_format)),
             labels: parking_lot::Mutex::default(),
-            disk: Arc::new(Disk::new(parts.data_dir.clone())),
-            data_dir: parts.data_dir,
+            disk: Arc::new(Disk::new(params.data_dir.clone())),
+            data_dir: params.data_dir,
             writes: Budget::new(WRITE_BYTES_MAX, CALLER_WRITE_BYTES_MAX),
             membership: Arc::default(),
             disk_full: AtomicBool::new(false),
@@ -243,7 +243,7 @@ impl Node {
             core: OnceLock::new(),
             assigned: OnceLock::new(),
             local_options,
-            timing: parts.timing,
+            timing: params.timing,
             _lock: lock,
         }))
     }
@@ -323,7 +323,7 @@ impl Node {
         let log = Self::open_log(&log_dir, &local, &self.metrics).await?;
         let milestones = Milestones::open(Some(&log_dir), log.last().index).map_err(folder)?;
         let milestones = Arc::new(milestones);
-        let voter = Voter::start(Parts {
+        let voter = Voter::start(VoterParams {
             id: assignment.node_id,
             store_id: assignment.store_id,
             local: local.clone(),

@@ -26,9 +26,9 @@ use crate::local::{CheckpointFile, Local};
 use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
 use crate::milestones::Milestones;
-use crate::node::{Core, EXIT_DISK, Node, NodeParts, log_options};
+use crate::node::{Core, EXIT_DISK, Node, NodeParams, log_options};
 use crate::raft::Timing;
-use crate::replica::{Parts, Replica, TailEnd};
+use crate::replica::{Replica, ReplicaParams, TailEnd};
 use crate::server;
 use crate::snapshot_files::{SnapshotFiles, Source};
 use crate::upgrade::{self, Build};
@@ -89,7 +89,7 @@ async fn start(
     let tls = Tls::load_checked(&conf.tls, &conf.cluster, env.clock.clone(), believed).map_err(config)?;
     check_identity(tls.identity(), roles, conf.name.as_ref())?;
     let metrics = Metrics::new();
-    let node = Node::new(NodeParts {
+    let node = Node::new(NodeParams {
         env: env.clone(),
         tls: tls.clone(),
         metrics,
@@ -442,7 +442,7 @@ impl EmbeddedReplica {
         let (local, log) = open_copy(&node, &common.data_dir, &log_dir)?;
         let milestones = Arc::new(Milestones::open(Some(&log_dir), log.last().index).map_err(failed)?);
         let checkpoint_dir = (!conf.in_memory).then(|| common.data_dir.clone());
-        let replica = Replica::open(Parts {
+        let replica = Replica::open(ReplicaParams {
             local: local.clone(),
             log: log.clone(),
             milestones,

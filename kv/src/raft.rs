@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use log_store::{LogStore, vote_file};
-pub use network::{Network, STORE_METADATA, TO_METADATA, Taken, addressed, decode_request, encode};
+pub use network::{AcceptedAppends, Network, STORE_METADATA, TO_METADATA, addressed, decode_request, encode};
 pub use state_machine::{Fetched, SnapshotData, StateMachine, stored_membership};
 pub use types::{Node, Proposal, SnapshotMeta, Types, single_membership, to_index, to_log_id};
 
@@ -112,7 +112,7 @@ pub struct Voter {
     milestones: Arc<Milestones>,
     disk: Arc<Disk>,
     given_up: watch::Sender<u64>,
-    taken: Arc<Taken>,
+    taken: Arc<AcceptedAppends>,
     env: Env,
     silence_ms_max: u64,
     heard_ms: AtomicU64,
@@ -131,7 +131,7 @@ fn write_problem(error: RaftError<Types, ClientWriteError<Types>>) -> RaftProble
 }
 
 /// Parameters of a new voter.
-pub struct Parts {
+pub struct VoterParams {
     /// Its id.
     pub id: NodeId,
     /// Its store.
@@ -159,13 +159,13 @@ impl Voter {
     ///
     /// # Errors
     /// [`LogError`] for a damaged vote; openraft's for a state that does not fit the log.
-    pub async fn start(parts: Parts) -> Result<Arc<Self>, RaftProblem> {
+    pub async fn start(params: VoterParams) -> Result<Arc<Self>, RaftProblem> {
         let fatal = |error: &dyn std::fmt::Display| RaftProblem::Fatal(error.to_string());
         let config = Config {
-            cluster_name: parts.store_id.to_string(),
-            heartbeat_interval: parts.timing.heartbeat_ms,
-            election_timeout_min: parts.timing.election_ms_min,
-            election_timeout_max: parts.timing.election_ms_max,
+            cluster_name: params.store_id.to_string(),
+            heartbeat_interval: params.timing.heartbeat_ms,
+            election_timeout_min: params.timing.election_ms_min,
+            election_timeout_max: params.timing.election_ms_max,
             max_payload_entries: 1024,
             enable_pre_vote: Some(true),
             snapshot_policy: SnapshotPolicy::Never,
@@ -178,28 +178,29 @@ impl Voter {
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| fatal(&error))?);
-        let installed = Arc::new(Mutex::new(parts.local.point().applied));
-        let store = LogStore::new(parts.log.clone(), parts.milestones.clone(), installed.clone())
+        let installed = Arc::new(Mutex::new(params.local.point().applied));
+        let store = LogStore::new(params.log.clone(), params.milestones.clone(), installed.clone())
             .map_err(|error: LogError| fatal(&error))?;
-        let machine = StateMachine::new(parts.local.clone(), parts.log.clone(), parts.milestones.clone(), installed)
+        let machine = StateMachine::new(params.local.clone(), params.log.clone(), params.milestones.clone(), installed)
             .map_err(|error: io::Error| fatal(&error))?;
-        let silence_ms_max = OUT_OF_TOUCH_ELECTIONS * parts.timing.election_ms_max;
-        let (env, local, log, milestones, disk) = (parts.env, parts.local, parts.log, parts.milestones, parts.disk);
-        let (given_up, taken) = (watch::Sender::new(0), Arc::new(Taken::default()));
+        let silence_ms_max = OUT_OF_TOUCH_ELECTIONS * params.timing.election_ms_max;
+        let (env, local, log, milestones, disk) =
+            (params.env, params.local, params.log, params.milestones, params.disk);
+        let (given_up, taken) = (watch::Sender::new(0), Arc::new(AcceptedAppends::default()));
         let network = Network {
             env: env.clone(),
-            tls: parts.tls,
-            store_id: parts.store_id,
-            advertise: parts.advertise,
+            tls: params.tls,
+            store_id: params.store_id,
+            advertise: params.advertise,
             log: log.clone(),
             given_up: given_up.subscribe(),
             taken: taken.clone(),
         };
-        let raft = Raft::new(parts.id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
+        let raft = Raft::new(params.id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
         let heard_ms = AtomicU64::new(0);
         Ok(Arc::new(Self {
             raft,
-            id: parts.id,
+            id: params.id,
             local,
             log,
             milestones,
@@ -301,7 +302,7 @@ impl Voter {
             loop {
                 let at = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await?;
                 let (metrics, term) = (self.metrics(), at.log_id().leader_id.term);
-                // openraft may have counted an answer to an earlier request: see `Taken`.
+                // openraft may have counted an answer to an earlier request: see `AcceptedAppends`.
                 let voters = metrics.membership_config.membership().get_joint_config();
                 if self.taken.by_quorum(voters, self.id, term, asked) {
                     return Ok::<_, RaftError<Types, LinearizableReadError<Types>>>(());

@@ -45,7 +45,7 @@ use crate::state::{Point, Read, Record};
 use crate::store::StoreError;
 use history::Histories;
 use upstream::Upstreams;
-use verify::{Disbelief, Verifier};
+use verify::{Rejection, Verifier};
 
 /// Records that an in-process scan reads at once.
 const SCAN_RECORDS: usize = 256;
@@ -76,7 +76,7 @@ pub enum TailEnd {
     CutOff(u64),
     /// The upstream sent data that failed verification.
     #[error("not believed: {0}")]
-    Disbelieved(#[from] Disbelief),
+    Disbelieved(#[from] Rejection),
     /// This node's state hash does not match the signed one.
     #[error("the state at entry {0} does not come out as signed")]
     WrongState(u64),
@@ -99,7 +99,7 @@ impl TailEnd {
     fn is_of_another_store(&self) -> bool {
         match self {
             Self::Upstream(status) => status.code() == Code::FailedPrecondition,
-            Self::Disbelieved(why) => matches!(why, Disbelief::Foreign { .. }),
+            Self::Disbelieved(why) => matches!(why, Rejection::Foreign { .. }),
             _ => false,
         }
     }
@@ -107,16 +107,16 @@ impl TailEnd {
 
 /// The newest checkpoint and its log index, for the feed.
 #[derive(Default)]
-pub struct Latest(Mutex<Option<(u64, SignedCheckpoint)>>);
+pub struct LatestCheckpoint(Mutex<Option<(u64, SignedCheckpoint)>>);
 
 /// Source of the feed's checkpoints. It withholds those of revoked voters, which downstreams refuse.
-struct Passed {
-    latest: Arc<Latest>,
+struct FeedCheckpoints {
+    latest: Arc<LatestCheckpoint>,
     verifier: Arc<Verifier>,
     tls: Arc<Tls>,
 }
 
-impl Checkpoints for Passed {
+impl Checkpoints for FeedCheckpoints {
     fn tip(&self) -> Option<(u64, SignedCheckpoint)> {
         self.latest.0.lock().clone().filter(|(_, signed)| !self.tls.is_revoked(&signed.certificate))
     }
@@ -131,7 +131,7 @@ impl Checkpoints for Passed {
 }
 
 /// Parameters of a new replica.
-pub struct Parts {
+pub struct ReplicaParams {
     /// Its copy.
     pub local: Arc<Local>,
     /// The entries that it passes on.
@@ -165,7 +165,7 @@ pub struct Replica {
     kept_at: Mutex<Option<Instant>>,
     verifier: Arc<Verifier>,
     histories: Histories,
-    latest: Arc<Latest>,
+    latest: Arc<LatestCheckpoint>,
     feed: Arc<Feed>,
     passed: watch::Sender<u64>,
     upstreams: Upstreams,
@@ -259,49 +259,49 @@ impl Replica {
     ///
     /// # Errors
     /// I/O errors; [`io::ErrorKind::InvalidData`] if the stored files contradict each other.
-    pub fn open(parts: Parts) -> io::Result<Arc<Self>> {
-        let point = parts.local.point();
-        let kept = parts.checkpoint_file.load(&parts.tls)?;
+    pub fn open(params: ReplicaParams) -> io::Result<Arc<Self>> {
+        let point = params.local.point();
+        let kept = params.checkpoint_file.load(&params.tls)?;
         let seen = kept.as_ref().and_then(|signed| signed.decode_body().ok());
-        let followed = parts.follow.or(point.store_id()).or(seen.as_ref().map(|c| c.store_id));
+        let followed = params.follow.or(point.store_id()).or(seen.as_ref().map(|c| c.store_id));
         let seen = seen.filter(|seen| Some(seen.store_id) == followed);
-        let verifier = Arc::new(Verifier::new(parts.tls.clone(), parts.env.clock.clone(), seen.clone(), followed));
+        let verifier = Arc::new(Verifier::new(params.tls.clone(), params.env.clock.clone(), seen.clone(), followed));
         // The state of an interrupted process, an old disk, or another store than the one to follow.
         let behind = seen.as_ref().is_some_and(|seen| seen.index > point.applied.index);
         if behind || point.store.as_ref().is_some_and(|(_, id)| Some(*id) != followed) {
-            parts.local.set_stale(true);
+            params.local.set_stale(true);
         }
-        align(&parts.log, &parts.milestones, point.applied)?;
-        let dir = parts.checkpoint_file.dir().cloned();
-        let histories = Histories::open(dir, parts.tls.clone(), parts.env.clock.clone())?;
-        let latest = Arc::new(Latest::default());
+        align(&params.log, &params.milestones, point.applied)?;
+        let dir = params.checkpoint_file.dir().cloned();
+        let histories = Histories::open(dir, params.tls.clone(), params.env.clock.clone())?;
+        let latest = Arc::new(LatestCheckpoint::default());
         if let (Some(signed), Some(seen)) = (kept, &seen) {
-            parts.local.note_checkpoint(seen.unix_ms, seen.committed);
+            params.local.note_checkpoint(seen.unix_ms, seen.committed);
             if seen.index == point.applied.index && seen.state_hash == point.state_hash {
                 *latest.0.lock() = Some((seen.index, signed));
             }
         }
-        let passed = Passed { latest: latest.clone(), verifier: verifier.clone(), tls: parts.tls.clone() };
-        let feed = Feed::new(parts.log.clone(), parts.milestones.clone(), passed, parts.metrics.clone());
+        let passed = FeedCheckpoints { latest: latest.clone(), verifier: verifier.clone(), tls: params.tls.clone() };
+        let feed = Feed::new(params.log.clone(), params.milestones.clone(), passed, params.metrics.clone());
         let replica = Arc::new(Self {
             passed: watch::Sender::new(point.applied.index),
-            upstreams: Upstreams::new(parts.upstreams),
+            upstreams: Upstreams::new(params.upstreams),
             path: Mutex::default(),
             connected: Mutex::default(),
             frames: Mutex::new(()),
-            local: parts.local,
-            log: parts.log,
-            milestones: parts.milestones,
-            fetch_dir: parts.fetch_dir,
-            checkpoint_file: parts.checkpoint_file,
+            local: params.local,
+            log: params.log,
+            milestones: params.milestones,
+            fetch_dir: params.fetch_dir,
+            checkpoint_file: params.checkpoint_file,
             kept_at: Mutex::default(),
             verifier,
             histories,
             latest,
             feed,
-            env: parts.env,
-            tls: parts.tls,
-            metrics: parts.metrics,
+            env: params.env,
+            tls: params.tls,
+            metrics: params.metrics,
         });
         // The previous process may have ended after it stored the state and before it stored its history.
         replica.keep_history()?;
@@ -565,7 +565,7 @@ impl Replica {
     /// [`TailEnd`]; nothing of the frame was then applied.
     pub fn take_frame(&self, bytes: &[u8]) -> Result<bool, TailEnd> {
         let _one = self.frames.lock();
-        let frame = Frame::decode(bytes).map_err(Disbelief::from)?;
+        let frame = Frame::decode(bytes).map_err(Rejection::from)?;
         let point = self.local.point();
         let (checkpoint, entries) = self.verifier.frame(&frame, &point.applied)?;
         if entries.is_empty() {

@@ -26,7 +26,7 @@ use crate::local::{CURRENT_FILE, STATE_PREFIX};
 use crate::log::purged_file;
 use crate::node::{ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, NodeError, lock_folder};
 use crate::raft::{Node, single_membership, vote_file};
-use crate::replica::verify::{Disbelief, Verifier};
+use crate::replica::verify::{Rejection, Verifier};
 use crate::snapshot::{self, Header, SnapshotError};
 use crate::store::{self, StoreError};
 
@@ -56,7 +56,7 @@ pub enum RestoreError {
     Unsigned,
     /// The backup's signature is not valid.
     #[error("the backup: {0}")]
-    Disbelieved(#[from] Disbelief),
+    Disbelieved(#[from] Rejection),
     /// I/O errors of the folder.
     #[error(transparent)]
     Node(#[from] NodeError),

@@ -44,7 +44,7 @@ pub type IsRevoked = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 /// A finished snapshot file.
 #[derive(Debug)]
-struct Made {
+struct FinishedFile {
     store: Option<StoreId>,
     index: u64,
     /// Certificate of the voter that signed its checkpoint.
@@ -57,7 +57,7 @@ struct Made {
     readers: AtomicUsize,
 }
 
-impl Made {
+impl FinishedFile {
     fn is_read(&self) -> bool {
         self.readers.load(Ordering::Acquire) > 0
     }
@@ -72,7 +72,7 @@ impl Made {
     }
 }
 
-fn newest(made: &[Arc<Made>], least: u64) -> Option<&Arc<Made>> {
+fn newest(made: &[Arc<FinishedFile>], least: u64) -> Option<&Arc<FinishedFile>> {
     made.iter().filter(|made| made.index >= least).max_by_key(|made| made.index)
 }
 
@@ -97,7 +97,7 @@ pub struct SnapshotFiles {
     dir: PathBuf,
     source: Source,
     /// Locked while a file is made, and never while one is read.
-    made: Arc<tokio::sync::Mutex<Vec<Arc<Made>>>>,
+    made: Arc<tokio::sync::Mutex<Vec<Arc<FinishedFile>>>>,
     readers: Members,
     /// The last file was not made for lack of room; logged once.
     refusing: AtomicBool,
@@ -105,7 +105,7 @@ pub struct SnapshotFiles {
 
 /// An open file that is being served.
 pub struct Serving {
-    made: Arc<Made>,
+    made: Arc<FinishedFile>,
     file: File,
     hasher: blake3::Hasher,
     offset: u64,
@@ -193,7 +193,8 @@ impl SnapshotFiles {
         let mut made = self.made.clone().lock_owned().await;
         // Receivers refuse a file of another store, or one whose signer is revoked, even while they are reading it.
         let store = self.source.local.point().store_id();
-        let is_refused = |made: &mut Arc<Made>| made.store != store || (self.source.is_revoked)(&made.certificate);
+        let is_refused =
+            |made: &mut Arc<FinishedFile>| made.store != store || (self.source.is_revoked)(&made.certificate);
         for refused in made.extract_if(.., is_refused) {
             refused.remove();
         }
@@ -207,7 +208,7 @@ impl SnapshotFiles {
         }
         let applied = self.source.local.applied_index();
         let is_fresh =
-            |made: &&Arc<Made>| made.index == applied || now.saturating_sub(made.made_ms) < SNAPSHOT_REUSE_MS;
+            |made: &&Arc<FinishedFile>| made.index == applied || now.saturating_sub(made.made_ms) < SNAPSHOT_REUSE_MS;
         if let Some(fresh) = newest(&made, least).filter(is_fresh) {
             return self.reader(fresh, permit);
         }
@@ -224,7 +225,12 @@ impl SnapshotFiles {
     ///
     /// Only for a voter is a file made right after another, or one removed that is being read. Otherwise a replica that
     /// requests the newest state again and again would keep this node making files, and end all other nodes' snapshots.
-    async fn fresh(&self, made: &mut Vec<Arc<Made>>, least: u64, is_voter: bool) -> Result<Arc<Made>, Status> {
+    async fn fresh(
+        &self,
+        made: &mut Vec<Arc<FinishedFile>>,
+        least: u64,
+        is_voter: bool,
+    ) -> Result<Arc<FinishedFile>, Status> {
         let now = self.source.clock.unix_ms();
         let is_last_new = made.iter().any(|made| now.saturating_sub(made.made_ms) < SNAPSHOT_GAP_MS);
         if is_last_new && !is_voter {
@@ -277,7 +283,7 @@ impl SnapshotFiles {
         Status::resource_exhausted("this node's disk has no room for a snapshot: make room there, or ask another node")
     }
 
-    async fn make(&self) -> Result<Made, SnapshotError> {
+    async fn make(&self) -> Result<FinishedFile, SnapshotError> {
         let Source { local, log, disk, clock, witness, is_revoked } = &self.source;
         // Held from the start, because making the file may take long.
         let hold = |point: &Point| (witness(point), log.hold(point.applied.index, clock.clone()));
@@ -297,11 +303,11 @@ impl SnapshotFiles {
         tracing::info!(index, bytes, took_ms, "snapshot file made");
         let made_ms = clock.unix_ms();
         let (used_ms, readers) = (AtomicU64::new(made_ms), AtomicUsize::new(0));
-        Ok(Made { store, index, certificate, path, bytes, made_ms, used_ms, readers })
+        Ok(FinishedFile { store, index, certificate, path, bytes, made_ms, used_ms, readers })
     }
 
     #[allow(clippy::result_large_err)]
-    fn reader(&self, made: &Arc<Made>, permit: Permit<Caller>) -> Result<Serving, Status> {
+    fn reader(&self, made: &Arc<FinishedFile>, permit: Permit<Caller>) -> Result<Serving, Status> {
         let clock = self.source.clock.clone();
         let held = self.source.log.hold(made.index, clock.clone());
         let file = File::open(&made.path).map_err(|error| io_status(&error))?;

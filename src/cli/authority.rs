@@ -17,7 +17,7 @@ pub use cert::{Cert, Secret};
 pub use history::take_restored_store;
 pub use inventory::{DataCenter, Inventory, Machine, Schema};
 pub use policy::Policy;
-pub use rest::{At, Refusal};
+pub use rest::{AuthorityArgs, Refusal};
 pub use restrict::Restrict;
 pub use rotate::Rotate;
 pub use zone::{Token, Zone};
@@ -36,7 +36,7 @@ const ENROL_ATTEMPTS_MAX: u32 = 10;
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
 
 /// Runs `policy`, `cert`, `secret`, `zone`, `token`, `machine`, `dc`, `schema`, `inventory`.
-pub fn run(command: Command, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Command, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
         Command::Policy(command) => policy::run(command, at, format),
         Command::Cert(command) => cert::run(command, at, format),
@@ -51,7 +51,7 @@ pub fn run(command: Command, at: &At, format: Format) -> Result<(), CliError> {
 }
 
 /// The authority's alarms for operators, one sentence each.
-pub async fn alarms(at: &At, within: Duration) -> Result<Vec<String>, CliError> {
+pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>, CliError> {
     let answer = at.ask(&rest::Call::get("/v1/alarms"), within).await?;
     Ok(answer["alarms"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect())
 }
@@ -59,7 +59,7 @@ pub async fn alarms(at: &At, within: Duration) -> Result<Vec<String>, CliError> 
 /// Sends a machine's token and request for a certificate, and returns the answer. Repeats the call while the authority
 /// is busy, and tells people so.
 pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: Format) -> Result<Value, CliError> {
-    let (at, call) = (At::openly(url, ca), rest::Call::send(hyper::Method::POST, "/v1/enrol", body));
+    let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::send(hyper::Method::POST, "/v1/enrol", body));
     let again = |refusal: &Refusal, attempt| {
         // Programs read one object from standard error.
         if format == Format::Text {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cinnabar_daemon::mtls::FILE_BYTES_MAX;
 use cinnabar_daemon::{Env, Tls, TlsFiles, file};
 use cinnabar_kv::config::VoterConfig;
-use cinnabar_kv::replica::verify::Disbelief;
+use cinnabar_kv::replica::verify::Rejection;
 use cinnabar_kv::restore::RestoreError;
 use cinnabar_kv::snapshot::{self, Header};
 use cinnabar_kv::snapshot_files::{Fetch, client};
@@ -66,7 +66,7 @@ fn check(file: &Path, tls: Option<Arc<Tls>>) -> Result<Value, CliError> {
     let header = snapshot::verify(file, |_, _| Ok(())).map_err(failed)?;
     let Some(tls) = tls else { return Ok(report(&header, None)) };
     cinnabar_kv::restore::check_signature(&header, tls, Env::system().clock).map_err(|error| match error {
-        RestoreError::Disbelieved(Disbelief::Signature(_)) => {
+        RestoreError::Disbelieved(Rejection::Signature(_)) => {
             failed(format!("{error}; if the cluster's CA was replaced since, name the old one with --old-ca"))
         }
         error => failed(error),

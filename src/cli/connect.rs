@@ -9,7 +9,7 @@ use cinnabar_daemon::{Env, Role, Tls, TlsFiles};
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, ClientError, Target};
 use tonic::transport::Channel;
 
-use super::authority::At;
+use super::authority::AuthorityArgs;
 use super::context;
 use super::error::CliError;
 
@@ -65,9 +65,9 @@ impl Connect {
 
     /// The authority of the same system, asked with the same certificate: the one at `address`, else the one that the
     /// context or the environment names; none where nothing does.
-    pub fn authority(&self, address: Option<String>) -> Option<At> {
+    pub fn authority(&self, address: Option<String>) -> Option<AuthorityArgs> {
         let address = address.or_else(|| self.authority.clone())?;
-        Some(At::of_operator(address, self.ca.clone(), self.cert.clone(), self.key.clone()))
+        Some(AuthorityArgs::of_operator(address, self.ca.clone(), self.cert.clone(), self.key.clone()))
     }
 
     /// Longest duration of a call.

@@ -11,7 +11,7 @@ use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::authority::{At, show};
+use super::authority::{AuthorityArgs, show};
 use super::error::CliError;
 use super::report::{Format, print};
 
@@ -46,7 +46,7 @@ pub enum Context {
         #[arg(long = "use")]
         switch: bool,
         #[command(flatten)]
-        at: Box<At>,
+        at: Box<AuthorityArgs>,
     },
     /// Make another context the current one.
     Use {
@@ -146,7 +146,7 @@ fn missing(name: &str) -> CliError {
 }
 
 /// The fields of a command line that a context saves: all that a command needs, since nothing else will be added.
-fn fields(server: &[String], mut at: At) -> Result<Fields, CliError> {
+fn fields(server: &[String], mut at: AuthorityArgs) -> Result<Fields, CliError> {
     let mut fields = Fields::new();
     if !server.is_empty() {
         fields.insert("server".to_owned(), server.join(","));
@@ -252,11 +252,11 @@ mod tests {
 
     #[test]
     fn a_context_is_made_of_flags_alone_and_whole() {
-        let command = At::augment_args(Command::new("add"));
+        let command = AuthorityArgs::augment_args(Command::new("add"));
         assert!(command.get_arguments().all(|argument| argument.get_env().is_none()));
         let file = tempfile::NamedTempFile::new().unwrap();
         let at = |address: usize, files: &[usize]| {
-            let mut at = At::default();
+            let mut at = AuthorityArgs::default();
             *at.addresses()[address].1 = Some("somewhere".to_owned());
             files.iter().for_each(|n| *at.parts()[*n].1 = Some(file.path().to_owned()));
             at
@@ -265,8 +265,12 @@ mod tests {
         // In the order of `parts`: CA, certificate, key, token.
         assert_eq!(fields(&server, at(0, &[0, 1, 2])).unwrap().len(), 5);
         assert_eq!(fields(&[], at(1, &[0, 3])).unwrap().len(), 3);
-        let refused =
-            [(&[][..], at(0, &[0, 1])), (&[], at(1, &[0, 2, 3])), (&server, at(1, &[3])), (&[], At::default())];
+        let refused = [
+            (&[][..], at(0, &[0, 1])),
+            (&[], at(1, &[0, 2, 3])),
+            (&server, at(1, &[3])),
+            (&[], AuthorityArgs::default()),
+        ];
         for (server, at) in refused {
             assert!(matches!(fields(server, at), Err(CliError::Usage(_))));
         }

@@ -14,7 +14,7 @@ use clap::Subcommand;
 use serde_json::json;
 use tonic::transport::Channel;
 
-use super::authority::{At, ca, show};
+use super::authority::{AuthorityArgs, ca, show};
 use super::connect::block_on;
 use super::error::CliError;
 use super::report::{Format, print, print_error};
@@ -84,7 +84,7 @@ pub enum Command {
         #[arg(long, value_name = "DIR")]
         issuer: Option<PathBuf>,
         #[command(flatten)]
-        at: Box<At>,
+        at: Box<AuthorityArgs>,
     },
 }
 
@@ -145,7 +145,7 @@ enum Renewer {
     Authority(Channel),
 }
 
-async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &At, format: Format) -> Result<(), CliError> {
+async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let env = Env::system();
     let (renewer, own, cluster) = match issuer {
         Some(dir) => {

@@ -50,13 +50,13 @@ pub fn print_error(text: &str) {
 }
 
 /// Standard output that shows the newest state of something: written over on a terminal, else one text after the other.
-pub struct Live {
+pub struct LiveOutput {
     /// Lines on the terminal that the next text takes the place of.
     lines: usize,
     is_terminal: bool,
 }
 
-impl Live {
+impl LiveOutput {
     /// Nothing is shown yet. JSON is never written over.
     pub fn new(format: Format) -> Self {
         Self { lines: 0, is_terminal: format == Format::Text && std::io::stdout().is_terminal() }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::authority::{At, show, take_restored_store};
+use super::authority::{AuthorityArgs, show, take_restored_store};
 use super::backup::Signed;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
@@ -116,7 +116,7 @@ async fn begin(backup: &Signed, addresses: &[String], connect: &Connect) -> Resu
 /// each with the reason.
 fn await_followers(
     connect: &Connect,
-    (authority, wait): (&At, Duration),
+    (authority, wait): (&AuthorityArgs, Duration),
     voters: &[String],
     store_id: &str,
 ) -> Result<Value, CliError> {

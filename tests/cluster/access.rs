@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use cinnabar_daemon::{Role, TlsFiles};
 
 use self::page::{Page, addresses_of_the_authority, calls_in_schemas};
-use self::port::{Caller, Door, Port, Shows};
+use self::port::{Caller, Credential, Port, PortKind};
 use crate::authority::machines::Machine;
 use crate::harness::authority::{INVENTORY, Rig, Setup};
 use crate::harness::cluster::{Cluster, Credentials, NODE_MAX};
@@ -103,30 +103,30 @@ impl System {
         let port = |name, role, packages, door| Port { name, role, packages, door, trust: trust.clone() };
         let node = |name: &str| rig.cluster.node(name);
         let mut ports = vec![
-            port("listen", "voter", STORE, Door::Members(node("voter1").advertise)),
-            port("listen", "replica", STORE, Door::Members(node("relay").advertise)),
-            port("replica.listen", "edge", STORE, Door::Members(edge.store)),
-            port("signer.listen", "edge", EDGE, Door::Members(edge.signer)),
-            port("listen", "authority", AUTHORITY, Door::Members(rig.listen)),
-            port("socket", "voter", STORE, Door::Local(node("voter1").socket.clone())),
-            port("socket", "replica", STORE, Door::Local(node("relay").socket.clone())),
-            port("replica.socket", "edge", STORE, Door::Local(edge.dir.join("kv.sock"))),
-            port("local.socket", "edge", EDGE, Door::Local(edge.socket())),
+            port("listen", "voter", STORE, PortKind::Members(node("voter1").advertise)),
+            port("listen", "replica", STORE, PortKind::Members(node("relay").advertise)),
+            port("replica.listen", "edge", STORE, PortKind::Members(edge.store)),
+            port("signer.listen", "edge", EDGE, PortKind::Members(edge.signer)),
+            port("listen", "authority", AUTHORITY, PortKind::Members(rig.listen)),
+            port("socket", "voter", STORE, PortKind::Local(node("voter1").socket.clone())),
+            port("socket", "replica", STORE, PortKind::Local(node("relay").socket.clone())),
+            port("replica.socket", "edge", STORE, PortKind::Local(edge.dir.join("kv.sock"))),
+            port("local.socket", "edge", EDGE, PortKind::Local(edge.socket())),
         ];
-        let customers = port("customers.listen", "authority", &[], Door::Customers(rig.customers));
+        let customers = port("customers.listen", "authority", &[], PortKind::Customers(rig.customers));
         ports.push(Port { trust: rig.folder.join("web.pem"), ..customers });
         let scraped = SCRAPED.into_iter().zip(self.metrics);
-        ports.extend(scraped.map(|(role, address)| port("metrics_listen", role, &[], Door::Scrapers(address))));
+        ports.extend(scraped.map(|(role, address)| port("metrics_listen", role, &[], PortKind::Scrapers(address))));
         ports
     }
 
     /// One caller for each kind of credential, valid and invalid.
     fn callers(&self) -> Vec<Caller> {
         let rig = &self.edge.rig;
-        let nobody = Caller { name: "nobody".to_owned(), shows: Shows::Nothing, word: Some("nobody") };
+        let nobody = Caller { name: "nobody".to_owned(), shows: Credential::Nothing, word: Some("nobody") };
         let mut callers = vec![nobody];
         let mut certificate = |name: String, files, word| {
-            callers.push(Caller { name, shows: Shows::Certificate(files), word });
+            callers.push(Caller { name, shows: Credential::Certificate(files), word });
         };
         for role in Role::ALL.map(Role::as_str) {
             certificate(format!("the {role}"), self.certificate(role), Some(role));
@@ -142,8 +142,8 @@ impl System {
         for (word, of) in [("zone token", &["--zone", ZONE][..]), ("operator token", &["--operator"])] {
             let ((_, good), (id, revoked)) = (token(of), token(of));
             rig.operate(&[&["token", "revoke"], of, &[&id]].concat()).unwrap();
-            callers.push(Caller { name: format!("a {word}"), shows: Shows::Token(good), word: Some(word) });
-            callers.push(Caller { name: format!("a revoked {word}"), shows: Shows::Token(revoked), word: None });
+            callers.push(Caller { name: format!("a {word}"), shows: Credential::Token(good), word: Some(word) });
+            callers.push(Caller { name: format!("a revoked {word}"), shows: Credential::Token(revoked), word: None });
         }
         callers
     }

@@ -17,7 +17,7 @@ use cinnabar_daemon::pki::{CertificateAuthority, CertificateRequest, NewKey, San
 use cinnabar_daemon::{Env, Identity, Role};
 use cinnabar_edge::identity::{Sealing, TLS_PURPOSE};
 
-use self::desk::{DISK, Desk, SPARE};
+use self::desk::{DISK, SPARE, Workstation};
 use crate::harness::cluster::NODE_MAX;
 use crate::harness::deadline::{Stopwatch, eventually};
 use crate::harness::edge::{EdgeRig, READY_MAX, ZONE};
@@ -83,7 +83,7 @@ impl Drop for Visitors {
 }
 
 /// A section of the page, whether visitors come meanwhile, and the function that causes the incident.
-type Day = (&'static str, bool, fn(&mut Desk));
+type Day = (&'static str, bool, fn(&mut Workstation));
 const DAYS: [Day; 8] = [
     ("Full disk", true, full_disk),
     ("Restore", true, restore),
@@ -99,7 +99,7 @@ const DAY: &str = "DAY";
 
 #[test]
 fn the_commands_of_the_page_end_its_bad_days() {
-    let mut desk = Desk::new();
+    let mut desk = Workstation::new();
     let id = desk.rig.upload("replaced", &[REPLACED], false, POLICY);
     desk.rig.upload("kept", &[HOST], false, POLICY);
     [HOST, REPLACED].iter().for_each(|host| desk.rig.await_served(host));
@@ -120,13 +120,13 @@ fn the_commands_of_the_page_end_its_bad_days() {
 }
 
 /// Replaces the key of a certificate.
-fn replace(desk: &Desk, id: &str) {
+fn replace(desk: &Workstation, id: &str) {
     let (certificate, key) = desk.rig.certificate("replaced2", &[REPLACED], false);
     let replace = ["cert", "replace", ZONE, id, "--certificate", &certificate, "--key-file", &key];
     desk.rig.customer(&[&replace[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
 }
 
-fn await_health(desk: &Desk, voter: &str, health: &str) {
+fn await_health(desk: &Workstation, voter: &str, health: &str) {
     let cluster = &desk.rig.rig.cluster;
     eventually(NODE_MAX, &format!("{voter} {health}"), || {
         (cluster.status(voter).ok()?["health"] == health).then_some(())
@@ -134,7 +134,7 @@ fn await_health(desk: &Desk, voter: &str, health: &str) {
 }
 
 /// Checks that a newly stored certificate is served everywhere: voters, authority and edge nodes work together again.
-fn all_is_well(desk: &Desk, host: &str) {
+fn all_is_well(desk: &Workstation, host: &str) {
     let upload = || {
         let (certificate, key) = desk.rig.certificate(host, &[host], false);
         let add = ["cert", "add", ZONE, "--certificate", &certificate, "--key-file", &key, "--policy", POLICY];
@@ -148,7 +148,7 @@ fn all_is_well(desk: &Desk, host: &str) {
     }
 }
 
-fn full_disk(desk: &mut Desk) {
+fn full_disk(desk: &mut Workstation) {
     let voters = desk.rig.rig.cluster.names_of(true);
     desk.disks.iter().for_each(|disk| disk.leave(SCARCE));
     if !desk.disks.is_empty() {
@@ -165,7 +165,7 @@ fn full_disk(desk: &mut Desk) {
 }
 
 /// Old records return, but nothing that was revoked since.
-fn restore(desk: &mut Desk) {
+fn restore(desk: &mut Workstation) {
     desk.rig.upload("later", &["later.shop.example"], false, POLICY);
     desk.rig.rig.operate(&["machine", "revoke", &format!("{SPARE}-1"), "--reason", "stolen"]).unwrap();
     let told = desk.run("Restore", 0);
@@ -180,7 +180,7 @@ fn restore(desk: &mut Desk) {
 }
 
 /// Two of three voters are lost with their disks.
-fn lost_quorum(desk: &mut Desk) {
+fn lost_quorum(desk: &mut Workstation) {
     for voter in ["voter1", "voter2"] {
         desk.rig.rig.cluster.kill_9(voter);
         let files = fs::read_dir(desk.place("data").join(voter)).unwrap().map(|entry| entry.unwrap().path());
@@ -191,7 +191,7 @@ fn lost_quorum(desk: &mut Desk) {
 }
 
 /// A voter was off for longer than its certificate is valid.
-fn expired_certificate(desk: &mut Desk) {
+fn expired_certificate(desk: &mut Workstation) {
     has_certificate_of(desk, "voter3", Env::system().clock.unix_ms() - 10 * DAY_MS);
     desk.rig.rig.cluster.child("voter3").await_line("cinnabar pki renew", NODE_MAX);
     desk.run("Expired certificate", 0);
@@ -199,7 +199,7 @@ fn expired_certificate(desk: &mut Desk) {
 }
 
 /// An edge node was off for as long: it serves its visitors, and is enrolled again while it runs.
-fn expired_machine(desk: &mut Desk) {
+fn expired_machine(desk: &mut Workstation) {
     let (ca, env) = (authority_of(desk), Env::system());
     let identity = Identity { cluster: ca.cluster().clone(), role: Role::Edge, name: "fra-1".parse().unwrap() };
     let [certificate, key] = ["tls.crt", "tls.key"].map(|file| desk.place("data/fra-1").join(file));
@@ -219,20 +219,20 @@ fn expired_machine(desk: &mut Desk) {
 }
 
 /// A voter's certificate was issued by a machine whose clock was ahead.
-fn wrong_clock(desk: &mut Desk) {
+fn wrong_clock(desk: &mut Workstation) {
     has_certificate_of(desk, "voter2", Env::system().clock.unix_ms() + 2 * DAY_MS);
     (0..2).for_each(|number| drop(desk.run("Wrong clock", number)));
     follows(desk, "voter2", "clock");
 }
 
 /// The cluster's CA.
-fn authority_of(desk: &Desk) -> CertificateAuthority {
+fn authority_of(desk: &Workstation) -> CertificateAuthority {
     CertificateAuthority::load(&desk.place("ca/ca.pem"), &desk.place("ca/ca.key")).unwrap()
 }
 
 /// Restarts a voter with a certificate that was issued at this time, in milliseconds since 1970, and is valid for seven
 /// days.
-fn has_certificate_of(desk: &mut Desk, voter: &str, issued_ms: u64) {
+fn has_certificate_of(desk: &mut Workstation, voter: &str, issued_ms: u64) {
     let ca = authority_of(desk);
     let identity = Identity { cluster: ca.cluster().clone(), role: Role::Voter, name: voter.parse().unwrap() };
     let address = San::Ip(desk.rig.rig.cluster.node(voter).advertise.ip());
@@ -244,7 +244,7 @@ fn has_certificate_of(desk: &mut Desk, voter: &str, issued_ms: u64) {
 }
 
 /// Checks that a voter receives new writes.
-fn follows(desk: &Desk, voter: &str, zone: &str) {
+fn follows(desk: &Workstation, voter: &str, zone: &str) {
     let rig = &desk.rig.rig;
     let domain = format!("{zone}.example");
     eventually(READY_MAX, "a zone is added", || rig.operate(&["zone", "add", zone, "--domain", &domain]).ok());
@@ -252,7 +252,7 @@ fn follows(desk: &Desk, voter: &str, zone: &str) {
     eventually(NODE_MAX, &format!("{voter} follows again"), has);
 }
 
-fn lost_authority(desk: &mut Desk) {
+fn lost_authority(desk: &mut Workstation) {
     desk.rig.rig.kill_9();
     fs::remove_dir_all(desk.place("authority")).unwrap();
     for file in ["authority.toml", "issuer.toml", "inventory.toml", "schema.toml"] {
@@ -262,7 +262,7 @@ fn lost_authority(desk: &mut Desk) {
     all_is_well(desk, "authority.shop.example");
 }
 
-fn revoked_machine(desk: &mut Desk) {
+fn revoked_machine(desk: &mut Workstation) {
     let told = desk.run("Revoked machine", 0);
     let id = told.lines().find(|line| line.contains(&format!(" {HOST}"))).and_then(|line| line.split("shop/").nth(1));
     let id = id.and_then(|rest| rest.split(' ').next()).unwrap_or_else(|| panic!("{HOST} is not listed:\n{told}"));

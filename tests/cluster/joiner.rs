@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::harness::client::{Ask, Store};
+use crate::harness::client::{Store, StoreRequest};
 use crate::harness::cluster::{Cluster, NODE_MAX, Wiring};
 use crate::harness::deadline::eventually;
 use crate::harness::disk::Disk;
@@ -52,7 +52,7 @@ fn write_until<T>(cluster: &Cluster, leader: &str, what: &str, mut reached: impl
                 let store = store.clone();
                 writers.spawn(async move {
                     let value = Some([round, start].map(u64::to_le_bytes).concat().repeat(VALUE_BYTES / 16));
-                    store.ask(&format!("operator/{writer}"), &Ask::Write { expected: None, value }).await
+                    store.ask(&format!("operator/{writer}"), &StoreRequest::Write { expected: None, value }).await
                 });
             }
             writers.join_all().await

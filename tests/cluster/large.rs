@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::client::{Ask, Store};
+use crate::harness::client::{Store, StoreRequest};
 use crate::harness::cluster::{Cluster, NODE_MAX};
 use crate::harness::deadline::eventually;
 use crate::harness::history::Outcome;
@@ -30,7 +30,7 @@ fn a_burst_of_large_writes_is_answered_and_followed_by_the_log() {
                 let mut outcomes = Vec::new();
                 for write in 0..WRITES {
                     let value = Some(vec![u8::try_from(writer).unwrap(); VALUE_BYTES]);
-                    let ask = Ask::Write { expected: None, value };
+                    let ask = StoreRequest::Write { expected: None, value };
                     outcomes.push(store.ask(&format!("operator/{writer}/{write}"), &ask).await);
                 }
                 outcomes

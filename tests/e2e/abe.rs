@@ -10,9 +10,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A separate folder in which commands run.
-struct Place(TempDir);
+struct WorkDir(TempDir);
 
-impl Place {
+impl WorkDir {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -81,7 +81,7 @@ fn json(bytes: &[u8]) -> Value {
 
 #[test]
 fn the_readme_walk_works() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     assert_eq!(place.names(), ["machine.key", "system.key", "system.pub"]);
     assert_eq!(mode(&place.path("system.key")), 0o600);
     assert_eq!(mode(&place.path("machine.key")), 0o600);
@@ -95,7 +95,7 @@ fn the_readme_walk_works() {
 
 #[test]
 fn a_policy_that_goes_on_is_refused_with_a_caret() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let stderr = place.fails(&["encrypt", "--policy", "(region: EU) (not country: FR)", "--out", "ct"], 6);
     let lines: Vec<&str> = stderr.lines().collect();
     assert!(lines[0].starts_with("error[left-over]"), "{stderr}");
@@ -111,7 +111,7 @@ fn a_policy_that_goes_on_is_refused_with_a_caret() {
 
 #[test]
 fn a_key_that_does_not_satisfy_exits_with_four() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     place.ok(&["encrypt", "--policy", "not country: FR", "--out", "ct"], b"secret");
     let stderr = place.fails(&["decrypt", "--in", "ct", "--out", "plain"], 4);
     assert!(stderr.contains("not-permitted") && stderr.contains("do not satisfy"), "{stderr}");
@@ -124,7 +124,7 @@ fn a_key_that_does_not_satisfy_exits_with_four() {
 
 #[test]
 fn nothing_is_overwritten_without_force() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let before = fs::read(place.path("system.key")).unwrap();
     for args in [
         &["setup"][..],
@@ -151,7 +151,7 @@ fn nothing_is_overwritten_without_force() {
 
 #[test]
 fn a_setup_that_fails_leaves_the_old_pair_whole() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let pair = || ["system.key", "system.pub"].map(|name| fs::read(place.path(name)).unwrap());
     let before = pair();
     place.fails(&["setup", "--force", "--public-key", "no/such/folder/system.pub"], 1);
@@ -170,7 +170,7 @@ fn a_setup_that_fails_leaves_the_old_pair_whole() {
 
 #[test]
 fn only_regular_files_are_written_to() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     place.ok(&["encrypt", "--policy", "region: EU", "--out", "ct"], b"secret");
     std::os::unix::fs::symlink("elsewhere", place.path("link")).unwrap();
     fs::create_dir(place.path("folder")).unwrap();
@@ -183,7 +183,7 @@ fn only_regular_files_are_written_to() {
 #[test]
 fn odd_file_names_are_names_like_any_other() {
     use std::os::unix::ffi::OsStrExt;
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let run = |args: &[&std::ffi::OsStr]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cinnabar"));
         command.arg("abe").args(args).current_dir(place.0.path()).stdin(Stdio::null()).output().unwrap()
@@ -206,7 +206,7 @@ fn odd_file_names_are_names_like_any_other() {
 
 #[test]
 fn wrong_usage_exits_with_two() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     place.fails(&["keygen"], 2);
     place.fails(&["keygen", "--attr", "country"], 2);
     place.fails(&["encrypt"], 2);
@@ -230,7 +230,7 @@ fn wrong_usage_exits_with_two() {
 
 #[test]
 fn damaged_files_exit_with_one_and_name_the_place() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     fs::write(place.path("bad"), b"v1.3.8\x20\x00").unwrap();
     let stderr = place.fails(&["decrypt", "--in", "bad"], 1);
     assert!(stderr.contains("bad: malformed") && stderr.contains("byte 8"), "{stderr}");
@@ -244,7 +244,7 @@ fn damaged_files_exit_with_one_and_name_the_place() {
 
 #[test]
 fn every_command_reports_in_json() {
-    let place = Place::new();
+    let place = WorkDir::new();
     let report = json(&place.ok(&["-o", "json", "setup"], b""));
     assert_eq!((&report["public_key"], &report["secret_key"]), (&"system.pub".into(), &"system.key".into()));
     let report = json(&place.ok(&["keygen", "-o", "json", "--attr", "region=EU"], b""));
@@ -264,7 +264,7 @@ fn every_command_reports_in_json() {
 
 #[test]
 fn inspect_tells_what_a_file_holds() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let inspect = |name: &str| json(&place.ok(&["inspect", "-o", "json", name], b""));
     assert_eq!(inspect("system.pub")["kind"], "public key");
     assert_eq!(inspect("system.key")["kind"], "system secret key");
@@ -279,7 +279,7 @@ fn inspect_tells_what_a_file_holds() {
 
 #[test]
 fn audit_answers_for_ciphertexts_of_a_defective_encryptor() {
-    let place = Place::new();
+    let place = WorkDir::new();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/abe/testdata/legacy.json");
     let file = json(&fs::read(file).unwrap());
     let write = |name: &str, hexadecimal: &Value| {
@@ -297,7 +297,7 @@ fn audit_answers_for_ciphertexts_of_a_defective_encryptor() {
 
 #[test]
 fn a_larger_ciphertext_is_made_only_on_request() {
-    let place = Place::with_keys();
+    let place = WorkDir::with_keys();
     let large = vec![b'x'; 70_000];
     let refused = place.run_with(&["encrypt", "--policy", "region: EU"], &large);
     assert_eq!(refused.status.code(), Some(6));
@@ -308,7 +308,7 @@ fn a_larger_ciphertext_is_made_only_on_request() {
 
 #[test]
 fn bench_prints_the_agreed_fields() {
-    let report = json(&Place::new().ok(&["bench", "-o", "json"], b""));
+    let report = json(&WorkDir::new().ok(&["bench", "-o", "json"], b""));
     assert!(report["cpu"].is_string() && report["commit"].is_string());
     for operation in ["and1", "and10", "and50", "mixed50"] {
         for field in [

@@ -224,7 +224,7 @@ impl EdgeClient {
             }
         }
         // The request is also removed if the caller cancels it.
-        let _forget = Forget { open: &stream.open, id };
+        let _forget = PendingGuard { open: &stream.open, id };
         stream.requests.send(request.into()).await.map_err(|_| lost())?;
         match answer.await.map_err(|_| lost())?.outcome {
             Some(Outcome::Signature(signature)) => Ok(signature),
@@ -287,12 +287,12 @@ fn late() -> Refusal {
     Refusal::new(RefusalCode::Deadline, "the edge node does not answer")
 }
 
-struct Forget<'a> {
+struct PendingGuard<'a> {
     open: &'a Open,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.open.lock().remove(&self.id);
     }

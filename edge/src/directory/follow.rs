@@ -33,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Position up to which the copy was read; `read` is false before the first reading.
 #[derive(Debug, Default)]
-pub(super) struct Place {
+pub(super) struct Position {
     index: u64,
     read: bool,
     /// Keys of records that were read but not verified yet.
@@ -41,7 +41,7 @@ pub(super) struct Place {
 }
 
 /// A record as it arrived.
-enum Taken {
+enum ReceivedRecord {
     /// Verified.
     Read(Box<Checked<Option<AnyContent>>>),
     /// Not verified yet: the version that it claims.
@@ -52,18 +52,18 @@ enum Taken {
     Deleted,
 }
 
-impl From<Result<Checked<Option<AnyContent>>, Unusable>> for Taken {
+impl From<Result<Checked<Option<AnyContent>>, Unusable>> for ReceivedRecord {
     fn from(read: Result<Checked<Option<AnyContent>>, Unusable>) -> Self {
         read.map_or_else(Self::Bad, |found| Self::Read(found.into()))
     }
 }
 
 /// A key with its record.
-type Verified = (RecordKey, KeyHash, Taken);
+type Verified = (RecordKey, KeyHash, ReceivedRecord);
 
 /// The generation of a record, and its state.
 fn system_state((_, _, taken): &Verified) -> Option<(Generation, SystemState)> {
-    let Taken::Read(found) = taken else { return None };
+    let ReceivedRecord::Read(found) = taken else { return None };
     let Some(AnyContent::System(system)) = &***found else { return None };
     Some((system.generation, system.state))
 }
@@ -224,7 +224,7 @@ impl Directory {
         let changes = entry.changes.iter().filter_map(|change| Some((parse(&change.key)?, change)));
         let verified = changes.map(|(key, change)| {
             let taken = match &change.value {
-                None => Taken::Deleted,
+                None => ReceivedRecord::Deleted,
                 Some(record) => self.verified(&change.key, record, entry.index, history).into(),
             };
             (key, key_hash(&change.key), taken)
@@ -292,7 +292,7 @@ impl Directory {
     }
 
     /// Reads every record at one index; false when the copy cannot be read now.
-    fn read_again(&self, place: &mut Place, current: &Arc<State>) -> bool {
+    fn read_again(&self, place: &mut Position, current: &Arc<State>) -> bool {
         let mut found: Vec<Verified> = Vec::new();
         let (mut unverified, mut throttles) = (Vec::new(), Throttles::default());
         self.learn_stored(current);
@@ -302,13 +302,16 @@ impl Directory {
         let reader = Reader::new(self.shared.local.clone(), self.shared.clock.clone());
         let scanned = reader.scan(b"", |key, record| {
             if let Some(parsed) = parse(key) {
-                let taken: Taken = if is_small(parsed.kind()) {
+                let taken: ReceivedRecord = if is_small(parsed.kind()) {
                     self.verified(key, &record.value, record.mod_index, history).into()
                 } else {
                     unverified.push(key.clone());
                     let claimed = verifier.claimed_version(&record.value);
                     let fingerprint = Fingerprint::of(&record.value);
-                    claimed.map_or_else(|why| Taken::Bad(why.into()), |version| Taken::Claimed(version, fingerprint))
+                    claimed.map_or_else(
+                        |why| ReceivedRecord::Bad(why.into()),
+                        |version| ReceivedRecord::Claimed(version, fingerprint),
+                    )
                 };
                 found.push((parsed, key_hash(key), taken));
             } else if Throttles::has_key(key) {
@@ -345,7 +348,7 @@ impl Directory {
             inner.throttles = throttles;
         });
         self.shared.changed.send_modify(|count| *count += 1);
-        *place = Place { index, read: true, unverified };
+        *place = Position { index, read: true, unverified };
         true
     }
 
@@ -420,9 +423,9 @@ impl Inner {
         for change in changes {
             let Some((generation, SystemState::Active)) = system_state(change) else { continue };
             if generation.get() < newest {
-                change.2 = Taken::Bad(Unusable::Lower("a newer generation was active"));
+                change.2 = ReceivedRecord::Bad(Unusable::Lower("a newer generation was active"));
             } else if !active.is_empty() {
-                change.2 = Taken::Bad(Unusable::Lower("another generation is active"));
+                change.2 = ReceivedRecord::Bad(Unusable::Lower("another generation is active"));
             }
         }
     }
@@ -440,15 +443,23 @@ impl Inner {
     }
 
     /// Compares a record with the known version of its key, and accepts or refuses it.
-    fn take(&mut self, world: &mut World, key: &RecordKey, hash: KeyHash, taken: Taken, gapless: bool, index: u64) {
+    fn take(
+        &mut self,
+        world: &mut World,
+        key: &RecordKey,
+        hash: KeyHash,
+        taken: ReceivedRecord,
+        gapless: bool,
+        index: u64,
+    ) {
         let known = self.standings.get(&hash);
         let refused = self.standings.refused(&hash).is_some();
         let (version, outcome) = match taken {
-            Taken::Deleted if known.version == 0 => return,
-            Taken::Deleted => (0, Err(Unusable::Deleted)),
-            Taken::Bad(why) => (0, Err(why)),
-            Taken::Claimed(version, fingerprint) => (0, known.claimed(version, fingerprint, refused)),
-            Taken::Read(found) => {
+            ReceivedRecord::Deleted if known.version == 0 => return,
+            ReceivedRecord::Deleted => (0, Err(Unusable::Deleted)),
+            ReceivedRecord::Bad(why) => (0, Err(why)),
+            ReceivedRecord::Claimed(version, fingerprint) => (0, known.claimed(version, fingerprint, refused)),
+            ReceivedRecord::Read(found) => {
                 let (version, fingerprint) = (found.version(), found.fingerprint());
                 let is_back = known.is_newest(version, fingerprint);
                 let returned = is_back && (gapless || refused || known.returned);

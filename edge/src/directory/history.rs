@@ -7,7 +7,7 @@
 //!
 //! Machines switch to the restored store one after the other, and one machine may have to sign for a certificate that
 //! another has sent to the client. So names keep their old certificates until every machine has the restored ones
-//! ([`Before`]).
+//! ([`PreviousCopy`]).
 //!
 //! Invariant: without such a record, this machine accepts no older versions. Records that were signed before the
 //! restore and are not in the restored state stay refused ([`check`]): the store may have lost them, but nobody may
@@ -30,12 +30,12 @@ use super::{CertRef, Directory, Inner, Unusable};
 use crate::limits::RESTORE_OVERLAP;
 
 /// A new restore, with the head that the authority signed for its state.
-pub(super) struct Begun {
+pub(super) struct NewRestore {
     pub history: KeptHistory,
     head: KeptHead,
 }
 
-impl Begun {
+impl NewRestore {
     /// Remaining time for which names keep their old certificates. It ends on all machines at the same time, whenever
     /// they switched to the restored store.
     pub(super) fn overlap(&self, now_ms: u64) -> Duration {
@@ -46,7 +46,7 @@ impl Begun {
 
 /// Data of the previous copy. It also contains the copy before that one, as long as signatures are made for its
 /// certificates.
-pub(super) struct Before {
+pub(super) struct PreviousCopy {
     known: Inner,
     /// Time until which its certificates serve names that the restored store has, too.
     serves_until: Instant,
@@ -71,7 +71,7 @@ pub(super) fn is_told(entry: &Changes) -> bool {
 
 impl Directory {
     /// The restore that a copy comes from, if it is newer than all known ones.
-    pub(super) fn begun(&self, copy: &State) -> Option<Begun> {
+    pub(super) fn begun(&self, copy: &State) -> Option<NewRestore> {
         let key = RecordKey::History.to_bytes();
         let record = copy.get(&key).ok()?.record?;
         let found = match self.shared.verifier.load().read_at::<History>(record.mod_index, &key, &record.value) {
@@ -89,7 +89,7 @@ impl Directory {
         }
         let (number, index, time_ms) = (found.number, found.index, found.time_ms());
         let head = KeptHead { index, time_ms, chain_head: found.chain_head };
-        Some(Begun { history: KeptHistory { number, index, time_ms }, head })
+        Some(NewRestore { history: KeptHistory { number, index, time_ms }, head })
     }
 
     /// The certificates that served a name before a restore, while they are still used. None if the name was changed
@@ -138,16 +138,16 @@ impl Inner {
         // Keeps one more copy and no older one: handshakes can outlast two restores that follow each other closely.
         let older = self.before.take().filter(|older| now < older.signs_until).map(|older| {
             let known = Self { before: None, ..older.known.clone() };
-            Arc::new(Before { known, ..*older })
+            Arc::new(PreviousCopy { known, ..*older })
         });
         let known = Self { before: older, ..self.clone() };
-        self.before = Some(Arc::new(Before { known, serves_until, signs_until }));
+        self.before = Some(Arc::new(PreviousCopy { known, serves_until, signs_until }));
     }
 
     /// Removes the data from before the restore. `index` is the current index of the copy. A machine whose copy was
     /// covered continues to serve; another one waits for the next head.
-    pub(super) fn begin(&mut self, begun: &Begun, index: u64) {
-        let Begun { history, head } = *begun;
+    pub(super) fn begin(&mut self, begun: &NewRestore, index: u64) {
+        let NewRestore { history, head } = *begun;
         tracing::warn!(number = history.number, index = history.index, "the store was restored: its records count now");
         let covered = self.kept.covered;
         self.standings = Standings::default();

@@ -63,9 +63,9 @@ pub(super) struct Kept {
 }
 
 /// [`Kept`] in the first format.
-type First = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>);
+type KeptV1 = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>);
 /// [`Kept`] in the second format.
-type Second = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>, Option<KeptHistory>);
+type KeptV2 = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>, Option<KeptHistory>);
 
 impl Kept {
     fn encode(&self) -> Vec<u8> {
@@ -82,11 +82,11 @@ impl Kept {
         const WHAT: &str = "directory file";
         let (head, covered, generation, refused, history) = match bytes.first() {
             Some(&FIRST_FORMAT) => {
-                let first = codec::decode::<First, FILE_BYTES_MAX>(WHAT, FIRST_FORMAT, bytes)?;
+                let first = codec::decode::<KeptV1, FILE_BYTES_MAX>(WHAT, FIRST_FORMAT, bytes)?;
                 let (head, covered, generation, refused) = first;
                 (head, covered, generation, refused, None)
             }
-            Some(&SECOND_FORMAT) => codec::decode::<Second, FILE_BYTES_MAX>(WHAT, SECOND_FORMAT, bytes)?,
+            Some(&SECOND_FORMAT) => codec::decode::<KeptV2, FILE_BYTES_MAX>(WHAT, SECOND_FORMAT, bytes)?,
             _ => return codec::decode::<Self, FILE_BYTES_MAX>(WHAT, FORMAT, bytes),
         };
         let refused =

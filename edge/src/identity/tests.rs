@@ -91,7 +91,7 @@ fn a_wildcard_key_is_refused_as_it_comes() {
 }
 
 /// An authority, a folder for a machine, and a token for it.
-pub(super) struct Desk {
+pub(super) struct EnrolmentRig {
     pub(super) folder: tempfile::TempDir,
     ca: CertificateAuthority,
     conf: EdgeConfig,
@@ -102,7 +102,7 @@ fn validity(days: u32) -> Validity {
     Validity::days(days, SystemClock.unix_ms())
 }
 
-impl Desk {
+impl EnrolmentRig {
     pub(super) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let ca = CertificateAuthority::create(&"acme".parse().unwrap(), validity(10), &SystemRng).unwrap();
@@ -178,7 +178,7 @@ impl Desk {
 
 #[test]
 fn a_machine_enrols_once_and_pins_what_its_token_says() {
-    let desk = Desk::new();
+    let desk = EnrolmentRig::new();
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     let pins = desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
@@ -206,7 +206,7 @@ fn a_machine_enrols_once_and_pins_what_its_token_says() {
 
 #[test]
 fn a_new_ca_is_pinned_next_to_the_old_one_until_that_ends() {
-    let desk = Desk::new();
+    let desk = EnrolmentRig::new();
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
@@ -222,7 +222,7 @@ fn a_new_ca_is_pinned_next_to_the_old_one_until_that_ends() {
 
 #[test]
 fn a_machine_enrols_again_and_its_running_process_takes_the_new_key() {
-    let desk = Desk::new();
+    let desk = EnrolmentRig::new();
     let enrol = |again| {
         let enrolment = Enrolment::begin(&desk.token, &desk.conf, again).unwrap();
         let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
@@ -249,7 +249,7 @@ fn a_machine_enrols_again_and_its_running_process_takes_the_new_key() {
 
 #[test]
 fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_beside_the_old() {
-    let (desk, other) = (Desk::new(), Desk::new());
+    let (desk, other) = (EnrolmentRig::new(), EnrolmentRig::new());
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     let mut pins = desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
@@ -285,8 +285,8 @@ fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_beside_the_old()
 
 #[test]
 fn an_answer_that_is_not_of_the_pinned_ca_for_this_machine_and_key_leaves_nothing() {
-    let desk = Desk::new();
-    let other = Desk::new();
+    let desk = EnrolmentRig::new();
+    let other = EnrolmentRig::new();
     let begin = || Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let refused = |certificate: &str, ca: &str, enrolment| {
         let error = desk.finish(certificate, ca, enrolment).unwrap_err();
@@ -317,7 +317,7 @@ fn an_answer_that_is_not_of_the_pinned_ca_for_this_machine_and_key_leaves_nothin
 
 #[tokio::test]
 async fn signing_begins_once_the_keys_of_an_earlier_process_are_read() {
-    let (desk, mut world) = (Desk::new(), World::new(Mode::Production));
+    let (desk, mut world) = (EnrolmentRig::new(), World::new(Mode::Production));
     world.store.cover();
     let directory = world.store.directory(None);
     let (identity, _key, _authority) = desk.long_asleep(&world, &directory, desk.sealing("sealing.key"));
@@ -346,7 +346,7 @@ async fn signing_begins_once_the_keys_of_an_earlier_process_are_read() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_in_clear_wait_for_the_systems_record_and_never_for_the_authority() {
-    let (desk, mut world) = (Desk::new(), World::new(Mode::Demo));
+    let (desk, mut world) = (EnrolmentRig::new(), World::new(Mode::Demo));
     let directory = world.store.directory(None);
     let (identity, _key, _authority) = desk.long_asleep(&world, &directory, Sealing::Plain);
     identity.file.store(directory.cluster(), &issued(&world)).unwrap();

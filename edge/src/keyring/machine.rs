@@ -33,13 +33,13 @@ pub enum KeyRefused {
 
 /// The keys of one generation.
 #[derive(Clone)]
-struct Held {
+struct GenerationKeys {
     newest: Arc<AttributeKey>,
     /// The previous key, until the record confirms the newest one.
     before: Option<Arc<AttributeKey>>,
 }
 
-type Keys = BTreeMap<Generation, Held>;
+type Keys = BTreeMap<Generation, GenerationKeys>;
 
 /// This machine's attribute keys. Clones share them.
 #[derive(Clone, derive_more::Debug)]
@@ -71,7 +71,7 @@ impl MachineKeys {
         self.change(|keys| {
             for (generation, newest) in &issued {
                 let before = keys.remove(generation).map(|held| held.before.unwrap_or(held.newest));
-                keys.insert(*generation, Held { newest: newest.clone(), before });
+                keys.insert(*generation, GenerationKeys { newest: newest.clone(), before });
             }
             while keys.len() > LIVE_GENERATIONS_MAX {
                 let is_new = |generation: &Generation| issued.iter().any(|(new, _)| new == generation);
@@ -92,7 +92,7 @@ impl MachineKeys {
 
     /// Drops the earlier keys of those generations whose newest key may be used.
     pub fn forget_earlier(&self, me: &MachineView) {
-        let is_over = |generation: &Generation, held: &Held| {
+        let is_over = |generation: &Generation, held: &GenerationKeys| {
             held.before.is_some() && check(&held.newest, *generation, me).is_ok()
         };
         if self.keys.load().iter().any(|(generation, held)| is_over(generation, held)) {

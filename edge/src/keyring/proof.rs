@@ -18,21 +18,21 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Keyring, NotHere, Opening, PolicyKey, policy_key};
+use super::{KeyUnavailable, Keyring, Opening, PolicyKey, policy_key};
 use crate::directory::PolicyView;
 use crate::limits::{REOPENED_AT_ONCE, REOPENED_IN_A_ROW};
 
 /// Progress of the proof.
 #[derive(Default)]
 pub(super) struct Proof {
-    shown: Mutex<Shown>,
+    shown: Mutex<OpenedPolicies>,
     proven: AtomicU32,
     waiting: AtomicUsize,
 }
 
 /// Policy keys that were opened through a generation.
 #[derive(Default)]
-struct Shown {
+struct OpenedPolicies {
     generation: u32,
     policies: HashSet<PolicyKey>,
 }
@@ -42,7 +42,7 @@ impl Proof {
     pub(super) fn note(&self, policy: PolicyKey, generation: Generation) {
         let mut shown = self.shown.lock();
         if generation.get() > shown.generation {
-            *shown = Shown { generation: generation.get(), policies: HashSet::new() };
+            *shown = OpenedPolicies { generation: generation.get(), policies: HashSet::new() };
         }
         if generation.get() == shown.generation {
             shown.policies.insert(policy);
@@ -53,7 +53,7 @@ impl Proof {
     fn left(&self, generation: Generation, mut policies: Vec<Arc<PolicyView>>) -> Vec<Arc<PolicyView>> {
         let mut shown = self.shown.lock();
         if shown.generation != generation.get() {
-            *shown = Shown { generation: generation.get(), policies: HashSet::new() };
+            *shown = OpenedPolicies { generation: generation.get(), policies: HashSet::new() };
         }
         let wanted: HashSet<PolicyKey> = policies.iter().map(|policy| policy_key(policy)).collect();
         shown.policies.retain(|policy| wanted.contains(policy));
@@ -129,7 +129,8 @@ impl Keyring {
                     self.shared.directory.ciphertext(&policy.reference(), opening.generation).is_ok()
                 };
                 let mut older = self.openings(policy).filter(|opening| opening.generation != generation);
-                matches!(error, NotHere::NoCiphertext | NotHere::Rejected(_)) && !older.any(has_ciphertext)
+                matches!(error, KeyUnavailable::NoCiphertext | KeyUnavailable::Rejected(_))
+                    && !older.any(has_ciphertext)
             }
         }
     }

@@ -67,8 +67,8 @@ async fn a_policy_that_is_not_satisfied_costs_nothing_and_opens_nothing() {
     let directory = world.store.directory(None);
     let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
     let cert = view(&directory, &cert);
-    assert_eq!(keyring.key(&cert).await.unwrap_err(), NotHere::NotSatisfied);
-    assert_eq!(keyring.could_open(&cert.cert.policy), Err(NotHere::NotSatisfied));
+    assert_eq!(keyring.key(&cert).await.unwrap_err(), KeyUnavailable::NotSatisfied);
+    assert_eq!(keyring.could_open(&cert.cert.policy), Err(KeyUnavailable::NotSatisfied));
     keyring.open_all().await;
     assert_eq!((keyring.decryptions(), keyring.open_policies()), (0, 0));
 }
@@ -89,7 +89,7 @@ async fn what_arrives_is_opened_before_anybody_asks_and_leaves_when_this_machine
     assert_eq!(keyring.decryptions(), 2);
     world.revoke("fra-1");
     directory.catch_up();
-    assert_eq!(keyring.key(&cert).await.unwrap_err(), NotHere::NoKey, "also what was open");
+    assert_eq!(keyring.key(&cert).await.unwrap_err(), KeyUnavailable::NoKey, "also what was open");
     keyring.open_all().await;
     assert_eq!(keyring.open_policies(), 0);
 }
@@ -156,7 +156,7 @@ async fn another_key_than_the_certificate_shows_is_never_used() {
     let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
     for cert in [cert, moved] {
         let refused = keyring.key(&view(&directory, &cert)).await.unwrap_err();
-        assert!(matches!(refused, NotHere::Rejected(_)), "{refused}");
+        assert!(matches!(refused, KeyUnavailable::Rejected(_)), "{refused}");
     }
 }
 
@@ -174,7 +174,7 @@ async fn a_key_that_is_not_what_was_issued_is_not_used() {
     assert_eq!(stolen.usable(generation(1), &me).unwrap_err(), KeyRefused::Differs);
     assert_eq!(stolen.usable(generation(2), &me).unwrap_err(), KeyRefused::Missing);
     let keyring = Keyring::new(directory.clone(), stolen);
-    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), NotHere::NoKey);
+    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
     assert_eq!((keyring.decryptions(), keyring.generation()), (0, 0));
     // Later the record says US, and the key is used.
     world.machine("fra-1", "fra", "US");
@@ -182,7 +182,7 @@ async fn a_key_that_is_not_what_was_issued_is_not_used() {
     keyring.key(&view(&directory, &cert)).await.unwrap();
     world.store.end::<Machine>(cinnabar_authority_api::RecordKey::Machine("fra-1".parse().unwrap()));
     directory.catch_up();
-    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), NotHere::NoKey);
+    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
 }
 
 #[test]

@@ -80,14 +80,14 @@ impl Drop for Pending<'_> {
 }
 
 /// Releases the trial slot of the breaker if the request is cancelled.
-struct Entered<'a> {
+struct TrialGuard<'a> {
     target: &'a Target,
     looked: bool,
     now: Instant,
     settled: bool,
 }
 
-impl Drop for Entered<'_> {
+impl Drop for TrialGuard<'_> {
     fn drop(&mut self) {
         if !self.settled {
             self.target.breaker.lock().abandoned(self.looked, self.now);
@@ -97,7 +97,7 @@ impl Drop for Entered<'_> {
 
 /// Time limit of an attempt.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct AttemptLimit {
     /// The time limit.
     pub timeout: Duration,
     /// Does silence for this time mean that the peer has failed? Not if a visitor left very little time.
@@ -179,13 +179,13 @@ impl Target {
     pub async fn attempt(
         &self,
         request: SignRequest,
-        patience: Patience,
+        patience: AttemptLimit,
         clock: &dyn cinnabar_daemon::Clock,
     ) -> Attempted {
         let start = clock.now();
         *self.asked.lock() = Some(start);
         let looked = self.breaker.lock().enter(start);
-        let mut entered = Entered { target: self, looked, now: start, settled: false };
+        let mut entered = TrialGuard { target: self, looked, now: start, settled: false };
         let connection = self.connection();
         let _pending = Pending::new(&connection.pending);
         let answered = connection.answered.load(Ordering::Relaxed);

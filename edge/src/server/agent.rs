@@ -23,9 +23,9 @@ use crate::distance::Distances;
 use crate::keyring::Keyring;
 use crate::router::Router;
 
-/// Parts of an [`AgentService`].
+/// Parameters of an [`AgentService`].
 #[allow(missing_docs, reason = "the names are the types'")]
-pub struct AgentParts {
+pub struct AgentParams {
     pub directory: Directory,
     pub keyring: Keyring,
     pub router: Arc<Router>,
@@ -44,13 +44,13 @@ pub struct AgentParts {
 
 /// Serves certificates, secrets and status to the services of this machine.
 pub struct AgentService {
-    parts: AgentParts,
+    params: AgentParams,
 }
 
 impl AgentService {
     /// The service with its limits.
-    pub fn server(parts: AgentParts) -> AgentServer<Self> {
-        AgentServer::new(Self { parts })
+    pub fn server(params: AgentParams) -> AgentServer<Self> {
+        AgentServer::new(Self { params })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -59,8 +59,8 @@ impl AgentService {
     /// would not use come last.
     fn holders(&self, cert: &CertView) -> Vec<proto::ExplainedHolder> {
         let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
-        let holders = self.parts.directory.holders(cert);
-        let order = self.parts.router.order(&holders);
+        let holders = self.params.directory.holders(cert);
+        let order = self.params.router.order(&holders);
         let shown = holders.data_centers.iter().map(|(center, machines)| {
             let rank = order.iter().position(|ranked| ranked.data_center == *center);
             let asked = rank.map(|rank| &order[rank]);
@@ -78,7 +78,7 @@ impl AgentService {
     }
 
     fn explained(&self, cert: &CertRef) -> proto::ExplainedCertificate {
-        let could = self.parts.keyring.could_open(&cert.cert.policy);
+        let could = self.params.keyring.could_open(&cert.cert.policy);
         proto::ExplainedCertificate {
             zone: cert.cert.zone.to_string(),
             id: cert.cert.id.to_string(),
@@ -123,7 +123,7 @@ impl Agent for AgentService {
         request: Request<proto::CertificatesRequest>,
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
-        let certificates = match self.parts.directory.serving(&hostname) {
+        let certificates = match self.params.directory.serving(&hostname) {
             Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
             Err(error) => {
                 let refusal = Refusal::from(error.clone());
@@ -138,12 +138,12 @@ impl Agent for AgentService {
     }
 
     async fn secret(&self, request: Request<proto::SecretRequest>) -> Result<Response<proto::SecretResponse>, Status> {
-        check_user(&request, &self.parts.secret_uids)?;
+        check_user(&request, &self.params.secret_uids)?;
         let proto::SecretRequest { zone, name } = request.into_inner();
         let zone: ZoneId = zone.parse().map_err(|error| Status::invalid_argument(format!("zone: {error}")))?;
         let name: SecretName = name.parse().map_err(|error| Status::invalid_argument(format!("name: {error}")))?;
         let secret =
-            self.parts.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Refusal::from(error)))?;
+            self.params.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Refusal::from(error)))?;
         Ok(Response::new(proto::SecretResponse { secret: secret.expose().to_vec().into() }))
     }
 
@@ -152,59 +152,59 @@ impl Agent for AgentService {
         request: Request<proto::ExplainRequest>,
     ) -> Result<Response<proto::ExplainResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
-        let (certificates, problem) = match self.parts.directory.serving(&hostname) {
+        let (certificates, problem) = match self.params.directory.serving(&hostname) {
             Ok(found) => (found.iter().map(|(_, view)| self.explained(view)).collect(), String::new()),
             Err(error) => (Vec::new(), error.to_string()),
         };
-        let trust = self.parts.directory.trust();
+        let trust = self.params.directory.trust();
         Ok(Response::new(proto::ExplainResponse {
             certificates,
             problem,
             head_age_ms: trust.head_age_ms,
             checkpoint_age_ms: trust.checkpoint_age_ms,
-            applied_index: self.parts.directory.local().applied_index(),
+            applied_index: self.params.directory.local().applied_index(),
         }))
     }
 
     async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
-        let trust = self.parts.directory.trust();
-        let mut alarms = self.parts.directory.alarms(&self.parts.staleness);
-        let generation = self.parts.keyring.generation();
-        if self.parts.insecure {
+        let trust = self.params.directory.trust();
+        let mut alarms = self.params.directory.alarms(&self.params.staleness);
+        let generation = self.params.keyring.generation();
+        if self.params.insecure {
             alarms.push("this machine's attribute keys lie in a plain file".to_owned());
         }
         if generation == 0 {
             alarms.push("this machine has no attribute key: it signs nothing itself".to_owned());
         }
-        let unproven = self.parts.keyring.unproven();
+        let unproven = self.params.keyring.unproven();
         if unproven > 0 {
             alarms.push(format!("{unproven} policy keys open through an older generation only"));
         }
-        let refused = self.parts.directory.refused();
+        let refused = self.params.directory.refused();
         if refused > 0 {
             alarms.push(format!("{refused} records are refused: their names are not served"));
         }
-        let counts = self.parts.sign.counts();
-        let fed_by = self.parts.replica.path().last().cloned();
+        let counts = self.params.sign.counts();
+        let fed_by = self.params.replica.path().last().cloned();
         Ok(Response::new(proto::StatusResponse {
-            machine: self.parts.directory.me().to_string(),
-            data_center: self.parts.directory.data_center().map(|center| center.to_string()).unwrap_or_default(),
-            country: self.parts.directory.country().unwrap_or_default(),
+            machine: self.params.directory.me().to_string(),
+            data_center: self.params.directory.data_center().map(|center| center.to_string()).unwrap_or_default(),
+            country: self.params.directory.country().unwrap_or_default(),
             health: trust.word().to_owned(),
             alarms,
-            applied_index: self.parts.directory.local().applied_index(),
+            applied_index: self.params.directory.local().applied_index(),
             behind_ms: trust.checkpoint_age_ms,
             head_age_ms: trust.head_age_ms,
             generation,
-            version: self.parts.version.clone(),
+            version: self.params.version.clone(),
             fed_by: fed_by.unwrap_or_default(),
             demo: trust.demo,
-            insecure_machine_key: self.parts.insecure,
+            insecure_machine_key: self.params.insecure,
             signed_here: counts.here,
             signed_elsewhere: counts.elsewhere,
             signed_for_others: counts.for_others,
             records_refused: u64::try_from(refused).unwrap_or(u64::MAX),
-            proven_generation: self.parts.keyring.proven_generation(),
+            proven_generation: self.params.keyring.proven_generation(),
         }))
     }
 
@@ -212,13 +212,13 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::SetDistanceRequest>,
     ) -> Result<Response<proto::SetDistanceResponse>, Status> {
-        check_user(&request, &self.parts.secret_uids)?;
-        if !self.parts.directory.trust().demo {
+        check_user(&request, &self.params.secret_uids)?;
+        if !self.params.directory.trust().demo {
             return Err(Status::failed_precondition("distances are simulated in a demonstration only"));
         }
         let proto::SetDistanceRequest { data_center, round_trip_us } = request.into_inner();
         let center = data_center.parse().map_err(|error| Status::invalid_argument(format!("data_center: {error}")))?;
-        let distances = self.parts.distances.as_ref();
+        let distances = self.params.distances.as_ref();
         let distances = distances.ok_or_else(|| Status::failed_precondition("this node has no distances to set"))?;
         distances.set(center, round_trip_us).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(proto::SetDistanceResponse {}))

@@ -42,7 +42,7 @@ use crate::limits::{
     REMOTE_OPEN_MAX, REMOTE_OPEN_PER_ZONE_MAX, REQUESTS_OPEN_MAX, STREAMS_MAX,
 };
 use crate::router::Router;
-use crate::signer::metrics::{SIGNED, Where};
+use crate::signer::metrics::{SIGNED, SignPath};
 use crate::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
 
 /// Access of the service to the records.
@@ -92,9 +92,9 @@ pub trait Keys: Send + Sync + 'static {
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>>;
 }
 
-/// Parts of a [`SignService`].
+/// Parameters of a [`SignService`].
 #[allow(missing_docs, reason = "the names are the types'")]
-pub struct SignParts {
+pub struct SignParams {
     pub me: MachineId,
     pub data_center: DataCenterId,
     pub records: Arc<dyn Records>,
@@ -122,10 +122,10 @@ pub struct SignCounts {
 
 /// Serves requests for signatures.
 #[derive(derive_more::Debug)]
-#[debug("SignService {{ me: {:?}, .. }}", self.parts.me)]
+#[debug("SignService {{ me: {:?}, .. }}", self.params.me)]
 pub struct SignService {
     itself: Weak<Self>,
-    parts: SignParts,
+    params: SignParams,
     open_local: Arc<Semaphore>,
     open_peers: Admission<MachineId>,
     /// Requests of this machine's services that wait for other machines.
@@ -177,10 +177,10 @@ fn refuse<T>(code: RefusalCode, message: impl Into<String>) -> Result<T, Refusal
 
 impl SignService {
     /// Creates the service from its parts.
-    pub fn new(parts: SignParts) -> Arc<Self> {
+    pub fn new(params: SignParams) -> Arc<Self> {
         Arc::new_cyclic(|itself| Self {
             itself: itself.clone(),
-            parts,
+            params,
             open_local: Arc::new(Semaphore::new(REQUESTS_OPEN_MAX)),
             open_peers: Admission::new(REQUESTS_OPEN_MAX, PEER_REQUESTS_OPEN_MAX),
             open_remote: Admission::new(REMOTE_OPEN_MAX, REMOTE_OPEN_PER_ZONE_MAX),
@@ -212,7 +212,7 @@ impl SignService {
                 _ => refuse(RefusalCode::NotPermitted, "only edge nodes may ask for signatures"),
             };
         }
-        check_user(request, &self.parts.uids).map(Caller::Local)
+        check_user(request, &self.params.uids).map(Caller::Local)
     }
 
     /// A permit for another request, if this caller may have one more open. Refusals are counted here. `_of_stream` is
@@ -226,15 +226,15 @@ impl SignService {
         let (place, permit) = match caller {
             Caller::Local(_) => {
                 let permit = self.open_local.clone().try_acquire_owned().ok();
-                (Where::Local, permit.map(|_permit| RequestPermit::Local { _permit, _of_stream }))
+                (SignPath::Local, permit.map(|_permit| RequestPermit::Local { _permit, _of_stream }))
             }
             Caller::Peer(peer) => {
                 let permit = self.admit_peer(peer).ok();
-                (Where::Peer, permit.map(|permit| RequestPermit::Peer { permit, _of_stream }))
+                (SignPath::Peer, permit.map(|permit| RequestPermit::Peer { permit, _of_stream }))
             }
         };
         permit.ok_or_else(|| {
-            self.parts.metrics.answered(place, Scheme::from_code(scheme), Some(RefusalCode::Overloaded), 0.0);
+            self.params.metrics.answered(place, Scheme::from_code(scheme), Some(RefusalCode::Overloaded), 0.0);
             Refusal::new(RefusalCode::Overloaded, "too many requests are open")
         })
     }
@@ -260,13 +260,13 @@ impl SignService {
         permit: &mut RequestPermit,
     ) -> Result<Signature, Refusal> {
         let scheme = Scheme::from_code(message.scheme);
-        let mut place = if matches!(caller, Caller::Local(_)) { Where::Local } else { Where::Peer };
+        let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
         let answer = match caller {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
         };
-        let took = self.parts.clock.now().saturating_duration_since(arrived);
-        self.parts.metrics.answered(
+        let took = self.params.clock.now().saturating_duration_since(arrived);
+        self.params.metrics.answered(
             place,
             scheme,
             answer.as_ref().err().map(|refusal| refusal.code),
@@ -274,9 +274,9 @@ impl SignService {
         );
         let mut signature = answer?;
         let count = match place {
-            Where::Local => &self.here,
-            Where::Remote => &self.elsewhere,
-            Where::Peer => &self.for_others,
+            SignPath::Local => &self.here,
+            SignPath::Remote => &self.elsewhere,
+            SignPath::Peer => &self.for_others,
         };
         count.fetch_add(1, Ordering::Relaxed);
         signature.elapsed_us = micros(took);
@@ -287,26 +287,26 @@ impl SignService {
         &self,
         message: proto::SignRequest,
         arrived: Instant,
-        place: &mut Where,
+        place: &mut SignPath,
         permit: &mut RequestPermit,
     ) -> Result<Signature, Refusal> {
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
-        self.parts.records.may_sign_local()?;
-        let cert = self.parts.records.cert_shown(&zone, &id, &request.spki_sha256)?;
+        self.params.records.may_sign_local()?;
+        let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
         self.check_throttle(&zone)?;
-        match self.parts.keys.key(&cert).await {
+        match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
             Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
-                *place = Where::Remote;
-                let holders = self.parts.records.holders(&cert);
+                *place = SignPath::Remote;
+                let holders = self.params.records.holders(&cert);
                 let deadline = arrived + request.budget;
                 // From here on, its permit in the stream is free for local keys.
                 *permit = RequestPermit::Remote(self.open_remote.admit(zone));
                 tokio::select! {
                     biased;
-                    answer = self.parts.router.sign(&request, &holders, deadline) => answer,
+                    answer = self.params.router.sign(&request, &holders, deadline) => answer,
                     () = permit.revoked() => refuse(RefusalCode::Overloaded, "too many requests wait for other machines"),
                 }
             }
@@ -325,7 +325,7 @@ impl SignService {
         let (scheme, trace) = (message.scheme, message.traceparent.get(3..35).unwrap_or_default().to_owned());
         let answer = self.sign_checked(peer, message, arrived).await;
         // A refused peer can repeat its request at any rate: its log lines must not crowd out others.
-        if answer.is_err() && !self.parts.rates.may_log_refusal(peer) {
+        if answer.is_err() && !self.params.rates.may_log_refusal(peer) {
             return answer;
         }
         let result = answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
@@ -342,22 +342,22 @@ impl SignService {
         arrived: Instant,
     ) -> Result<Signature, Refusal> {
         let machine = self.admitted(peer)?;
-        self.parts.rates.take_peer(peer)?;
-        self.parts.records.may_sign_for_others()?;
+        self.params.rates.take_peer(peer)?;
+        self.params.records.may_sign_for_others()?;
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
-        let cert = self.parts.records.cert_shown(&zone, &id, &request.spki_sha256)?;
+        let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         if !Self::may_ask(&machine, &cert) {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
         check_shape(&cert, &request)?;
         self.check_throttle(&zone)?;
-        self.parts.rates.take_key(&zone, &id)?;
+        self.params.rates.take_key(&zone, &id)?;
         // If the keyring refuses, this is the answer: a peer's request is never forwarded.
-        let key = match self.parts.keys.key(&cert).await {
+        let key = match self.params.keys.key(&cert).await {
             Err(_) if simulation::is_planted("second-hop") => {
-                let holders = self.parts.records.holders(&cert);
-                return self.parts.router.sign(&request, &holders, arrived + request.budget).await;
+                let holders = self.params.records.holders(&cert);
+                return self.params.router.sign(&request, &holders, arrived + request.budget).await;
             }
             found => found?,
         };
@@ -366,18 +366,18 @@ impl SignService {
 
     /// Refuses a request above an operator's limit for its zone.
     fn check_throttle(&self, zone: &ZoneId) -> Result<(), Refusal> {
-        match self.parts.records.throttle(zone) {
-            Some(per_second) => self.parts.rates.take_throttled(zone, per_second),
+        match self.params.records.throttle(zone) {
+            Some(per_second) => self.params.rates.take_throttled(zone, per_second),
             None => Ok(()),
         }
     }
 
     /// The record of a peer that may make requests.
     fn admitted(&self, peer: &MachineId) -> Result<Arc<MachineView>, Refusal> {
-        if self.parts.records.is_revoked(peer) {
+        if self.params.records.is_revoked(peer) {
             return refuse(RefusalCode::NotPermitted, format!("{peer} is revoked"));
         }
-        match self.parts.records.machine(peer) {
+        match self.params.records.machine(peer) {
             Some(machine) => Ok(machine),
             None => refuse(RefusalCode::NotPermitted, format!("there is no machine {peer}")),
         }
@@ -398,11 +398,11 @@ impl SignService {
     ) -> Result<Signature, Refusal> {
         let SignRequest { scheme, input, budget, .. } = request;
         let work = Work { key, scheme, input, deadline: arrived + budget, lane };
-        let signature = self.parts.signer.sign(work).await?;
+        let signature = self.params.signer.sign(work).await?;
         Ok(Signature {
             signature: signature.into(),
-            machine: self.parts.me.to_string(),
-            data_center: self.parts.data_center.to_string(),
+            machine: self.params.me.to_string(),
+            data_center: self.params.data_center.to_string(),
             remote: false,
             elapsed_us: 0,
         })
@@ -417,7 +417,7 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, "only edge nodes probe");
         };
         self.admitted(&peer)?;
-        Ok(ProbeResponse { signs: self.parts.records.may_sign_for_others().is_ok() })
+        Ok(ProbeResponse { signs: self.params.records.may_sign_for_others().is_ok() })
     }
 }
 
@@ -457,7 +457,7 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
 #[tonic::async_trait]
 impl SignerRpc for SignService {
     async fn sign(&self, request: Request<proto::SignRequest>) -> Result<Response<Signature>, Status> {
-        let arrived = self.parts.clock.now();
+        let arrived = self.params.clock.now();
         let caller = self.caller(&request)?;
         if let Some(connection) = request.extensions().get::<PeerPermit>() {
             connection.renew();
@@ -486,7 +486,7 @@ impl SignerRpc for SignService {
         let Some(service) = self.itself.upgrade() else {
             return Err(Refusal::new(RefusalCode::Internal, "the node is stopping").into());
         };
-        self.parts.shutdown.spawn(service.serve(caller, (request.into_inner(), connection), stream, (sender, cut)));
+        self.params.shutdown.spawn(service.serve(caller, (request.into_inner(), connection), stream, (sender, cut)));
         Ok(Response::new(answers))
     }
 }

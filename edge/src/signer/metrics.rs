@@ -28,7 +28,7 @@ pub const CLOSED: &str = "cinnabar_edge_peer_connections_closed_total";
 
 /// Origin of a request, and place of the signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Where {
+pub enum SignPath {
     /// A service of this machine made the request, and this machine signed.
     Local,
     /// A service of this machine made the request, and another machine signed.
@@ -37,7 +37,7 @@ pub enum Where {
     Peer,
 }
 
-impl Where {
+impl SignPath {
     /// Every value.
     pub const ALL: [Self; 3] = [Self::Local, Self::Remote, Self::Peer];
 
@@ -77,7 +77,7 @@ impl SignMetrics {
     pub fn new() -> Self {
         describe();
         let mut cells = Vec::new();
-        for place in Where::ALL {
+        for place in SignPath::ALL {
             for scheme in Scheme::ALL.into_iter().map(Scheme::as_str).chain([NO_SCHEME]) {
                 let results = std::iter::once(SIGNED).chain(CODES.into_iter().map(word));
                 let count = |result| counter!(SIGN, "where" => place.as_str(), "scheme" => scheme, "result" => result);
@@ -107,7 +107,7 @@ impl SignMetrics {
 
     /// Counts an answered request with its duration. `refused` is none for a signature, `scheme` is none if it is
     /// unknown.
-    pub fn answered(&self, place: Where, scheme: Option<Scheme>, refused: Option<RefusalCode>, seconds: f64) {
+    pub fn answered(&self, place: SignPath, scheme: Option<Scheme>, refused: Option<RefusalCode>, seconds: f64) {
         let scheme = Scheme::ALL.iter().position(|known| Some(*known) == scheme).unwrap_or(Scheme::ALL.len());
         let result = match refused {
             None => 0,

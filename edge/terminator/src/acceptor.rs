@@ -38,7 +38,7 @@ use crate::metrics::{Counted, Metrics};
 use crate::resolver::Resolver;
 
 /// A handshake in progress.
-pub struct UnderWay {
+pub struct PendingHandshake {
     /// Its permit; if it is revoked, the handshake ends.
     pub permit: Permit<Source>,
     /// Deadline of the handshake.
@@ -109,7 +109,7 @@ pub type Accepting<'a> = Pin<Box<dyn Future<Output = Result<Accepted, Failed>> +
 pub trait TlsServer: Send + Sync + 'static {
     /// Performs the handshake. `hello` contains the bytes that were already read from `wire`. `under_way` is released
     /// when the handshake is over, before the delay of a suspicious connection.
-    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: UnderWay) -> Accepting<'_>;
+    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Accepting<'_>;
 }
 
 // === Blinding ===
@@ -173,7 +173,7 @@ impl S2n {
         Ok(Self { base: Resolver::base(conf, edge, env, metrics)?, blinding })
     }
 
-    async fn run(&self, wire: BoxIo, hello: Vec<u8>, under_way: UnderWay) -> Result<Accepted, Failed> {
+    async fn run(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Result<Accepted, Failed> {
         let watch = Arc::new(Watch::new(under_way.deadline));
         let mut wire = Wire { hello: hello.into(), inner: wire, watch: watch.clone() };
         match self.negotiate(&mut wire, &watch, under_way).await {
@@ -188,8 +188,13 @@ impl S2n {
         }
     }
 
-    async fn negotiate(&self, wire: &mut Wire, watch: &Arc<Watch>, under_way: UnderWay) -> Result<Watched, Failed> {
-        let acceptor = TlsAcceptor::new(ForOne { base: self.base.clone(), watch: watch.clone() });
+    async fn negotiate(
+        &self,
+        wire: &mut Wire,
+        watch: &Arc<Watch>,
+        under_way: PendingHandshake,
+    ) -> Result<Watched, Failed> {
+        let acceptor = TlsAcceptor::new(ConnectionBuilder { base: self.base.clone(), watch: watch.clone() });
         let mut accept = pin!(acceptor.accept(wire));
         tokio::select! {
             biased;
@@ -215,7 +220,7 @@ impl S2n {
 }
 
 impl TlsServer for S2n {
-    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: UnderWay) -> Accepting<'_> {
+    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Accepting<'_> {
         Box::pin(self.run(wire, hello, under_way))
     }
 }
@@ -252,12 +257,12 @@ fn session(connection: &Connection, watch: &Watch) -> Result<Session, Failed> {
 
 /// Builder for one connection.
 #[derive(Clone)]
-struct ForOne {
+struct ConnectionBuilder {
     base: Config,
     watch: Arc<Watch>,
 }
 
-impl Builder for ForOne {
+impl Builder for ConnectionBuilder {
     type Output = Watched;
 
     fn build_connection(&self, mode: Mode) -> Result<Watched, Error> {

@@ -14,7 +14,7 @@ use crate::limits::{DEMO_HEAD_BYTES_MAX, FAREWELL};
 
 /// Location of this terminator.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
     /// The edge node's data centre.
     pub data_center: String,
     /// Its machine.
@@ -26,7 +26,7 @@ fn plain(text: &str) -> String {
     text.chars().filter(|letter| letter.is_ascii_graphic()).take(128).collect()
 }
 
-fn answer(request: &str, place: &Place, session: &Session) -> String {
+fn answer(request: &str, place: &Location, session: &Session) -> String {
     let (status, text) = match request.lines().next().map(|line| line.split(' ').collect::<Vec<_>>()).as_deref() {
         Some(["GET", "/", version]) if version.starts_with("HTTP/1.") => {
             ("200 OK", format!("{} answers from {}\n", plain(&session.server_name), plain(&place.data_center)))
@@ -53,7 +53,7 @@ fn answer(request: &str, place: &Place, session: &Session) -> String {
 /// An error of the stream; [`io::ErrorKind::TimedOut`] if no request arrives within `idle`.
 pub async fn respond(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    place: &Place,
+    place: &Location,
     session: &Session,
     idle: Duration,
 ) -> io::Result<()> {
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn headers_say_who_signed() {
-        let place = Place { data_center: "us-1\r\nx: y".to_owned(), machine: "us-1-a".to_owned() };
+        let place = Location { data_center: "us-1\r\nx: y".to_owned(), machine: "us-1-a".to_owned() };
         let signed = SignedBy {
             machine: "de-1-a".to_owned(),
             data_center: "de-1".to_owned(),
@@ -124,7 +124,7 @@ mod tests {
             ("PRI * HTTP/2.0\r\n\r\n", "400"),
             ("\u{0}", "400"),
         ] {
-            let answer = answer(request, &Place::default(), &session(None));
+            let answer = answer(request, &Location::default(), &session(None));
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{request:?}: {answer}");
         }
     }

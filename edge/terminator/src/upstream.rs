@@ -115,11 +115,11 @@ pub async fn connect(upstream: &Upstream, env: &Env, header: Option<&[u8]>) -> i
 /// The last transmission of data.
 struct Activity<'a> {
     clock: Arc<dyn Clock>,
-    last: Mutex<Last>,
+    last: Mutex<LastActivity>,
     permit: &'a Permit<Source>,
 }
 
-struct Last {
+struct LastActivity {
     at: Instant,
     /// Did the client send it? Then an answer is expected.
     asked: bool,
@@ -201,7 +201,7 @@ pub async fn relay(
     permit: &Permit<Source>,
 ) -> io::Result<()> {
     let now = env.clock.now();
-    let last = Mutex::new(Last { at: now, asked: false, renewed: now });
+    let last = Mutex::new(LastActivity { at: now, asked: false, renewed: now });
     let activity = Activity { clock: env.clock.clone(), last, permit };
     let (from_client, to_client) = tokio::io::split(client);
     let (from_upstream, to_upstream) = tokio::io::split(upstream);

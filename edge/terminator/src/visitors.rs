@@ -21,9 +21,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::acceptor::{Accepted, Blinding, Failed, Plain, Session, TlsServer, UnderWay};
+use crate::acceptor::{Accepted, Blinding, Failed, PendingHandshake, Plain, Session, TlsServer};
 use crate::config::{TerminatorConfig, Upstream};
-use crate::demo::{self, Place};
+use crate::demo::{self, Location};
 use crate::edge_node::EdgeStatus;
 use crate::handshake::{UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
@@ -169,7 +169,7 @@ impl Visitors {
     ) -> Result<Accepted, Failed> {
         let (time, hello_time) = (self.conf.handshake_time(), self.conf.limits.hello_time.as_duration());
         let hello = self.hello(&mut socket, begun + hello_time.min(time), greeting).await?;
-        let under_way = UnderWay {
+        let under_way = PendingHandshake {
             permit: self.handshakes.admit(peer.ip().into()),
             deadline: begun + time,
             counted: Counted::new(&self.metrics.handshakes_open),
@@ -234,7 +234,7 @@ impl Visitors {
         if !status.demo {
             return;
         }
-        let place = Place { data_center: status.data_center, machine: status.machine };
+        let place = Location { data_center: status.data_center, machine: status.machine };
         if let Err(error) = demo::respond(stream, &place, session, idle).await {
             tracing::debug!(%peer, %error, "the demo's answer was not taken");
         }

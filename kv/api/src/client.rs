@@ -397,7 +397,7 @@ struct Window {
 }
 
 /// A write's place in the window. Dropped with the answer, or when the caller cancels the write.
-struct Place<'a> {
+struct WindowSlot<'a> {
     window: &'a Window,
     sequence: u64,
     answered_below: u64,
@@ -405,13 +405,13 @@ struct Place<'a> {
 
 impl Window {
     /// Takes the next sequence, once it is within the window.
-    async fn enter(&self) -> Place<'_> {
+    async fn enter(&self) -> WindowSlot<'_> {
         let mut newest = self.newest.lock().await;
         let sequence = *newest + 1;
         loop {
             if let Some(answered_below) = self.try_enter(sequence) {
                 *newest = sequence;
-                return Place { window: self, sequence, answered_below };
+                return WindowSlot { window: self, sequence, answered_below };
             }
             self.left.notified().await;
         }
@@ -428,7 +428,7 @@ impl Window {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for WindowSlot<'_> {
     fn drop(&mut self) {
         self.window.unanswered.lock().remove(&self.sequence);
         self.window.left.notify_one();

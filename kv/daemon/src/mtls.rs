@@ -45,7 +45,7 @@ use tokio::sync::Notify;
 use self::acceptor::PREFACE;
 pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result, is_of_the_peer};
 pub use self::authorities::IsKnown;
-use self::authorities::Returning;
+use self::authorities::ReplacedCa;
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
 pub use self::io::{PeerInfo, RevocableIo, TlsIo};
@@ -129,7 +129,7 @@ pub struct Tls {
     current: ArcSwap<Loaded>,
     revocations: Arc<Revocations>,
     /// The authority that was replaced, whose machines may still reconnect.
-    returning: Arc<Returning>,
+    returning: Arc<ReplacedCa>,
     /// Is another certificate wanted before the usual time?
     is_wanted: AtomicBool,
     wanted: Notify,
@@ -138,7 +138,7 @@ pub struct Tls {
 }
 
 /// The parts that all sets of certificates of a process share.
-type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<Returning>);
+type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<ReplacedCa>);
 
 /// One consistent set of certificates; never changed, only replaced.
 struct Loaded {

@@ -9,18 +9,18 @@ use crate::env::RngError;
 use rand_core::{TryCryptoRng, TryRng, UnwrapErr};
 
 /// The process's random source with the interface that the cryptography requires.
-pub struct Seam<'a>(&'a dyn Rng);
+pub struct CryptoSource<'a>(&'a dyn Rng);
 
 /// The generator behind `rng`, tried once.
 ///
 /// # Errors
 /// [`RngError`] when no bytes come.
-pub fn generator(rng: &dyn Rng) -> Result<UnwrapErr<Seam<'_>>, RngError> {
+pub fn generator(rng: &dyn Rng) -> Result<UnwrapErr<CryptoSource<'_>>, RngError> {
     rng.fill(&mut [0; 8])?;
-    Ok(UnwrapErr(Seam(rng)))
+    Ok(UnwrapErr(CryptoSource(rng)))
 }
 
-impl TryRng for Seam<'_> {
+impl TryRng for CryptoSource<'_> {
     type Error = RngError;
 
     fn try_next_u32(&mut self) -> Result<u32, RngError> {
@@ -40,7 +40,7 @@ impl TryRng for Seam<'_> {
     }
 }
 
-impl TryCryptoRng for Seam<'_> {}
+impl TryCryptoRng for CryptoSource<'_> {}
 
 /// Distance between two successive states of [`split_mix`].
 pub const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;

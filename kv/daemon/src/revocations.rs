@@ -37,10 +37,10 @@ impl Revocation {
 
 /// All revocations that this process knows, and the certificates of its open connections.
 #[derive(Default)]
-pub struct Revocations(Mutex<Known>);
+pub struct Revocations(Mutex<Registry>);
 
 #[derive(Default)]
-struct Known {
+struct Registry {
     /// The moment of each [`Revocation`].
     issued_before_ms: HashMap<(Role, NodeName), u64>,
     next: u64,
@@ -135,7 +135,7 @@ impl Revocations {
     }
 }
 
-impl Known {
+impl Registry {
     fn is_revoked(&self, subject: &(Role, NodeName), issued_ms: u64) -> bool {
         self.issued_before_ms.get(subject).is_some_and(|before_ms| issued_ms < *before_ms)
     }

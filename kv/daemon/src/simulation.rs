@@ -72,9 +72,9 @@ pub trait Machine: 'static {
 /// Ends the simulation of this thread when it is dropped.
 #[must_use = "the simulation ends when this is dropped"]
 #[derive(Debug)]
-pub struct Entered(());
+pub struct SimulationGuard(());
 
-impl Drop for Entered {
+impl Drop for SimulationGuard {
     fn drop(&mut self) {
         // A thread that ends has dropped the machine already.
         let _ = MACHINE.try_with(|machine| machine.take());
@@ -85,10 +85,10 @@ impl Drop for Entered {
 ///
 /// # Panics
 /// When this thread has one.
-pub fn enter(machine: Rc<dyn Machine>) -> Entered {
+pub fn enter(machine: Rc<dyn Machine>) -> SimulationGuard {
     let before = MACHINE.with(|current| current.replace(Some(machine)));
     assert!(before.is_none(), "this thread simulates already");
-    Entered(())
+    SimulationGuard(())
 }
 
 /// The simulated machine under this thread.

@@ -105,13 +105,13 @@ pub fn addressed<T>(message: T, to: NodeId, store_id: &StoreId) -> Request<T> {
 /// that was deposed while its process was paused would take an old answer for a new one, and answer a linearizable
 /// read.
 #[derive(Debug, Default)]
-pub struct Taken {
+pub struct AcceptedAppends {
     last: AtomicU64,
     /// Term and number of the newest request that each node accepted.
     newest: Mutex<BTreeMap<NodeId, (u64, u64)>>,
 }
 
-impl Taken {
+impl AcceptedAppends {
     /// Returns a number that is higher than all before.
     pub fn number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::SeqCst) + 1
@@ -148,7 +148,7 @@ pub struct Network {
     /// none.
     pub given_up: watch::Receiver<u64>,
     /// Requests that the others accepted.
-    pub taken: Arc<Taken>,
+    pub taken: Arc<AcceptedAppends>,
 }
 
 impl Node {
@@ -199,7 +199,7 @@ struct Answers {
     /// Term and number of each request without an answer; answers come in the same order.
     unanswered: Arc<Mutex<VecDeque<(u64, u64)>>>,
     target: NodeId,
-    taken: Arc<Taken>,
+    taken: Arc<AcceptedAppends>,
 }
 
 impl Answers {
@@ -234,7 +234,7 @@ pub struct Peer {
     advertise: String,
     log: Log,
     given_up: watch::Receiver<u64>,
-    taken: Arc<Taken>,
+    taken: Arc<AcceptedAppends>,
     clock: Arc<dyn Clock>,
     /// Reason why the peer did not take the last snapshot; logged once.
     problem: String,
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn only_newer_requests_of_the_same_term_prove_that_a_leader_leads() {
-        let (taken, voters) = (Taken::default(), [BTreeSet::from([1, 2, 3])]);
+        let (taken, voters) = (AcceptedAppends::default(), [BTreeSet::from([1, 2, 3])]);
         let (old, asked) = (taken.number(), taken.number());
         let leads = || taken.by_quorum(&voters, 1, 5, asked);
         taken.note(2, (5, old));

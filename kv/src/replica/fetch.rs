@@ -6,7 +6,7 @@ use cinnabar_kv_api::Checkpoint;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use tonic::transport::Channel;
 
-use super::verify::Disbelief;
+use super::verify::Rejection;
 use super::{Replica, TailEnd, align, own};
 use crate::snapshot;
 use crate::snapshot_files::Fetch;
@@ -53,12 +53,12 @@ impl Replica {
 
     /// Refuses a snapshot that is behind this node's verified state, which may be ahead of the newest checkpoint that
     /// an earlier process stored.
-    fn not_behind(&self, checkpoint: &Checkpoint) -> Result<(), Disbelief> {
+    fn not_behind(&self, checkpoint: &Checkpoint) -> Result<(), Rejection> {
         let point = self.local.point();
         let same = point.store.as_ref().is_some_and(|(_, id)| *id == checkpoint.store_id);
         if same && !self.local.is_wrong() && checkpoint.index < point.applied.index {
             let (index, unix_ms, seen) = (checkpoint.index, checkpoint.unix_ms, point.applied.index);
-            return Err(Disbelief::Old { index, unix_ms, seen });
+            return Err(Rejection::Old { index, unix_ms, seen });
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ impl Replica {
     /// Verifies a snapshot file and serves it.
     async fn install(&self, path: &std::path::Path) -> Result<(), TailEnd> {
         let header = snapshot::read_header(path)?;
-        let chain = || Disbelief::Chain { after: 0, index: header.index };
+        let chain = || Rejection::Chain { after: 0, index: header.index };
         let signed = header.checkpoint.clone().ok_or_else(chain)?;
         let checkpoint = self.verifier.checkpoint(&signed)?;
         self.verifier.not_older(&checkpoint)?;

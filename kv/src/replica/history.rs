@@ -24,7 +24,7 @@ use crate::limits::UPSTREAM_SILENT_MS_MAX;
 const FILE: &str = "history";
 
 #[derive(Debug, Default)]
-struct Newest {
+struct NewestHistory {
     number: u64,
     encoded: Bytes,
     is_kept: bool,
@@ -35,7 +35,7 @@ pub struct Histories {
     dir: Option<PathBuf>,
     tls: Arc<Tls>,
     clock: Arc<dyn Clock>,
-    newest: Mutex<Newest>,
+    newest: Mutex<NewestHistory>,
 }
 
 impl Histories {
@@ -52,9 +52,9 @@ impl Histories {
                 let history = SignedHistory::decode(&bytes).and_then(|signed| signed.decode_body());
                 let damaged = |error| format!("{}: {error}: remove this file", path.display());
                 let history = history.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, damaged(error)))?;
-                Newest { number: history.number, encoded: bytes.into(), is_kept: true }
+                NewestHistory { number: history.number, encoded: bytes.into(), is_kept: true }
             }
-            _ => Newest::default(),
+            _ => NewestHistory::default(),
         };
         Ok(Self { dir, tls, clock, newest: Mutex::new(newest) })
     }
@@ -77,7 +77,7 @@ impl Histories {
         if history.number <= newest.number {
             return Ok(None);
         }
-        *newest = Newest { number: history.number, encoded: encoded.clone(), is_kept: false };
+        *newest = NewestHistory { number: history.number, encoded: encoded.clone(), is_kept: false };
         Ok(Some(history))
     }
 

@@ -13,7 +13,7 @@ use crate::log::{LogEntry, LogPoint};
 /// Reason why a frame or snapshot is refused. Nothing of it is applied.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Disbelief {
+pub enum Rejection {
     /// The data does not follow its format.
     #[error(transparent)]
     Malformed(#[from] cinnabar_kv_api::Error),
@@ -57,7 +57,7 @@ pub enum Disbelief {
     Ahead(u64),
 }
 
-impl Disbelief {
+impl Rejection {
     /// The value of the metric's label.
     pub fn reason(&self) -> &'static str {
         match self {
@@ -112,8 +112,8 @@ impl Verifier {
     /// Checks signature, cluster, store and age of a checkpoint.
     ///
     /// # Errors
-    /// [`Disbelief`].
-    pub fn checkpoint(&self, signed: &SignedCheckpoint) -> Result<Checkpoint, Disbelief> {
+    /// [`Rejection`].
+    pub fn checkpoint(&self, signed: &SignedCheckpoint) -> Result<Checkpoint, Rejection> {
         self.checkpoint_at(signed, signed.decode_body()?, self.clock.unix_ms())
     }
 
@@ -122,8 +122,8 @@ impl Verifier {
     /// checkpoint, so a replica never uses this; an operator who restores a file has chosen it.
     ///
     /// # Errors
-    /// [`Disbelief`].
-    pub fn old_checkpoint(&self, signed: &SignedCheckpoint) -> Result<Checkpoint, Disbelief> {
+    /// [`Rejection`].
+    pub fn old_checkpoint(&self, signed: &SignedCheckpoint) -> Result<Checkpoint, Rejection> {
         let checkpoint = signed.decode_body()?;
         let at = checkpoint.unix_ms.min(self.clock.unix_ms());
         self.checkpoint_at(signed, checkpoint, at)
@@ -134,21 +134,21 @@ impl Verifier {
         signed: &SignedCheckpoint,
         checkpoint: Checkpoint,
         now: u64,
-    ) -> Result<Checkpoint, Disbelief> {
+    ) -> Result<Checkpoint, Rejection> {
         signed.check_signature(&self.tls, now).map_err(|error| match error {
-            VerifyError::Revoked => Disbelief::Revoked,
-            error => Disbelief::Signature(error.to_string()),
+            VerifyError::Revoked => Rejection::Revoked,
+            error => Rejection::Signature(error.to_string()),
         })?;
         let ours = &self.tls.identity().cluster;
         if checkpoint.cluster != *ours {
-            return Err(Disbelief::Foreign { what: checkpoint.cluster.to_string(), ours: ours.to_string() });
+            return Err(Rejection::Foreign { what: checkpoint.cluster.to_string(), ours: ours.to_string() });
         }
         let follow = self.follow.lock().filter(|follow| *follow != checkpoint.store_id);
         if let Some(follow) = follow {
-            return Err(Disbelief::Foreign { what: checkpoint.store_id.to_string(), ours: follow.to_string() });
+            return Err(Rejection::Foreign { what: checkpoint.store_id.to_string(), ours: follow.to_string() });
         }
         if checkpoint.unix_ms > now + CHECKPOINT_AHEAD_MS_MAX {
-            return Err(Disbelief::Ahead(checkpoint.unix_ms - now));
+            return Err(Rejection::Ahead(checkpoint.unix_ms - now));
         }
         Ok(checkpoint)
     }
@@ -156,17 +156,17 @@ impl Verifier {
     /// Refuses a checkpoint below the newest one, or a different one for the same entry.
     ///
     /// # Errors
-    /// [`Disbelief::Old`], [`Disbelief::Fork`].
-    pub fn not_older(&self, checkpoint: &Checkpoint) -> Result<(), Disbelief> {
+    /// [`Rejection::Old`], [`Rejection::Fork`].
+    pub fn not_older(&self, checkpoint: &Checkpoint) -> Result<(), Rejection> {
         let newest = self.newest.lock();
         let Some(seen) = newest.as_ref().filter(|seen| seen.store_id == checkpoint.store_id) else { return Ok(()) };
         if checkpoint.index < seen.index {
-            return Err(Disbelief::Old { index: checkpoint.index, unix_ms: checkpoint.unix_ms, seen: seen.index });
+            return Err(Rejection::Old { index: checkpoint.index, unix_ms: checkpoint.unix_ms, seen: seen.index });
         }
         if checkpoint.index == seen.index
             && (checkpoint.chain_head, checkpoint.state_hash) != (seen.chain_head, seen.state_hash)
         {
-            return Err(Disbelief::Fork(checkpoint.index));
+            return Err(Rejection::Fork(checkpoint.index));
         }
         Ok(())
     }
@@ -174,10 +174,10 @@ impl Verifier {
     /// Checks a frame against this node's last point; returns its checkpoint and its entries with their points.
     ///
     /// # Errors
-    /// [`Disbelief`]; nothing of the frame may then be applied.
-    pub fn frame(&self, frame: &Frame, from: &LogPoint) -> Result<(Checkpoint, Vec<LogEntry>), Disbelief> {
+    /// [`Rejection`]; nothing of the frame may then be applied.
+    pub fn frame(&self, frame: &Frame, from: &LogPoint) -> Result<(Checkpoint, Vec<LogEntry>), Rejection> {
         let checkpoint = self.checkpoint(&frame.checkpoint)?;
-        let chain = || Disbelief::Chain { after: from.index, index: checkpoint.index };
+        let chain = || Rejection::Chain { after: from.index, index: checkpoint.index };
         if frame.after_index != from.index || frame.last_index() != checkpoint.index {
             return Err(chain());
         }
@@ -196,7 +196,7 @@ impl Verifier {
         // A node that catches up gets checkpoints below the newest that it has seen. They are old, not wrong, if the
         // chain up to them continues from its own head. A heartbeat must not be older.
         match self.not_older(&checkpoint) {
-            Err(Disbelief::Old { .. }) if !frame.entries.is_empty() => {}
+            Err(Rejection::Old { .. }) if !frame.entries.is_empty() => {}
             result => result?,
         }
         Ok((checkpoint, entries))

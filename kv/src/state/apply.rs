@@ -15,7 +15,7 @@ use super::flusher::{Range, Stored};
 use super::hash::{self, Digest, Space, Sum};
 use super::meta::{MEMBERSHIP_BYTES_MAX, Meta};
 use super::record::{self, Head, Record};
-use super::sessions::{Known, Session, SessionKey, Sessions};
+use super::sessions::{Session, SessionKey, SessionLookup, Sessions};
 use super::{Change, Changes, Outcome, Point, State, Waiting, scan};
 use crate::log::{LogEntry, LogPoint};
 use crate::store::{Engine, StoreError};
@@ -117,7 +117,7 @@ impl Tip {
 
 /// A key in a range: its record before the range, and its new one if the range changed it.
 #[derive(Default)]
-struct Touched {
+struct KeyChange {
     old: Option<Head>,
     new: Option<Option<Record>>,
     digest: Digest,
@@ -129,7 +129,7 @@ pub struct Staged {
     pub outcomes: Vec<Outcome>,
     /// The point after the range.
     pub point: Point,
-    touched: BTreeMap<Bytes, Touched>,
+    touched: BTreeMap<Bytes, KeyChange>,
     changes: Vec<Changes>,
     sessions: Vec<super::sessions::Changed>,
 }
@@ -204,7 +204,7 @@ impl StateWriter {
         Ok(Staged { outcomes, point, touched, changes, sessions })
     }
 
-    fn settle(&mut self, touched: &mut BTreeMap<Bytes, Touched>) -> Vec<super::sessions::Changed> {
+    fn settle(&mut self, touched: &mut BTreeMap<Bytes, KeyChange>) -> Vec<super::sessions::Changed> {
         touched.retain(|_, touched| match &touched.new {
             Some(new) => new.is_some() || touched.old.is_some(),
             None => false,
@@ -237,7 +237,7 @@ impl StateWriter {
     fn apply(
         &mut self,
         entry: &LogEntry,
-        touched: &mut BTreeMap<Bytes, Touched>,
+        touched: &mut BTreeMap<Bytes, KeyChange>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
         let index = entry.point.index;
@@ -277,13 +277,13 @@ impl StateWriter {
         index: u64,
         session: &SessionKey,
         write: Write,
-        touched: &mut BTreeMap<Bytes, Touched>,
+        touched: &mut BTreeMap<Bytes, KeyChange>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
-        match self.tip.sessions.get(session).map_or(Known::New, |session| session.look_up(write.sequence)) {
-            Known::New => {}
-            Known::Answered(outcome) => return Ok(outcome),
-            Known::Forgotten => return Ok(Outcome::Refused { index, refusal: Refusal::AnsweredBefore }),
+        match self.tip.sessions.get(session).map_or(SessionLookup::New, |session| session.look_up(write.sequence)) {
+            SessionLookup::New => {}
+            SessionLookup::Answered(outcome) => return Ok(outcome),
+            SessionLookup::Forgotten => return Ok(Outcome::Refused { index, refusal: Refusal::AnsweredBefore }),
         }
         let mut outcome = Outcome::Written { index };
         for (condition, expected) in (0..).zip(&write.conditions) {
@@ -318,10 +318,10 @@ impl StateWriter {
     }
 
     /// The `mod_index` of a key after the range so far, 0 if the key does not exist.
-    fn mod_index(&self, touched: &mut BTreeMap<Bytes, Touched>, key: &Bytes) -> Result<u64, StoreError> {
+    fn mod_index(&self, touched: &mut BTreeMap<Bytes, KeyChange>, key: &Bytes) -> Result<u64, StoreError> {
         let touched = match touched.entry(key.clone()) {
             Place::Occupied(place) => place.into_mut(),
-            Place::Vacant(place) => place.insert(Touched { old: self.state.head(key)?, ..Touched::default() }),
+            Place::Vacant(place) => place.insert(KeyChange { old: self.state.head(key)?, ..KeyChange::default() }),
         };
         Ok(match &touched.new {
             Some(new) => new.as_ref().map_or(0, |record| record.mod_index),

@@ -173,7 +173,7 @@ impl Scans {
 }
 
 /// Records of a part of a page, and the last key examined unless there are no more.
-type Part = (Vec<(Bytes, Record)>, Option<Bytes>);
+type PageChunk = (Vec<(Bytes, Record)>, Option<Bytes>);
 
 /// Records of one page, and whether there may be more.
 #[derive(Debug, Default)]
@@ -297,7 +297,7 @@ impl State {
     }
 
     /// One part of a page, and the last key examined unless the end was reached.
-    fn part(&self, scans: &Scans, at: u64, prefix: &[u8], after: &Bytes) -> Result<Part, ScanError> {
+    fn part(&self, scans: &Scans, at: u64, prefix: &[u8], after: &Bytes) -> Result<PageChunk, ScanError> {
         // Locked so that no record moves to the engine after its position there was searched.
         let pending = self.pending.read();
         let next = if after.is_empty() { Vec::new() } else { [after, &[0][..]].concat() };

@@ -75,7 +75,7 @@ pub fn session_of(identity: &Identity, client: &ClientId) -> ClientId {
 }
 
 /// Result of looking up a write in its session.
-pub enum Known {
+pub enum SessionLookup {
     /// Not seen: apply it.
     New,
     /// Seen: this was the answer.
@@ -86,11 +86,11 @@ pub enum Known {
 
 impl Session {
     /// Looks a sequence up.
-    pub fn look_up(&self, sequence: u64) -> Known {
+    pub fn look_up(&self, sequence: u64) -> SessionLookup {
         match self.answers.get(&sequence) {
-            Some(outcome) => Known::Answered(outcome.clone()),
-            None if sequence < self.answered_below => Known::Forgotten,
-            None => Known::New,
+            Some(outcome) => SessionLookup::Answered(outcome.clone()),
+            None if sequence < self.answered_below => SessionLookup::Forgotten,
+            None => SessionLookup::New,
         }
     }
 

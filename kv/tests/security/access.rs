@@ -11,7 +11,7 @@ use cinnabar_kv_api::{Condition, Key, Op};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use crate::fixture::{Counted, Keeps, Pki, TestNode, TestReplica, cluster, put, voter, write};
+use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, cluster, put, voter, write};
 use crate::forge::issue_foreign;
 use crate::outsider::{self, call, is_admitted, is_refused, is_transport};
 
@@ -178,7 +178,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_replica_and_on_a_voter_witho
     let pki = Pki::new();
     let honest = voter(&pki, "v1").await;
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &[&honest.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&honest.address], None);
     replica.run();
     replica.reaches(&honest).await;
     let served = replica.serve(&pki).await;

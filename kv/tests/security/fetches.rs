@@ -10,7 +10,7 @@ use futures::StreamExt;
 use tempfile::TempDir;
 use tonic::Status;
 
-use crate::fixture::{Keeps, TestReplica, until};
+use crate::fixture::{Storage, TestReplica, until};
 use crate::forge::{SnapshotFile, chunks, flipped};
 use crate::hostile::{Answers, Hostile, Script, ended};
 use crate::snapshots::Scene;
@@ -26,7 +26,7 @@ async fn meets(
 ) -> (TestReplica, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let hostile = Hostile::start(&scene.pki, Script::snapshot(snapshot));
-    let mut victim = scene.victim(dir.path(), Keeps::OnDisk, &[&hostile.address, &scene.node.address]);
+    let mut victim = scene.victim(dir.path(), Storage::OnDisk, &[&hostile.address, &scene.node.address]);
     victim.run();
     victim.reaches(&scene.node).await;
     until("nothing is left of it", || std::fs::read_dir(dir.path().join("fetch")).unwrap().next().is_none()).await;

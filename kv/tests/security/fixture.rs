@@ -16,9 +16,9 @@ use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};
 use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::milestones::Milestones;
-use cinnabar_kv::node::{Core, Node, NodeParts};
+use cinnabar_kv::node::{Core, Node, NodeParams};
 use cinnabar_kv::raft::Timing;
-use cinnabar_kv::replica::{Parts, Replica, TailEnd};
+use cinnabar_kv::replica::{Replica, ReplicaParams, TailEnd};
 use cinnabar_kv::server;
 use cinnabar_kv::snapshot_files::{SnapshotFiles, Source};
 use cinnabar_kv::state::Point;
@@ -221,7 +221,7 @@ impl TestNode {
         let listener = pki.env.net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let socket = dir.join("local.sock");
-        let node = Node::new(NodeParts {
+        let node = Node::new(NodeParams {
             env: pki.env.clone(),
             tls: tls.clone(),
             metrics: Metrics::new(),
@@ -341,7 +341,7 @@ impl Recording {
 
 /// Storage of a replica's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keeps {
+pub enum Storage {
     InMemory,
     OnDisk,
 }
@@ -374,7 +374,14 @@ pub struct Traces {
 }
 
 impl TestReplica {
-    pub fn open(pki: &Pki, name: &str, dir: &Path, keeps: Keeps, upstreams: &[&str], follow: Option<StoreId>) -> Self {
+    pub fn open(
+        pki: &Pki,
+        name: &str,
+        dir: &Path,
+        keeps: Storage,
+        upstreams: &[&str],
+        follow: Option<StoreId>,
+    ) -> Self {
         // A store that was just closed releases its folder when its last thread has ended.
         for _ in 0..500 {
             match Self::try_open(pki, name, dir, keeps, upstreams, follow) {
@@ -390,19 +397,19 @@ impl TestReplica {
         pki: &Pki,
         name: &str,
         dir: &Path,
-        keeps: Keeps,
+        keeps: Storage,
         upstreams: &[&str],
         follow: Option<StoreId>,
     ) -> std::io::Result<Self> {
         let metrics = Metrics::new();
-        let on_disk = keeps == Keeps::OnDisk;
+        let on_disk = keeps == Storage::OnDisk;
         let local = Local::open(LocalOptions { dir: on_disk.then(|| dir.join("state")), ..LocalOptions::default() });
         let local = local.map_err(std::io::Error::other)?;
         let log_dir = dir.join("log");
         let log = Log::open(&log_dir, log_options()).map_err(std::io::Error::other)?;
         let milestones = Arc::new(Milestones::open(Some(&log_dir), log.last().index)?);
         let tls = pki.tls(Role::Replica, name);
-        let replica = Replica::open(Parts {
+        let replica = Replica::open(ReplicaParams {
             local: local.clone(),
             log,
             milestones,

@@ -109,7 +109,7 @@ impl Kind {
         [Self::Flip, Self::Drop, Self::Repeat, Self::Reorder, Self::Replay, Self::Fork, Self::Truncate];
 }
 
-/// One attack, and the expected reason of the replica's refusal: `Disbelief::reason`.
+/// One attack, and the expected reason of the replica's refusal: `Rejection::reason`.
 pub struct Attack {
     pub kind: Kind,
     pub what: &'static str,
@@ -118,7 +118,7 @@ pub struct Attack {
 }
 
 /// The part of the stream that the relay has seen so far.
-pub struct Seen<'a> {
+pub struct StreamPrefix<'a> {
     /// Position of the victim: before the genuine frame.
     pub from: LogPoint,
     /// The frame that the victim should get, with at least two entries.
@@ -162,7 +162,7 @@ impl Forger {
     }
 
     /// Every attack on one frame; `n` changes the position of the altered bytes.
-    pub fn attacks(&self, seen: &Seen<'_>, n: usize) -> Vec<Attack> {
+    pub fn attacks(&self, seen: &StreamPrefix<'_>, n: usize) -> Vec<Attack> {
         let mut attacks = self.flips(seen, n);
         attacks.extend(drops(seen));
         attacks.extend(repeats(seen));
@@ -174,13 +174,13 @@ impl Forger {
     }
 
     /// A checkpoint for other entries, with every hash recomputed from them.
-    fn recomputed(seen: &Seen<'_>, entries: &[Entry]) -> Checkpoint {
+    fn recomputed(seen: &StreamPrefix<'_>, entries: &[Entry]) -> Checkpoint {
         let last = chained(seen.from, entries).last().expect("entries").point;
         let genuine = seen.genuine.checkpoint.decode_body().unwrap();
         Checkpoint { index: last.index, term: last.term, chain_head: last.head, ..genuine }
     }
 
-    fn flips(&self, seen: &Seen<'_>, n: usize) -> Vec<Attack> {
+    fn flips(&self, seen: &StreamPrefix<'_>, n: usize) -> Vec<Attack> {
         let flip = |what, frame: Frame, reasons| attack(Kind::Flip, what, &frame, reasons);
         let genuine = seen.genuine;
         let mut altered = genuine.clone();
@@ -228,7 +228,7 @@ impl Forger {
         ]
     }
 
-    fn forks(&self, seen: &Seen<'_>) -> Vec<Attack> {
+    fn forks(&self, seen: &StreamPrefix<'_>) -> Vec<Attack> {
         let fork = |what, checkpoint, reasons| {
             attack(Kind::Fork, what, &Frame { checkpoint, ..seen.genuine.clone() }, reasons)
         };
@@ -280,7 +280,7 @@ fn with_entries(genuine: &Frame, entries: Vec<Entry>) -> Frame {
     Frame { entries, ..genuine.clone() }
 }
 
-fn drops(seen: &Seen<'_>) -> Vec<Attack> {
+fn drops(seen: &StreamPrefix<'_>) -> Vec<Attack> {
     let genuine = seen.genuine;
     let without = |n: usize| {
         let mut entries = genuine.entries.clone();
@@ -297,7 +297,7 @@ fn drops(seen: &Seen<'_>) -> Vec<Attack> {
     ]
 }
 
-fn repeats(seen: &Seen<'_>) -> Vec<Attack> {
+fn repeats(seen: &StreamPrefix<'_>) -> Vec<Attack> {
     let genuine = seen.genuine;
     let mut entries = genuine.entries.clone();
     entries.insert(0, entries[0].clone());
@@ -316,7 +316,7 @@ fn repeats(seen: &Seen<'_>) -> Vec<Attack> {
     attacks
 }
 
-fn reorders(seen: &Seen<'_>) -> Vec<Attack> {
+fn reorders(seen: &StreamPrefix<'_>) -> Vec<Attack> {
     let genuine = seen.genuine;
     let mut swapped = genuine.entries.clone();
     swapped.swap(0, 1);
@@ -330,7 +330,7 @@ fn reorders(seen: &Seen<'_>) -> Vec<Attack> {
     ]
 }
 
-fn replays(seen: &Seen<'_>) -> Vec<Attack> {
+fn replays(seen: &StreamPrefix<'_>) -> Vec<Attack> {
     let genuine = seen.genuine;
     let mut attacks = Vec::new();
     for (what, relabelled, old) in [
@@ -348,7 +348,7 @@ fn replays(seen: &Seen<'_>) -> Vec<Attack> {
     attacks
 }
 
-fn truncations(seen: &Seen<'_>, n: usize) -> Vec<Attack> {
+fn truncations(seen: &StreamPrefix<'_>, n: usize) -> Vec<Attack> {
     let genuine = seen.genuine;
     let bytes = genuine.encode();
     let cut = |what, entries: &[Entry]| attack(Kind::Truncate, what, &with_entries(genuine, entries.to_vec()), CHAIN);

@@ -9,8 +9,8 @@ use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::Frame;
 
-use crate::fixture::{Keeps, Pki, Recording, TestNode, TestReplica, until, voter, write_many};
-use crate::forge::{Attack, Forger, Kind, Seen, join_all};
+use crate::fixture::{Pki, Recording, Storage, TestNode, TestReplica, until, voter, write_many};
+use crate::forge::{Attack, Forger, Kind, StreamPrefix, join_all};
 
 /// Number of genuine frames that are attacked.
 const FRAMES: usize = 100;
@@ -42,7 +42,7 @@ fn attempt(replica: &TestReplica, attack: &Attack) {
     assert_eq!(replica.traces(), before, "{} left a trace", what());
 }
 
-fn attack_all(pki: &Pki, frames: &[Frame], heartbeats: &[Frame], keeps: Keeps) -> TestReplica {
+fn attack_all(pki: &Pki, frames: &[Frame], heartbeats: &[Frame], keeps: Storage) -> TestReplica {
     let dir = tempfile::tempdir().unwrap();
     let forger = Forger::new(pki);
     let replica = TestReplica::open(pki, "victim", dir.path(), keeps, &[], None);
@@ -53,7 +53,7 @@ fn attack_all(pki: &Pki, frames: &[Frame], heartbeats: &[Frame], keeps: Keeps) -
         let genuine = &frames[n];
         let from = replica.local.point().applied;
         let past: Vec<Frame> = heartbeats.iter().filter(|beat| beat.last_index() < from.index).cloned().collect();
-        let seen = Seen { from, genuine, older: &frames[..n], heartbeats: &past, next: &frames[n + 1] };
+        let seen = StreamPrefix { from, genuine, older: &frames[..n], heartbeats: &past, next: &frames[n + 1] };
         for attack in forger.attacks(&seen, n) {
             attempt(&replica, &attack);
             *tried.entry(attack.kind).or_default() += 1;
@@ -69,7 +69,7 @@ fn attack_all(pki: &Pki, frames: &[Frame], heartbeats: &[Frame], keeps: Keeps) -
     replica
 }
 
-async fn nothing_tampered_is_applied(keeps: Keeps) {
+async fn nothing_tampered_is_applied(keeps: Storage) {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     let (frames, heartbeats) = history(&pki, &node).await;
@@ -82,12 +82,12 @@ async fn nothing_tampered_is_applied(keeps: Keeps) {
 
 #[tokio::test]
 async fn a_replica_in_memory_applies_nothing_that_a_relay_made_of_frames() {
-    nothing_tampered_is_applied(Keeps::InMemory).await;
+    nothing_tampered_is_applied(Storage::InMemory).await;
 }
 
 #[tokio::test]
 async fn a_replica_on_disk_applies_nothing_that_a_relay_made_of_frames() {
-    nothing_tampered_is_applied(Keeps::OnDisk).await;
+    nothing_tampered_is_applied(Storage::OnDisk).await;
 }
 
 /// Time by which a tick may seem early, because two clocks round it.

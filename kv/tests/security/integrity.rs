@@ -12,7 +12,7 @@ use cinnabar_kv_api::{Entry, Frame, StateHash};
 use futures::StreamExt;
 use tokio::sync::watch;
 
-use crate::fixture::{Counted, Keeps, Pki, Recording, TestNode, TestReplica, until, voter, write, write_many};
+use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, until, voter, write, write_many};
 use crate::forge::{Signer, chained, join};
 use crate::hostile::{Hostile, Script, message, open};
 
@@ -59,7 +59,7 @@ impl Scene {
         Self { pki, node, recording, frames, next }
     }
 
-    fn replica(&self, dir: &std::path::Path, keeps: Keeps, upstreams: &[&str]) -> TestReplica {
+    fn replica(&self, dir: &std::path::Path, keeps: Storage, upstreams: &[&str]) -> TestReplica {
         let replica = TestReplica::open(&self.pki, "r1", dir, keeps, upstreams, None);
         assert!(replica.replica.take_frame(&join(&self.frames).encode()).unwrap());
         replica
@@ -68,7 +68,7 @@ impl Scene {
 
 #[tokio::test]
 async fn a_state_that_a_voter_swears_differently_about_is_not_served_until_another_is_fetched() {
-    for keeps in [Keeps::InMemory, Keeps::OnDisk] {
+    for keeps in [Storage::InMemory, Storage::OnDisk] {
         let counted = Counted::here();
         let scene = Scene::new().await;
         let signer = Signer::new(&scene.pki.issue(Role::Voter, "v1"));
@@ -124,9 +124,9 @@ async fn a_record_that_was_changed_in_the_engine_is_found_when_it_is_written_ove
     let counted = Counted::here();
     let dir = tempfile::tempdir().unwrap();
     // Closed and reopened: the cache has the verified record, not the stored one.
-    scene.replica(dir.path(), Keeps::OnDisk, &[]).stop().await;
+    scene.replica(dir.path(), Storage::OnDisk, &[]).stop().await;
     let upstreams = [&scene.node.address[..]];
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &upstreams, None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &upstreams, None);
     alter_on_disk(&replica, "key/0003");
     replica.run();
     write(&client, "key/0004", "elsewhere").await;
@@ -147,15 +147,15 @@ async fn a_state_that_was_found_wrong_is_not_served_after_a_restart_either() {
     let signer = Signer::new(&scene.pki.issue(Role::Voter, "v1"));
     let lie = lie(&signer, &scene.next);
     let dir = tempfile::tempdir().unwrap();
-    let replica = scene.replica(dir.path(), Keeps::OnDisk, &[]);
+    let replica = scene.replica(dir.path(), Storage::OnDisk, &[]);
     assert!(matches!(replica.replica.take_frame(&lie), Err(TailEnd::WrongState(_))));
     replica.stop().await;
-    let mut again = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[&scene.node.address], None);
+    let mut again = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[&scene.node.address], None);
     assert!(matches!(again.local.get(b"key/0000"), Err(ReadError::Wrong)));
     again.run();
     again.reaches(&scene.node).await;
     again.stop().await;
-    let healed = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[], None);
+    let healed = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[], None);
     assert_eq!(healed.value("key/0000").unwrap(), Bytes::from_static(b"value 0 of key"));
 }
 
@@ -163,7 +163,7 @@ async fn a_state_that_was_found_wrong_is_not_served_after_a_restart_either() {
 async fn entries_that_nobody_signed_are_replaced_by_a_verified_snapshot() {
     let scene = Scene::new().await;
     let client = scene.pki.client(Role::Authority, &scene.node.address);
-    for keeps in [Keeps::InMemory, Keeps::OnDisk] {
+    for keeps in [Storage::InMemory, Storage::OnDisk] {
         let dir = tempfile::tempdir().unwrap();
         let mut replica = scene.replica(dir.path(), keeps, &[&scene.node.address]);
         // An entry that exists nowhere else, applied as if it had been committed.
@@ -182,7 +182,7 @@ async fn entries_that_nobody_signed_are_replaced_by_a_verified_snapshot() {
 async fn genuine_frames_never_make_a_state_look_wrong() {
     let scene = Scene::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::InMemory, &[], None);
+    let replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::InMemory, &[], None);
     let heartbeat = scene.recording.heartbeat(scene.node.point().applied.index).await;
     // Early, late, twice: the relay chooses the order.
     for frame in scene.recording.frames().iter().rev().chain(&scene.recording.frames()).chain(&scene.recording.frames())

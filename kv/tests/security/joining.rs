@@ -14,7 +14,7 @@ use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use futures::StreamExt;
 use tonic::{Code, Status};
 
-use crate::fixture::{Keeps, Pki, TestNode, TestReplica, cluster, soon, until, voter, write_many};
+use crate::fixture::{Pki, Storage, TestNode, TestReplica, cluster, soon, until, voter, write_many};
 use crate::hostile::{Hostile, Script};
 use crate::snapshots::{purge_to, snapshot_of};
 
@@ -70,7 +70,7 @@ async fn a_replica_with_a_wrong_state_is_offered_no_file_that_it_must_refuse() {
     snapshot_of(&node).await;
     write_many(&client, "late", 5).await;
     let dir = tempfile::tempdir().unwrap();
-    let open = || TestReplica::open(&pki, "r1", dir.path(), Keeps::OnDisk, &[&node.address], None);
+    let open = || TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &[&node.address], None);
     let mut replica = open();
     replica.run();
     replica.reaches(&node).await;

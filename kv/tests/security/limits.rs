@@ -15,7 +15,7 @@ use cinnabar_kv_api::proto::{
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Status};
 
-use crate::fixture::{Keeps, Pki, TestReplica, soon, until, voter};
+use crate::fixture::{Pki, Storage, TestReplica, soon, until, voter};
 use crate::hostile::{Hostile, Script, open};
 use crate::outsider::{self, call};
 
@@ -265,7 +265,7 @@ async fn the_path_that_an_upstream_names_is_bounded_and_made_of_names() {
             [frame.clone(), heartbeat.clone()].map(|frame| Ok::<_, Status>(TailResponse { frame, path: path.clone() }));
         let hostile = Hostile::start(&pki, Script::tail(move |_| Ok(open(answers.to_vec()))));
         let dir = tempfile::tempdir().unwrap();
-        let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &[&hostile.address], None);
+        let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&hostile.address], None);
         replica.run();
         until("the path is taken", || !replica.replica.path().is_empty()).await;
         let path = replica.replica.path();

@@ -14,8 +14,8 @@ use futures::{SinkExt, StreamExt};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::fixture::{Counted, Keeps, Pki, TestNode, TestReplica, soon, until, voter, write, write_many};
-use crate::forge::{Forger, Kind, Seen, SharedForger, chained, join};
+use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
+use crate::forge::{Forger, Kind, SharedForger, StreamPrefix, chained, join};
 use crate::hostile::{Hostile, Script, message};
 
 /// Smallest number of entries that the relay keeps back, with a frame after them, before it sends its forgery.
@@ -54,7 +54,7 @@ impl Relay {
                     continue;
                 }
                 let genuine = join(before);
-                let seen = Seen { from, genuine: &genuine, older: &older, heartbeats: &heartbeats, next };
+                let seen = StreamPrefix { from, genuine: &genuine, older: &older, heartbeats: &heartbeats, next };
                 let attack = self.forger.attacks(&seen, 11).into_iter().find(|attack| attack.kind == self.kind)?;
                 sent.send(Ok(message(attack.bytes))).await.ok()?;
                 continue;
@@ -93,7 +93,7 @@ async fn a_tampering_relay_is_left_for_the_honest_upstream() {
     let node = voter(&pki, "v1").await;
     let client = pki.client(Role::Authority, &node.address);
     let forger = Arc::new(Forger::new(&pki));
-    for (kind, keeps) in Kind::ALL.into_iter().zip([Keeps::InMemory, Keeps::OnDisk].into_iter().cycle()) {
+    for (kind, keeps) in Kind::ALL.into_iter().zip([Storage::InMemory, Storage::OnDisk].into_iter().cycle()) {
         let counted = Counted::here();
         let armed = Arc::<AtomicBool>::default();
         let hostile = start(&pki, &node, &forger, kind, &armed);
@@ -129,11 +129,11 @@ async fn what_a_poisoned_replica_feeds_is_what_the_voters_signed() {
     let hostile = start(&pki, &node, &Arc::new(Forger::new(&pki)), Kind::Flip, &armed);
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let upstreams = [&hostile.address[..], &node.address];
-    let mut middle = TestReplica::open(&pki, "r1", dirs[0].path(), Keeps::InMemory, &upstreams, None);
+    let mut middle = TestReplica::open(&pki, "r1", dirs[0].path(), Storage::InMemory, &upstreams, None);
     middle.run();
     let served = middle.serve(&pki).await;
     middle.reaches(&node).await;
-    let mut below = TestReplica::open(&pki, "r2", dirs[1].path(), Keeps::InMemory, &[&served.address], None);
+    let mut below = TestReplica::open(&pki, "r2", dirs[1].path(), Storage::InMemory, &[&served.address], None);
     below.run();
     below.reaches(&node).await;
     armed.store(true, Ordering::Release);
@@ -153,7 +153,7 @@ async fn a_relay_that_is_silent_or_sends_only_old_heartbeats_is_left() {
     let ending = Hostile::start(&pki, Script::tail(|_| Ok(futures::stream::empty().boxed())));
     let dir = tempfile::tempdir().unwrap();
     let upstreams = [&silent.address[..], &ending.address, &node.address];
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &upstreams, None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &upstreams, None);
     replica.run();
     until("the replica finds the honest one", || replica.index() >= early).await;
     let upstreams = replica.upstreams();

@@ -5,7 +5,7 @@ use cinnabar_daemon::Role;
 use cinnabar_daemon::mtls::Reload;
 use cinnabar_kv_api::proto::StatusRequest;
 
-use crate::fixture::{Keeps, Pki, Recording, TestReplica, until, voter, write, write_many};
+use crate::fixture::{Pki, Recording, Storage, TestReplica, until, voter, write, write_many};
 use crate::outsider::server_certificate;
 
 #[tokio::test]
@@ -38,7 +38,7 @@ async fn a_voter_with_new_certificates_is_believed_by_both_of_its_keys() {
 
     // A replica that gets everything from the relay's memory accepts the old key, as long as its certificate is valid.
     let dir = tempfile::tempdir().unwrap();
-    let replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &[], None);
+    let replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[], None);
     for frame in &all {
         assert!(replica.replica.take_frame(&frame.encode()).unwrap());
     }
@@ -51,7 +51,7 @@ async fn a_replica_that_follows_goes_on_over_a_change_of_both_sides_certificates
     let node = voter(&pki, "v1").await;
     let client = pki.client(Role::Authority, &node.address);
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::OnDisk, &[&node.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &[&node.address], None);
     replica.run();
     let index = write(&client, "a", "1").await;
     until("the first record", || replica.index() >= index).await;
@@ -61,7 +61,7 @@ async fn a_replica_that_follows_goes_on_over_a_change_of_both_sides_certificates
     until("the next record, over the open stream", || replica.index() >= index).await;
     assert_eq!(replica.upstreams(), [(true, String::new())]);
     replica.stop().await;
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::OnDisk, &[&node.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &[&node.address], None);
     replica.run();
     let index = write(&client, "a", "3").await;
     until("the next record, over a new one", || replica.index() >= index).await;

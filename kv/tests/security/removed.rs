@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::fixture::{Keeps, Pki, TestNode, TestReplica, soon, until, write};
+use crate::fixture::{Pki, Storage, TestNode, TestReplica, soon, until, write};
 use crate::joining::{self, voter_of};
 use crate::outsider;
 
@@ -134,7 +134,7 @@ async fn a_replica_leaves_a_voter_that_is_removed_at_once() {
     let [leader, follower, removed] = &nodes[..] else { panic!("three voters") };
     let folder = tempfile::tempdir().unwrap();
     let upstreams = [removed.address.as_str(), &follower.address];
-    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Keeps::InMemory, &upstreams, None);
+    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Storage::InMemory, &upstreams, None);
     replica.run();
     replica.reaches(leader).await;
     assert_eq!(replica.upstreams()[0], (true, String::new()), "it follows the one that goes");
@@ -195,7 +195,7 @@ async fn a_replica_whose_upstreams_left_the_cluster_follows_the_voters_that_its_
     let client = pki.client(Role::Authority, &leader.address);
     let operator = ClusterClient::new(pki.channel(Role::Operator, &leader.address));
     // It has the whole copy, and may feed the nodes that list it as an upstream.
-    let mut relay = TestReplica::open(&pki, "r2", other.path(), Keeps::InMemory, &[&leader.address], None);
+    let mut relay = TestReplica::open(&pki, "r2", other.path(), Storage::InMemory, &[&leader.address], None);
     relay.run();
     let impostor = relay.serve(&pki).await;
     let machine = Arc::new(Machine {
@@ -206,7 +206,7 @@ async fn a_replica_whose_upstreams_left_the_cluster_follows_the_voters_that_its_
         is_misled: AtomicBool::new(false),
     });
     pki.env = Env { clock: machine.clone(), net: machine.clone(), ..pki.env };
-    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Keeps::InMemory, &[&removed.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Storage::InMemory, &[&removed.address], None);
     replica.run();
     replica.reaches(leader).await;
 

@@ -13,7 +13,7 @@ use cinnabar_kv_api::{ClientError, History, SignedHistory, StoreId};
 use futures::stream;
 use tonic::{Code, Status};
 
-use crate::fixture::{Keeps, Pki, TestNode, TestReplica, until, voter, write, write_many};
+use crate::fixture::{Pki, Storage, TestNode, TestReplica, until, voter, write, write_many};
 use crate::hostile::{Hostile, Script};
 use crate::snapshots::snapshot_of;
 
@@ -86,7 +86,7 @@ async fn copies_with_a_longer_log_follow_the_restored_store_by_the_authoritys_wo
     let scene = Scene::new().await;
     let (pki, dirs) = (&scene.pki, [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let open = |n: usize, upstreams: &[&str]| {
-        let mut replica = TestReplica::open(pki, &format!("r{n}"), dirs[n].path(), Keeps::OnDisk, upstreams, None);
+        let mut replica = TestReplica::open(pki, &format!("r{n}"), dirs[n].path(), Storage::OnDisk, upstreams, None);
         replica.run();
         replica
     };
@@ -132,7 +132,7 @@ async fn nothing_older_moves_a_copy_back_even_one_that_lost_its_state() {
     }
     let dir = tempfile::tempdir().unwrap();
     let open = |upstreams: &[&str]| {
-        let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, upstreams, None);
+        let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, upstreams, None);
         replica.run();
         replica
     };
@@ -226,11 +226,11 @@ async fn a_replica_believes_no_upstreams_word_for_a_store() {
     let hostile = forged.map(|history| Hostile::start(&scene.pki, Script::history(history)));
     let upstreams: Vec<&str> = hostile.iter().map(|hostile| &hostile.address[..]).collect();
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[&scene.old.address], None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[&scene.old.address], None);
     replica.run();
     replica.reaches(&scene.old).await;
     replica.stop().await;
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &upstreams, None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &upstreams, None);
     replica.run();
     until("each was asked", || replica.upstreams().iter().all(|(_, why)| why.contains("follows store"))).await;
     assert_eq!(replica.replica.store_id(), Some(scene.old.store_id()));

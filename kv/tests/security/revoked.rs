@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::fixture::{
-    Keeps, PATIENCE, Pki, Recording, TestNode, TestReplica, cluster, soon, until, voter, write, write_many,
+    PATIENCE, Pki, Recording, Storage, TestNode, TestReplica, cluster, soon, until, voter, write, write_many,
 };
 use crate::outsider::is_transport;
 
@@ -58,7 +58,7 @@ async fn a_revoked_operator_is_cut_off_from_voters_and_replicas_until_its_next_c
     let pki = Pki::new();
     let nodes = cluster(&pki, &["v1", "v2", "v3"]).await;
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &[&nodes[2].address], None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&nodes[2].address], None);
     replica.run();
     replica.reaches(&nodes[2]).await;
     let relay = replica.serve(&pki).await;
@@ -161,7 +161,7 @@ async fn a_relay_passes_on_nothing_that_a_revoked_voter_signed() {
     let nodes = cluster(&pki, &["v1", "v2", "v3"]).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let upstreams = [nodes[2].address.as_str(), &nodes[0].address];
-    let mut relay = TestReplica::open(&pki, "r1", dirs[0].path(), Keeps::InMemory, &upstreams, None);
+    let mut relay = TestReplica::open(&pki, "r1", dirs[0].path(), Storage::InMemory, &upstreams, None);
     relay.run();
     relay.reaches(&nodes[2]).await;
     let served = relay.serve(&pki).await;
@@ -171,7 +171,7 @@ async fn a_relay_passes_on_nothing_that_a_revoked_voter_signed() {
     relay.reaches(&nodes[0]).await;
     revoke(&pki, &nodes[0], Role::Voter, "v3").await.unwrap();
 
-    let mut late = TestReplica::open(&pki, "r2", dirs[1].path(), Keeps::InMemory, &[&served.address], None);
+    let mut late = TestReplica::open(&pki, "r2", dirs[1].path(), Storage::InMemory, &[&served.address], None);
     let issued_before_ms = pki.env.clock.unix_ms() + 60_000;
     late.tls.revocations().replace([Revocation { role: Role::Voter, name: "v3".parse().unwrap(), issued_before_ms }]);
     late.run();

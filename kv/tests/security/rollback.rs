@@ -10,7 +10,7 @@ use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::{Frame, SignedCheckpoint};
 
-use crate::fixture::{Keeps, Pki, Recording, TestNode, TestReplica, until, voter, write, write_many};
+use crate::fixture::{Pki, Recording, Storage, TestNode, TestReplica, until, voter, write, write_many};
 use crate::forge::{Signer, SnapshotFile, chunks, join};
 use crate::hostile::{Hostile, Script, ended};
 use crate::snapshots::snapshot_of;
@@ -57,7 +57,7 @@ impl Scene {
     }
 
     fn open(&self, dir: &Path) -> TestReplica {
-        TestReplica::open(&self.pki, "r1", dir, Keeps::OnDisk, &[], None)
+        TestReplica::open(&self.pki, "r1", dir, Storage::OnDisk, &[], None)
     }
 
     /// Starts an upstream that offers the old snapshot, and no log.
@@ -131,14 +131,14 @@ async fn an_empty_disk_does_not_make_an_old_snapshot_new() {
         std::fs::remove_dir_all(dir.path().join(part)).unwrap();
     }
     let hostile = scene.old_snapshot();
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[&hostile.address], None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[&hostile.address], None);
     replica.run();
     until("the old snapshot is refused", || replica.upstreams()[0].1.contains("is older than entry")).await;
     assert_eq!(replica.index(), 0);
     assert!(replica.local.get(b"early/0000").is_err());
     replica.stop().await;
     let upstreams = [&hostile.address[..], &scene.node.address];
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &upstreams, None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &upstreams, None);
     replica.run();
     replica.reaches(&scene.node).await;
 }
@@ -157,7 +157,7 @@ async fn a_snapshot_behind_the_state_that_is_served_is_refused_after_a_restart_t
     std::fs::write(dir.path().join("checkpoint"), kept).unwrap();
     assert_eq!(kept_index(dir.path()), scene.heartbeat.last_index());
     let hostile = scene.old_snapshot();
-    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[&hostile.address], None);
+    let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[&hostile.address], None);
     replica.run();
     until("the old snapshot is refused", || replica.upstreams()[0].1.contains("is older than entry")).await;
     assert_eq!(replica.local.point(), newest);
@@ -202,7 +202,7 @@ async fn another_store_is_refused_until_an_operator_names_it() {
     let dir = tempfile::tempdir().unwrap();
     let open = |upstream: &TestNode, follow| {
         let upstreams = [&upstream.address[..]];
-        TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &upstreams, follow)
+        TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &upstreams, follow)
     };
     let mut replica = open(&scene.node, None);
     replica.run();
@@ -245,7 +245,7 @@ async fn a_replica_told_to_follow_another_store_serves_nothing_newer_of_the_old_
     assert!(take(&replica, &join(&scene.early)).unwrap());
     assert!(!take(&replica, &scene.heartbeat).unwrap());
     replica.stop().await;
-    let replica = TestReplica::open(&scene.pki, "r1", dir.path(), Keeps::OnDisk, &[], Some(other.store_id()));
+    let replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &[], Some(other.store_id()));
     let before = replica.local.point();
     for frame in [join(&scene.late), scene.heartbeat.clone(), scene.late_heartbeat.clone()] {
         let refused = take(&replica, &frame).unwrap_err();

@@ -28,7 +28,7 @@ use crate::hostile::Answers;
 const LATE: &[u8] = b"late";
 
 /// A real state behind a server that delays one write.
-struct HeldUp {
+struct DelayingServer {
     local: Arc<Local>,
     last: Mutex<LogPoint>,
     applied: AtomicUsize,
@@ -36,7 +36,7 @@ struct HeldUp {
     released: Semaphore,
 }
 
-impl HeldUp {
+impl DelayingServer {
     fn apply(&self, command: &Command) -> Outcome {
         let mut last = self.last.lock();
         let (index, payload) = (last.index + 1, command.to_payload());
@@ -45,7 +45,7 @@ impl HeldUp {
     }
 }
 
-struct Server(Arc<HeldUp>);
+struct Server(Arc<DelayingServer>);
 
 #[tonic::async_trait]
 impl Kv for Server {
@@ -87,7 +87,7 @@ impl Kv for Server {
 async fn a_late_write_is_applied_however_many_newer_ones_its_client_has() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("kv.sock");
-    let held_up = Arc::new(HeldUp {
+    let held_up = Arc::new(DelayingServer {
         local: Local::open(LocalOptions::default()).unwrap(),
         last: Mutex::default(),
         applied: AtomicUsize::new(0),

@@ -11,7 +11,7 @@ use cinnabar_kv_api::proto::{TailRequest, TailResponse, WatchRequest};
 use cinnabar_kv_api::{Client, Op, WriteOutcome};
 use tonic::{Code, Streaming};
 
-use crate::fixture::{Counted, Keeps, Pki, TestNode, TestReplica, put, soon, until, voter};
+use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, put, soon, until, voter};
 use crate::outsider;
 use crate::snapshots::purge;
 
@@ -62,7 +62,7 @@ async fn tails_that_do_not_read_cost_nothing_and_get_every_frame_from_the_log_la
     assert!(grown < READERS * backlog / 3, "{} MiB more in memory", grown >> 20);
 
     let dir = tempfile::tempdir().unwrap();
-    let replica = TestReplica::open(&pki, "slow", dir.path(), Keeps::InMemory, &[], None);
+    let replica = TestReplica::open(&pki, "slow", dir.path(), Storage::InMemory, &[], None);
     let mut late = tails.pop().expect("there are some");
     while replica.index() < node.point().applied.index {
         let message = soon("a frame", late.message()).await.unwrap().expect("the stream goes on");

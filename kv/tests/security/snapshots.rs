@@ -12,7 +12,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::fixture::{Counted, Keeps, Pki, Recording, TestNode, TestReplica, soon, until, voter, write, write_many};
+use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
 use crate::forge::{Signer, SnapshotFile, chunks, flipped, join, other_history, sealed};
 use crate::hostile::{Hostile, Script};
 
@@ -83,7 +83,7 @@ impl Scene {
     }
 
     /// A replica that has the old state, from genuine frames.
-    pub fn victim(&self, dir: &std::path::Path, keeps: Keeps, upstreams: &[&str]) -> TestReplica {
+    pub fn victim(&self, dir: &std::path::Path, keeps: Storage, upstreams: &[&str]) -> TestReplica {
         let replica = TestReplica::open(&self.pki, "victim", dir, keeps, upstreams, None);
         assert!(replica.replica.take_frame(&join(&self.early).encode()).unwrap());
         replica
@@ -91,12 +91,12 @@ impl Scene {
 }
 
 /// Every state that a replica has served, by index and hash.
-struct Shown {
+struct ServedStates {
     seen: Arc<Mutex<BTreeSet<(u64, StateHash)>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Shown {
+impl ServedStates {
     fn by(replica: &TestReplica) -> Self {
         let (local, seen) = (replica.local.clone(), Arc::<Mutex<BTreeSet<_>>>::default());
         let kept = seen.clone();
@@ -270,13 +270,13 @@ fn offer(pki: &Pki, index: u64, file: &Bytes) -> (Hostile, watch::Sender<bool>) 
     (Hostile::start(pki, script), release)
 }
 
-async fn is_refused(scene: &Scene, (what, file, why): Case, keeps: Keeps) {
+async fn is_refused(scene: &Scene, (what, file, why): Case, keeps: Storage) {
     let counted = Counted::here();
     let dir = tempfile::tempdir().unwrap();
     let (hostile, release) = offer(&scene.pki, SnapshotFile::read(&scene.new).header.index, &file);
     let mut victim = scene.victim(dir.path(), keeps, &[&hostile.address, &scene.node.address]);
     let before = victim.local.point();
-    let shown = Shown::by(&victim);
+    let shown = ServedStates::by(&victim);
     victim.run();
     until("the old state is marked stale", || victim.local.is_stale()).await;
     assert_eq!(
@@ -301,7 +301,7 @@ async fn is_refused(scene: &Scene, (what, file, why): Case, keeps: Keeps) {
 
 async fn are_refused(scene: &Scene, cases: Vec<Case>) {
     for (n, case) in cases.into_iter().enumerate() {
-        let keeps = if n % 2 == 0 { Keeps::InMemory } else { Keeps::OnDisk };
+        let keeps = if n % 2 == 0 { Storage::InMemory } else { Storage::OnDisk };
         is_refused(scene, case, keeps).await;
     }
 }
@@ -352,7 +352,7 @@ async fn a_snapshot_that_a_revoked_voter_signed_is_refused_without_an_alarm() {
     let (hostile, release) = offer(&scene.pki, file.header.index, &file.write());
     release.send_replace(true);
     let dir = tempfile::tempdir().unwrap();
-    let mut victim = scene.victim(dir.path(), Keeps::InMemory, &[&hostile.address]);
+    let mut victim = scene.victim(dir.path(), Storage::InMemory, &[&hostile.address]);
     let revocation = Revocation { role: Role::Voter, name: "v7".parse().unwrap(), issued_before_ms: u64::MAX };
     victim.tls.revocations().replace([revocation]);
     let before = victim.local.point();
@@ -369,7 +369,7 @@ async fn a_genuine_snapshot_older_than_what_was_seen_is_not_served() {
     let index = SnapshotFile::read(&scene.old).header.index;
     let (hostile, release) = offer(&scene.pki, index, &scene.old);
     release.send_replace(true);
-    let mut victim = scene.victim(dir.path(), Keeps::OnDisk, &[&hostile.address]);
+    let mut victim = scene.victim(dir.path(), Storage::OnDisk, &[&hostile.address]);
     let rest: Vec<_> = scene.all[scene.early.len()..].to_vec();
     assert!(victim.replica.take_frame(&join(&rest).encode()).unwrap());
     let before = victim.local.point();

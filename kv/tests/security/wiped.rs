@@ -14,12 +14,12 @@ use cinnabar_kv_api::proto::{
 use futures::stream;
 use tonic::{Code, Request, Status};
 
-use crate::fixture::{CLUSTER, Keeps, Pki, TestNode, TestReplica, cluster, soon, until, voter, write};
+use crate::fixture::{CLUSTER, Pki, Storage, TestNode, TestReplica, cluster, soon, until, voter, write};
 
 /// Node id and store id in a call.
-type Named = (Option<String>, Option<String>);
+type CallIds = (Option<String>, Option<String>);
 
-fn addressed<T>(message: T, named: &Named) -> Request<T> {
+fn addressed<T>(message: T, named: &CallIds) -> Request<T> {
     let mut request = Request::new(message);
     for (name, value) in [(TO_METADATA, &named.0), (STORE_METADATA, &named.1)] {
         if let Some(value) = value {
@@ -30,7 +30,7 @@ fn addressed<T>(message: T, named: &Named) -> Request<T> {
 }
 
 /// Makes every call between voters with meaningless bytes; returns the status of each.
-async fn every_raft_call(pki: &Pki, address: &str, named: &Named) -> Vec<(&'static str, Status)> {
+async fn every_raft_call(pki: &Pki, address: &str, named: &CallIds) -> Vec<(&'static str, Status)> {
     let client = RaftClient::new(pki.channel(Role::Voter, address));
     let body = || Body { data: Bytes::from_static(b"nonsense") };
     let mut answers = Vec::new();
@@ -67,7 +67,7 @@ async fn a_voter_answers_only_calls_that_name_its_id_and_its_store() {
     let before = node.point();
     let (id, store) = (Some("1".to_owned()), Some(node.store_id().to_string()));
     let other_store = Some(StoreId([7; 16]).to_string());
-    let wrong: [Named; 8] = [
+    let wrong: [CallIds; 8] = [
         (None, None),
         (id.clone(), None),
         (None, store.clone()),
@@ -122,7 +122,7 @@ async fn a_voter_with_a_fresh_folder_answers_for_nobody_until_it_is_assigned() {
     let store = StoreId([7; 16]);
     let node = TestNode::start(&pki, Role::Voter, "v1");
     // It has the name and the certificate of the former voter, and nothing else.
-    let was: Named = (Some("1".to_owned()), Some(store.to_string()));
+    let was: CallIds = (Some("1".to_owned()), Some(store.to_string()));
     for (method, status) in every_raft_call(&pki, &node.address, &was).await {
         assert_eq!(status.code(), Code::Unavailable, "{method}: {status:?}");
     }
@@ -194,13 +194,13 @@ async fn only_a_voter_assigns_and_a_replica_is_never_assigned() {
     }
     let honest = voter(&pki, "v2").await;
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Keeps::InMemory, &[&honest.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&honest.address], None);
     replica.run();
     until("the replica follows", || replica.index() > 0).await;
     let served = replica.serve(&pki).await;
     let refused = assign(&pki, &served.address, CLUSTER, honest.store_id(), 2).await;
     assert_eq!(refused.unwrap_err().code(), Code::FailedPrecondition);
-    let named: Named = (Some("1".to_owned()), Some(honest.store_id().to_string()));
+    let named: CallIds = (Some("1".to_owned()), Some(honest.store_id().to_string()));
     for (method, status) in every_raft_call(&pki, &served.address, &named).await {
         assert_eq!(status.code(), Code::FailedPrecondition, "{method}: {status:?}");
     }

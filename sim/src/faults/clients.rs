@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use cinnabar_daemon::{Env, Role, Tls};
-use cinnabar_kit::client::{Ask, Store};
+use cinnabar_kit::client::{Store, StoreRequest};
 use cinnabar_kit::history::{Outcome, Recorder};
 use cinnabar_kit::load::{LocalCopy, PREFIXES};
 use cinnabar_kit::streams::Watch;
@@ -51,7 +51,7 @@ struct Shared {
 }
 
 /// One client's request.
-struct Asked {
+struct ClientRequest {
     key: usize,
     question: Question,
 }
@@ -68,7 +68,7 @@ pub enum Command {
 /// The processes on the clients' host.
 pub struct Clients {
     shared: Arc<Shared>,
-    queues: Vec<mpsc::UnboundedSender<Asked>>,
+    queues: Vec<mpsc::UnboundedSender<ClientRequest>>,
     until: watch::Sender<u64>,
     watches: Arc<Mutex<Vec<Watch>>>,
     watchers: usize,
@@ -93,7 +93,7 @@ fn key(number: usize) -> String {
 }
 
 /// Repeats a request until the cluster answers. If it never does, the run does not end in time, which is a failure.
-async fn insist(tape: &Recorder, store: &Store, key: &str, ask: impl Fn(u32) -> Ask) {
+async fn insist(tape: &Recorder, store: &Store, key: &str, ask: impl Fn(u32) -> StoreRequest) {
     for turn in 0.. {
         let outcome = store.recorded(tape, READER, key, &ask(turn)).await;
         if !matches!(outcome, Outcome::Failed | Outcome::Unknown) {
@@ -104,17 +104,17 @@ async fn insist(tape: &Recorder, store: &Store, key: &str, ask: impl Fn(u32) -> 
 }
 
 impl Shared {
-    async fn ask(&self, client: u32, store: &Store, asked: &Asked, seen: &mut HashMap<String, u64>, turn: u64) {
+    async fn ask(&self, client: u32, store: &Store, asked: &ClientRequest, seen: &mut HashMap<String, u64>, turn: u64) {
         let key = key(asked.key);
         let before = Some(seen.get(&key).copied().unwrap_or(0));
         let value = || Some(format!("{client}-{turn}-{:.>length$}", "", length = self.value_bytes).into_bytes());
         let ask = match asked.question {
-            Question::Put => Ask::Write { expected: None, value: value() },
-            Question::Swap => Ask::Write { expected: before, value: value() },
-            Question::Delete => Ask::Write { expected: None, value: None },
-            Question::DeleteSeen => Ask::Write { expected: before, value: None },
-            Question::Get => Ask::Get,
-            Question::GetFrom(_) => Ask::GetLocal { copy: 0 },
+            Question::Put => StoreRequest::Write { expected: None, value: value() },
+            Question::Swap => StoreRequest::Write { expected: before, value: value() },
+            Question::Delete => StoreRequest::Write { expected: None, value: None },
+            Question::DeleteSeen => StoreRequest::Write { expected: before, value: None },
+            Question::Get => StoreRequest::Get,
+            Question::GetFrom(_) => StoreRequest::GetLocal { copy: 0 },
         };
         let outcome = if let Question::GetFrom(host) = asked.question {
             let (store, copy) = &self.copies[host];
@@ -127,7 +127,7 @@ impl Shared {
             self.answered.fetch_add(1, Ordering::Relaxed);
         }
         let stands_at = match outcome {
-            Outcome::Written { .. } if matches!(ask, Ask::Write { value: None, .. }) => 0,
+            Outcome::Written { .. } if matches!(ask, StoreRequest::Write { value: None, .. }) => 0,
             Outcome::Written { index } | Outcome::Refused { actual: index, .. } => index,
             Outcome::Read { record, .. } => record.map_or(0, |record| record.mod_index),
             Outcome::Failed | Outcome::Unknown => return,
@@ -194,7 +194,7 @@ impl Clients {
     }
 
     fn employ(&mut self, number: u32, store: Store) {
-        let (queue, mut questions) = mpsc::unbounded_channel::<Asked>();
+        let (queue, mut questions) = mpsc::unbounded_channel::<ClientRequest>();
         self.queues.push(queue);
         let shared = self.shared.clone();
         tokio::spawn(async move {
@@ -220,7 +220,7 @@ impl Clients {
     /// Queues a request for a client.
     pub fn ask(&self, client: usize, key: usize, question: Question) {
         // If the client panicked, the panic is reported elsewhere.
-        let _ = self.queues[client].send(Asked { key, question });
+        let _ = self.queues[client].send(ClientRequest { key, question });
     }
 
     /// Questions with a known outcome so far.
@@ -290,10 +290,13 @@ impl Clients {
         commands.fetch_add(1, Ordering::Relaxed);
         system.hosts.on(self.host, || {
             tokio::spawn(async move {
-                let last = |turn: u32| Ask::Write { expected: None, value: Some(format!("last-{turn}").into_bytes()) };
+                let last = |turn: u32| StoreRequest::Write {
+                    expected: None,
+                    value: Some(format!("last-{turn}").into_bytes()),
+                };
                 insist(&shared.tape, &patient, &key(READER as usize), last).await;
                 for key in shared.tape.finish().keys {
-                    insist(&shared.tape, &patient, &key, |_| Ask::Get).await;
+                    insist(&shared.tape, &patient, &key, |_| StoreRequest::Get).await;
                     for host in &read {
                         let (store, copy) = &shared.copies[*host];
                         store.recorded_local(&shared.tape, READER, &key, copy).await;

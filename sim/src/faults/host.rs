@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cinnabar_daemon::env::RngError;
 use cinnabar_daemon::fs::Disk;
-use cinnabar_daemon::simulation::{self, Entered, Machine};
+use cinnabar_daemon::simulation::{self, Machine, SimulationGuard};
 use cinnabar_daemon::{Clock, Env, Rng};
 use cinnabar_kit::random::Random;
 use tokio::runtime::{Builder, Runtime};
@@ -136,7 +136,7 @@ pub struct Hosts {
     network: Network,
     random: Random,
     now_us: u64,
-    _entered: Entered,
+    _entered: SimulationGuard,
 }
 
 impl Hosts {

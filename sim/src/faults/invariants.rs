@@ -52,7 +52,7 @@ pub struct VoterSeen {
 
 /// Resources that a node uses, in memory and on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept {
+pub struct ResourceUse {
     /// Bytes of changes that are kept for watches.
     pub change_bytes: usize,
     /// Bytes of frames that are kept for downstreams.
@@ -69,7 +69,7 @@ pub struct Kept {
 
 /// State of a node at one moment.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct NodeView {
     /// Host that the node runs on.
     pub host: HostId,
     /// The host's name.
@@ -87,12 +87,12 @@ pub struct Seen {
     /// It answers reads.
     pub is_serving: bool,
     /// Measured once a simulated second.
-    pub kept: Option<Kept>,
+    pub kept: Option<ResourceUse>,
     /// Set for a voter.
     pub voter: Option<VoterSeen>,
 }
 
-impl Seen {
+impl NodeView {
     /// Does this node count the node with this name among the voters?
     pub fn votes(&self, name: &str) -> bool {
         self.voter.as_ref().is_some_and(|voter| voter.voters.iter().any(|voter| voter == name))
@@ -118,7 +118,7 @@ pub trait Invariant {
     ///
     /// # Errors
     /// A description of the violation.
-    fn check(&mut self, _nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, _nodes: &[NodeView]) -> Result<(), String> {
         Ok(())
     }
 

@@ -5,16 +5,16 @@
 use std::collections::BTreeSet;
 
 use super::input::Config;
-use super::invariants::Seen;
+use super::invariants::NodeView;
 
 /// The voter that knows most of the cluster: its leader; if there is none, the most advanced voter.
-pub fn newest(seen: &[Seen]) -> Option<&Seen> {
-    let known = |node: &&Seen| node.voter.as_ref().map(|voter| (voter.leads, node.point.applied.index, voter.term));
+pub fn newest(seen: &[NodeView]) -> Option<&NodeView> {
+    let known = |node: &&NodeView| node.voter.as_ref().map(|voter| (voter.leads, node.point.applied.index, voter.term));
     seen.iter().max_by_key(known).filter(|newest| newest.voter.is_some())
 }
 
 /// Names of the cluster's members, according to that voter.
-pub fn members(seen: &[Seen]) -> BTreeSet<String> {
+pub fn members(seen: &[NodeView]) -> BTreeSet<String> {
     let members = newest(seen).and_then(|newest| newest.voter.as_ref()).map(|voter| voter.members.iter().cloned());
     members.into_iter().flatten().collect()
 }
@@ -23,15 +23,16 @@ pub fn members(seen: &[Seen]) -> BTreeSet<String> {
 ///
 /// # Errors
 /// A description of what is missing.
-pub fn check(seen: &[Seen], config: &Config) -> Result<(), String> {
+pub fn check(seen: &[NodeView], config: &Config) -> Result<(), String> {
     let voters = config.all_voters();
-    let leaders: Vec<&Seen> = seen.iter().filter(|node| node.voter.as_ref().is_some_and(|voter| voter.leads)).collect();
+    let leaders: Vec<&NodeView> =
+        seen.iter().filter(|node| node.voter.as_ref().is_some_and(|voter| voter.leads)).collect();
     let [leader] = leaders[..] else {
         let names: Vec<&str> = leaders.iter().map(|node| &*node.name).collect();
         return Err(format!("the leaders are {names:?}"));
     };
     let members = members(seen);
-    let counted = |node: &&Seen| node.host >= voters || members.contains(&node.name);
+    let counted = |node: &&NodeView| node.host >= voters || members.contains(&node.name);
     let id = leader.voter.as_ref().map(|voter| voter.id);
     for node in seen.iter().filter(counted) {
         let (at, tip) = (node.point.applied.index, leader.point.applied.index);

@@ -17,7 +17,7 @@ use acts::Ends;
 
 use super::clients::{Clients, Command};
 use super::input::{ACTIVE_MS, Act, Input};
-use super::invariants::{self, Invariant, Seen};
+use super::invariants::{self, Invariant, NodeView};
 use super::liveness;
 use super::network::HostId;
 use super::planted::Defect;
@@ -161,7 +161,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn note_progress(&self, seen: &[Seen]) {
+    fn note_progress(&self, seen: &[NodeView]) {
         let traffic = self.system.network.traffic();
         let nodes = seen.iter().map(|node| {
             let leads = node.voter.as_ref().is_some_and(|voter| voter.leads);

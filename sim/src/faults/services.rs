@@ -31,14 +31,14 @@ use self::authority::{Authority, authority_address};
 use self::callers::Callers;
 use self::edge::Edge;
 use self::ledger::Stored;
-use self::moment::{Closing, Follower, Moment, Told};
-use self::places::{POLICIES, Places, ZONE, hostname};
+use self::moment::{AuditEntry, Closing, Follower, Moment};
+use self::places::{POLICIES, Topology, ZONE, hostname};
 use self::records::Records;
 use self::steps::{Act, NAMES};
 use super::certificates::CLUSTER;
 use super::host::Crash;
 use super::input::Config;
-use super::invariants::Seen;
+use super::invariants::NodeView;
 use super::network::HostId;
 use super::system::System;
 
@@ -48,14 +48,14 @@ const RESTART_MS: u64 = 500;
 /// The authority's keys and folder, and the machines' places, before any process runs.
 pub struct Prepared {
     folder: TempDir,
-    places: Arc<Places>,
+    places: Arc<Topology>,
     authority: Authority,
 }
 
 /// The authority, the edge nodes, and their callers.
 pub struct Services {
     _folder: TempDir,
-    places: Arc<Places>,
+    places: Arc<Topology>,
     authority: Authority,
     edges: Vec<Edge>,
     callers: Callers,
@@ -75,7 +75,7 @@ pub fn prepare(system: &System, config: &Config) -> anyhow::Result<Option<Prepar
     // Its signatures differ in length from run to run.
     system.network.count_no_bytes_from(config.authority());
     let folder = tempfile::tempdir()?;
-    let places = Arc::new(Places::new(config.edges, &CLUSTER.parse()?)?);
+    let places = Arc::new(Topology::new(config.edges, &CLUSTER.parse()?)?);
     let authority = Authority::new(system, config, folder.path(), &places.inventory)?;
     Ok(Some(Prepared { folder, places, authority }))
 }
@@ -203,7 +203,7 @@ impl Services {
     // === What is seen ===
 
     /// The embedded copies of the edge nodes, in the form of the store's nodes.
-    pub fn copies(&self, system: &System) -> Vec<Seen> {
+    pub fn copies(&self, system: &System) -> Vec<NodeView> {
         let copy = |edge: &Edge| {
             let (process, running) = (&edge.process, edge.process.running()?);
             system.look_at(process.host, &process.name, process.lives, &running.node)
@@ -306,7 +306,7 @@ impl Services {
     pub fn close(&self, random: &mut Random) -> anyhow::Result<Closing> {
         let mut acts = Vec::new();
         read_acts(&self.authority.audit_file(), |line| {
-            acts.push(Told { act: line.act, subject: line.subject, details: line.details });
+            acts.push(AuditEntry { act: line.act, subject: line.subject, details: line.details });
         })?;
         let keys = |edge: &Edge| edge.process.running().map(|running| running.keys.newest());
         let machines = self.edges.iter().filter_map(|edge| Some((edge.machine.as_str(), keys(edge)?)));

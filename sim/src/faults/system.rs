@@ -22,7 +22,7 @@ use cinnabar_kv::state::Point;
 use super::certificates::{CLUSTER, Certificates};
 use super::host::{Crash, Hosts};
 use super::input::Config;
-use super::invariants::{Kept, Seen, VoterSeen};
+use super::invariants::{NodeView, ResourceUse, VoterSeen};
 use super::liar::lie;
 use super::network::{HostId, Network, ip};
 use super::planted::Defect;
@@ -303,17 +303,17 @@ impl System {
     }
 
     /// Current state of every node.
-    pub fn look(&self) -> Vec<Seen> {
+    pub fn look(&self) -> Vec<NodeView> {
         let look = |host| self.look_at(host, self.name(host), self.copy(host).now(), &*self.node(host)?);
         self.nodes().filter_map(look).collect()
     }
 
     /// Current state of a host's node; `life` is the number of the process's start.
-    pub fn look_at(&self, host: HostId, name: &str, life: u32, node: &Node) -> Option<Seen> {
+    pub fn look_at(&self, host: HostId, name: &str, life: u32, node: &Node) -> Option<NodeView> {
         self.hosts.on(host, || {
             let core = node.core()?;
             let point = core.local.point();
-            Some(Seen {
+            Some(NodeView {
                 host,
                 name: name.to_owned(),
                 life,
@@ -329,18 +329,18 @@ impl System {
     }
 
     /// Adds each node's use of memory and disk.
-    pub fn measure(&self, seen: &mut [Seen]) {
+    pub fn measure(&self, seen: &mut [NodeView]) {
         for node in seen {
             node.kept = self.hosts.on(node.host, || self.kept_by(node.host));
         }
     }
 
-    fn kept_by(&self, host: HostId) -> Option<Kept> {
+    fn kept_by(&self, host: HostId) -> Option<ResourceUse> {
         let node = self.node(host)?;
         let core = node.core()?;
         let (disk, now) = (self.hosts.disk(host), self.hosts.env(host).clock.now());
         let snapshots = disk.list(Path::new("/data/snapshots")).unwrap_or_default();
-        Some(Kept {
+        Some(ResourceUse {
             change_bytes: core.local.changes().bytes(),
             frame_bytes: core.feed.ring_bytes(),
             downstreams: core.feed.downstreams(),

@@ -7,7 +7,7 @@ use cinnabar_edge::limits::{CONNECTIONS_PER_MACHINE, NEAR_DATA_CENTERS, TARGETS_
 use cinnabar_kv::limits::{DOWNSTREAMS, UPSTREAM_SILENT_MS_MAX};
 use cinnabar_kv_api::{Checkpoint, ClientId, Command, Entry, Frame, Key, Op, SignedCheckpoint, Write};
 
-use self::tree::{Costs, Node, Run, Way, send};
+use self::tree::{Costs, Hop, Node, Run, send};
 use super::cities::{self, City};
 use super::costs::{APPLY_S, PUT_S, SHIP_S};
 use super::events::Times;
@@ -109,7 +109,7 @@ fn world(cities: &[City], data_centres: usize, machines: usize) -> Vec<Node> {
         let first = nodes.len();
         for relay in 0..RELAYS {
             let hubs = (0..RELAYS).map(|other| (VOTERS + hub * RELAYS + (relay + other) % RELAYS, way));
-            let upstreams: Vec<Way> = hubs.chain([(n % VOTERS, way_s(here, core))]).collect();
+            let upstreams: Vec<Hop> = hubs.chain([(n % VOTERS, way_s(here, core))]).collect();
             // Machines are spread evenly over all relays.
             let place = n * RELAYS + relay;
             let all = data_centres * RELAYS;

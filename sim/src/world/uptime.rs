@@ -35,7 +35,7 @@ const PROFILES: [(&str, &str); 3] = [("US", "country: US"), ("EU", "region: EU")
 
 /// A way in which a machine without the key gets its signatures.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct Strategy {
     name: &'static str,
     /// Are data centres that were added after the key was stored among the holders?
     follows: bool,
@@ -43,11 +43,11 @@ struct Way {
     retries: bool,
 }
 
-const WAYS: [Way; 4] = [
-    Way { name: "first generation: fixed list, the nearest only", follows: false, retries: false },
-    Way { name: "fixed list, the edge node's rules", follows: false, retries: true },
-    Way { name: "live list, the nearest only", follows: true, retries: false },
-    Way { name: "second generation: live list, the edge node's rules", follows: true, retries: true },
+const WAYS: [Strategy; 4] = [
+    Strategy { name: "first generation: fixed list, the nearest only", follows: false, retries: false },
+    Strategy { name: "fixed list, the edge node's rules", follows: false, retries: true },
+    Strategy { name: "live list, the nearest only", follows: true, retries: false },
+    Strategy { name: "second generation: live list, the edge node's rules", follows: true, retries: true },
 ];
 /// Indices of the two published systems in [`WAYS`].
 const GENERATIONS: [usize; 2] = [0, 3];
@@ -61,12 +61,12 @@ pub struct Args {
 
 /// Times at which a data centre works, in seconds from the start.
 #[derive(Debug, Default)]
-struct Life {
+struct Uptime {
     since: f64,
     failures: Vec<(f64, f64)>,
 }
 
-impl Life {
+impl Uptime {
     fn new(chance: &mut Chance) -> Self {
         let since = if chance.happens(ADDED) { chance.share() * SPAN } else { 0.0 };
         let (mut failures, mut at) = (Vec::new(), since);
@@ -106,7 +106,7 @@ struct World<'a> {
     ranked: Vec<Ranked>,
     /// Round trips in microseconds, by the indices of both data centres.
     distances: Vec<Vec<f64>>,
-    lives: Vec<Life>,
+    lives: Vec<Uptime>,
     network: &'a Network,
 }
 
@@ -125,7 +125,7 @@ impl<'a> World<'a> {
         Self {
             ranked: ids().map(ranked).collect(),
             distances: ids().map(|from| ids().map(|to| distance(from, to)).collect()).collect(),
-            lives: ids().map(|_| Life::new(chance)).collect(),
+            lives: ids().map(|_| Uptime::new(chance)).collect(),
             network,
         }
     }
@@ -147,7 +147,7 @@ struct Routes {
 }
 
 impl Routes {
-    fn new(world: &World<'_>, satisfying: &[bool], way: Way, at: f64) -> Self {
+    fn new(world: &World<'_>, satisfying: &[bool], way: Strategy, at: f64) -> Self {
         let is_listed = |n: usize| world.lives[n].since <= if way.follows { at } else { 0.0 };
         let holds: Vec<bool> = (0..satisfying.len()).map(|n| satisfying[n] && is_listed(n)).collect();
         let mut ranked = world.ranked.clone();
@@ -168,7 +168,7 @@ impl Routes {
     }
 
     /// Does a probe succeed? `lost` marks the requests that do not arrive.
-    fn serve(&self, world: &World<'_>, from: usize, way: Way, at: f64, lost: &[bool; ROUTE_ATTEMPTS_MAX]) -> bool {
+    fn serve(&self, world: &World<'_>, from: usize, way: Strategy, at: f64, lost: &[bool; ROUTE_ATTEMPTS_MAX]) -> bool {
         let attempts = if way.retries { ROUTE_ATTEMPTS_MAX } else { 1 };
         let asked = self.asked[from].iter().cycle().take(attempts);
         self.holds[from] || asked.zip(lost).any(|(to, lost)| !lost && world.lives[*to].is_up(at))
@@ -204,7 +204,7 @@ fn percent((succeeded, all): (u64, u64)) -> f64 {
 /// Simulates two days: a tally for each profile and way.
 fn probe(world: &World<'_>, profiles: &[Vec<bool>], chance: &mut Chance) -> Vec<[Tally; WAYS.len()]> {
     let mut tallies = vec![std::array::from_fn(|_| Tally([(0, 0); STEPS])); profiles.len()];
-    let mut changes: Vec<f64> = world.lives.iter().flat_map(Life::changes).collect();
+    let mut changes: Vec<f64> = world.lives.iter().flat_map(Uptime::changes).collect();
     changes.sort_by(f64::total_cmp);
     let mut changes = changes.into_iter().peekable();
     let machines = (0..world.lives.len()).flat_map(|center| std::iter::repeat_n(center, MACHINES));
@@ -374,9 +374,9 @@ mod tests {
 
     #[test]
     fn a_failure_is_asked_until_it_is_noticed_and_not_after_it() {
-        let life = Life { since: 0.0, failures: vec![(100.0, 200.0)] };
+        let life = Uptime { since: 0.0, failures: vec![(100.0, 200.0)] };
         assert!(life.is_up(99.0) && !life.is_up(100.0) && life.is_up(200.0));
         assert!(!life.is_missed(101.0) && life.is_missed(110.0) && !life.is_missed(203.0));
-        assert!(!Life { since: 50.0, failures: Vec::new() }.is_up(49.0));
+        assert!(!Uptime { since: 50.0, failures: Vec::new() }.is_up(49.0));
     }
 }

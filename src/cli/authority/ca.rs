@@ -12,11 +12,11 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::show_as;
 use crate::cli::error::CliError;
 use crate::cli::people;
-use crate::cli::report::{Format, Live};
+use crate::cli::report::{Format, LiveOutput};
 
 /// Path of the change of CA in the authority's HTTP interface.
 const CA: &str = "/v1/ca";
@@ -59,7 +59,7 @@ pub enum Ca {
 }
 
 /// Runs it.
-pub fn run(command: Ca, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let call = match command {
         Ca::Status { watch: true } => return watch(at, format),
         Ca::Status { watch: false } => Call::get(CA),
@@ -86,7 +86,7 @@ fn end(forced: Option<&str>) -> Call<'static> {
 }
 
 /// Prevents operators from locking themselves out: their own certificate may be of the old CA.
-fn check_own(at: &At) -> Result<(), CliError> {
+fn check_own(at: &AuthorityArgs) -> Result<(), CliError> {
     let Some(answer) = at.call(&Call::get(CA))? else { return Ok(()) };
     let (_, files) = at.asker()?;
     let next = answer["change"]["certificate"].as_str().unwrap_or_default();
@@ -161,8 +161,8 @@ fn is_ready(answer: &Value) -> bool {
     change["step"] == "issue" && change["waits_for"].as_array().is_some_and(Vec::is_empty)
 }
 
-fn watch(at: &At, format: Format) -> Result<(), CliError> {
-    let (mut live, mut seen) = (Live::new(format), String::new());
+fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
     loop {
         let (told, is_over) = match at.call(&Call::get(CA)) {
             Ok(None) => return Ok(()),

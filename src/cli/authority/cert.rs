@@ -7,7 +7,7 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::policy::preview;
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{deploy, len, names, show, show_as};
 use crate::cli::edge::{self, Local};
 use crate::cli::error::CliError;
@@ -223,7 +223,7 @@ fn before(answer: &Value) -> String {
 pub const SECRETS: &[&str] = &["private_key"];
 
 /// Runs `cert`.
-pub fn run(command: Cert, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let path = |zone: &str| format!("/v1/zones/{zone}/certificates");
     match command {
         Cert::Add { zone, upload } => {
@@ -277,7 +277,7 @@ pub fn serves(answer: &Value) -> String {
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that end soon by their ends.
-fn list(at: &At, format: Format, path: Option<String>, expiring: Option<u64>) -> Result<(), CliError> {
+fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Option<u64>) -> Result<(), CliError> {
     let columns =
         ["zone", "id", "hostnames", "key_type", "policy", "served_by", "not_after", "renewal_due", "warnings"];
     let columns = if path.is_some() { &columns[1..] } else { &columns[..] };
@@ -293,14 +293,14 @@ fn list(at: &At, format: Format, path: Option<String>, expiring: Option<u64>) ->
     show(format, &answer, Some(("certificates", columns)))
 }
 
-fn deleted(at: &At, format: Format, path: String) -> Result<(), CliError> {
+fn deleted(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
     let text =
         |answer: &Value| format!("deleted {}, entry {}\n{}", text_in(answer, "id"), answer["index"], before(answer));
     at.call(&Call::delete(path))?.map_or(Ok(()), |answer| show_as(format, &answer, text))
 }
 
 /// Runs `secret`.
-pub fn run_secret(command: Secret, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_secret(command: Secret, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let path = |zone: &str, name: &str| format!("/v1/zones/{zone}/secrets/{name}");
     match command {
         Secret::Put { zone, name, policy, file, acknowledge, compromised } => {

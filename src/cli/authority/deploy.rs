@@ -12,7 +12,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use super::cert::{SECRETS, Upload, serves, text_in, way_back};
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::show_as;
 use crate::cli::error::CliError;
 use crate::cli::report::{Format, print_error};
@@ -41,7 +41,7 @@ fn files(variable: impl Fn(&str) -> Option<OsString>) -> Option<(PathBuf, PathBu
 }
 
 /// Runs it.
-pub fn run(zone: &str, mut upload: Upload, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match (&upload.certificate, &upload.key_file) {
         (Some(_), Some(_)) => {}
         (None, None) => {

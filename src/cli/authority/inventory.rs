@@ -7,7 +7,7 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{len, names, show, show_as, table};
 use crate::cli::error::CliError;
 use crate::cli::people;
@@ -97,7 +97,7 @@ pub enum Inventory {
 }
 
 /// Runs `machine`.
-pub fn run_machine(command: Machine, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
         Machine::Token { id } => {
             let call = Call::send(Method::POST, "/v1/machine_tokens", json!({ "machine": id }));
@@ -187,7 +187,7 @@ pub fn entry(answer: &Value) -> String {
 }
 
 /// Runs `dc`.
-pub fn run_data_center(command: DataCenter, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_data_center(command: DataCenter, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (call, id, done) = match command {
         DataCenter::List => {
             let columns: &[&str] = &["id", "country", "machines", "live", "silent"];
@@ -224,7 +224,7 @@ fn effects(answer: &Value) -> String {
 }
 
 /// Runs `inventory`.
-pub fn run_inventory(command: Inventory, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_inventory(command: Inventory, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Inventory::Reload { confirm, dry_run } = command;
     let mut body = json!({ "dry_run": dry_run });
     if let Some(confirm) = confirm {
@@ -276,7 +276,7 @@ fn reloaded(answer: &Value) -> String {
 }
 
 /// Runs `schema`.
-pub fn run_schema(command: Schema, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_schema(command: Schema, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let call = match command {
         Schema::Show => Call::get("/v1/schema"),
         Schema::Check { file } => {

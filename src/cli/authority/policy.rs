@@ -4,7 +4,7 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{len, names, show};
 use crate::cli::error::CliError;
 use crate::cli::people;
@@ -26,7 +26,7 @@ pub enum Policy {
 }
 
 /// Runs it.
-pub fn run(command: Policy, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Policy, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (policy, explain) = match command {
         Policy::Check { policy } => (policy, false),
         Policy::Explain { policy } => (policy, true),

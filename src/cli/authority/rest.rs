@@ -35,7 +35,7 @@ const REDACTED: &str = "REDACTED";
 
 /// Address of the authority and credentials of the caller. Missing options come from one source (`context`).
 #[derive(clap::Args, Debug, Clone, Default)]
-pub struct At {
+pub struct AuthorityArgs {
     // No `env` here: it would come before the context, and `context add` would store it.
     /// Operators: the authority, host:port; needs --ca, --cert and --key. Also CINNABAR_AUTHORITY.
     #[arg(long, global = true, value_name = "HOST:PORT")]
@@ -108,7 +108,7 @@ fn failed(error: impl std::fmt::Display) -> CliError {
     CliError::Failed(error.to_string())
 }
 
-impl At {
+impl AuthorityArgs {
     /// Makes the call; returns the answer, or none when the call was only printed.
     pub fn call(&self, call: &Call<'_>) -> Result<Option<Value>, CliError> {
         let place = self.clone().filled()?;

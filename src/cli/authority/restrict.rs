@@ -4,7 +4,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::inventory::{EFFECTS, entry};
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{len, show_as, table};
 use crate::cli::error::CliError;
 use crate::cli::people;
@@ -31,7 +31,7 @@ pub struct Restrict {
 }
 
 /// Runs it.
-pub fn run(command: Restrict, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Restrict, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Restrict { policy, lift, dry_run, acknowledge } = command;
     let call = match (policy, lift) {
         (Some(policy), _) => {

@@ -8,11 +8,11 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{csv, len, names, show_as, table};
 use crate::cli::error::CliError;
 use crate::cli::people;
-use crate::cli::report::{Format, Live, print_error, print_text};
+use crate::cli::report::{Format, LiveOutput, print_error, print_text};
 
 /// Path of the rotation in the authority's HTTP interface.
 const ROTATION: &str = "/v1/rotation";
@@ -84,7 +84,7 @@ pub enum Rotate {
 }
 
 /// Runs `rotate`. `is_csv`: the report is for a spreadsheet.
-pub fn run(command: Rotate, at: &At, format: Format, is_csv: bool) -> Result<(), CliError> {
+pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
     let change = |change: &str| json!({ "change": change });
     let body = match command {
         Rotate::Start { because_of, system_compromised, dry_run } => {
@@ -112,7 +112,13 @@ pub fn run(command: Rotate, at: &At, format: Format, is_csv: bool) -> Result<(),
     answer.map_or(Ok(()), |answer| show_as(format, &answer, text))
 }
 
-fn start(machines: &[String], compromised: bool, dry_run: bool, at: &At, format: Format) -> Result<(), CliError> {
+fn start(
+    machines: &[String],
+    compromised: bool,
+    dry_run: bool,
+    at: &AuthorityArgs,
+    format: Format,
+) -> Result<(), CliError> {
     let because = match (machines, compromised) {
         (_, true) => "compromised",
         ([], _) => "routine",
@@ -167,7 +173,7 @@ fn told(found: &Value, machines: &[String]) -> String {
     )
 }
 
-fn report(machines: &[String], all: bool, at: &At, format: Format, is_csv: bool) -> Result<(), CliError> {
+fn report(machines: &[String], all: bool, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
     let Some(answer) = at.list(&exposed(machines, all), "keys")? else { return Ok(()) };
     if is_csv {
         let keys = answer["keys"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -292,15 +298,15 @@ pub fn line(answer: &Value) -> Option<String> {
 }
 
 /// A rotation that is under way and a restriction, for `cinnabar status`.
-pub async fn remark(at: &At, within: Duration) -> Option<String> {
+pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
     let answer = at.ask(&Call::get(ROTATION), within).await.ok()?;
     let line = line(&answer).map(|line| format!("{line} (`cinnabar rotate status`)\n")).unwrap_or_default();
     Some(line + &super::restrict::in_force(&answer["restriction"]))
 }
 
 /// Follows a rotation to its end: written over on a terminal, else a line for each change.
-fn watch(at: &At, format: Format) -> Result<(), CliError> {
-    let (mut live, mut seen) = (Live::new(format), String::new());
+fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
     loop {
         let (told, is_over) = match at.call(&Call::get(ROTATION)) {
             Ok(None) => return Ok(()),

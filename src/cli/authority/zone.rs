@@ -4,7 +4,7 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
-use super::rest::{At, Call};
+use super::rest::{AuthorityArgs, Call};
 use super::{show, show_as};
 use crate::cli::error::CliError;
 use crate::cli::people;
@@ -132,7 +132,7 @@ impl Limits {
 }
 
 /// Runs `zone`.
-pub fn run(command: Zone, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run(command: Zone, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let columns: &[&str] = &["id", "domains", "keys"];
     let path = |id: &str| format!("/v1/zones/{id}");
     let call = match command {
@@ -153,7 +153,7 @@ pub fn run(command: Zone, at: &At, format: Format) -> Result<(), CliError> {
 }
 
 /// Runs `token`.
-pub fn run_token(command: Token, at: &At, format: Format) -> Result<(), CliError> {
+pub fn run_token(command: Token, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
         Token::Create { owner, name, days } => {
             let mut body = json!({ "name": name });
@@ -177,7 +177,7 @@ pub fn run_token(command: Token, at: &At, format: Format) -> Result<(), CliError
     }
 }
 
-fn removed(at: &At, format: Format, path: String) -> Result<(), CliError> {
+fn removed(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
     let text = |answer: &Value| format!("deleted {}\n", people::value("id", &answer["id"]));
     at.call(&Call::delete(path))?.map_or(Ok(()), |answer| show_as(format, &answer, text))
 }

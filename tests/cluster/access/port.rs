@@ -49,7 +49,7 @@ pub enum Outcome {
 }
 
 /// Credentials of a caller.
-pub enum Shows {
+pub enum Credential {
     Nothing,
     Certificate(Credentials),
     Token(String),
@@ -58,13 +58,13 @@ pub enum Shows {
 /// A caller.
 pub struct Caller {
     pub name: String,
-    pub shows: Shows,
+    pub shows: Credential,
     /// The page's word for the caller; `None` if its credentials are invalid.
     pub word: Option<&'static str>,
 }
 
 /// Kinds of ports; each accepts certain credentials.
-pub enum Door {
+pub enum PortKind {
     /// Mutual TLS, for members of the system.
     Members(SocketAddr),
     /// Mutual TLS, for scrapers.
@@ -79,7 +79,7 @@ pub enum Door {
 pub struct Port {
     /// Its key in the configuration.
     pub name: &'static str,
-    pub door: Door,
+    pub door: PortKind,
     /// Role in the certificate of the process.
     pub role: &'static str,
     /// File with the CA of the process's certificate.
@@ -98,19 +98,19 @@ impl Port {
     /// Does this port take the caller's kind of credentials?
     pub fn is_for(&self, caller: &Caller) -> bool {
         match &caller.shows {
-            Shows::Nothing => true,
-            Shows::Certificate(_) => matches!(self.door, Door::Members(_) | Door::Scrapers(_)),
-            Shows::Token(_) => matches!(self.door, Door::Customers(_)),
+            Credential::Nothing => true,
+            Credential::Certificate(_) => matches!(self.door, PortKind::Members(_) | PortKind::Scrapers(_)),
+            Credential::Token(_) => matches!(self.door, PortKind::Customers(_)),
         }
     }
 
     /// The rows that are tested here: all calls, including those of other ports, and the addresses served over HTTP.
     pub fn rows<'a>(&self, page: &'a Page) -> Vec<&'a Row> {
         let http = match &self.door {
-            Door::Scrapers(_) => return page.metrics.iter().collect(),
-            Door::Customers(_) => &page.addresses[..],
-            Door::Members(_) if self.role == "authority" => &page.addresses,
-            Door::Members(_) | Door::Local(_) => &[],
+            PortKind::Scrapers(_) => return page.metrics.iter().collect(),
+            PortKind::Customers(_) => &page.addresses[..],
+            PortKind::Members(_) if self.role == "authority" => &page.addresses,
+            PortKind::Members(_) | PortKind::Local(_) => &[],
         };
         page.calls.iter().chain(http).collect()
     }
@@ -118,10 +118,10 @@ impl Port {
     /// The result of a call at this port according to the page.
     pub fn expects(&self, row: &Row, caller: &Caller) -> Outcome {
         let word = match (&self.door, caller.word) {
-            (Door::Members(_), Some("provisioner")) if self.role != "authority" => return Outcome::Handshake,
-            (Door::Members(_), None | Some("nobody" | "scraper")) => return Outcome::Handshake,
-            (Door::Scrapers(_), word) if word != Some("scraper") => return Outcome::Handshake,
-            (Door::Local(_), _) => "local",
+            (PortKind::Members(_), Some("provisioner")) if self.role != "authority" => return Outcome::Handshake,
+            (PortKind::Members(_), None | Some("nobody" | "scraper")) => return Outcome::Handshake,
+            (PortKind::Scrapers(_), word) if word != Some("scraper") => return Outcome::Handshake,
+            (PortKind::Local(_), _) => "local",
             (_, word) => word.unwrap_or("nobody"),
         };
         let is_served = row.is_http() || self.packages.iter().any(|package| row.call.starts_with(package));
@@ -132,14 +132,14 @@ impl Port {
     /// A connection of a caller. It is opened at its first use, and opened again after its end.
     pub fn line(&self, caller: &Caller) -> Line {
         let (address, host, protocol) = match &self.door {
-            Door::Local(path) => return Line::Http2(uds_channel(path)),
-            Door::Members(address) => (address, self.host(), "h2"),
-            Door::Scrapers(address) => (address, self.host(), "http/1.1"),
-            Door::Customers(address) => (address, ServerName::from(address.ip()), "h2"),
+            PortKind::Local(path) => return Line::Http2(uds_channel(path)),
+            PortKind::Members(address) => (address, self.host(), "h2"),
+            PortKind::Scrapers(address) => (address, self.host(), "http/1.1"),
+            PortKind::Customers(address) => (address, ServerName::from(address.ip()), "h2"),
         };
         let (tls, address) = (TlsConnector::from(self.config(caller, protocol)), address.to_string());
         let dialler = Dialler { tls, address, host };
-        if matches!(self.door, Door::Scrapers(_)) {
+        if matches!(self.door, PortKind::Scrapers(_)) {
             return Line::Http1(dialler);
         }
         let connector = tower::service_fn(move |_: Uri| {
@@ -163,11 +163,11 @@ impl Port {
             .unwrap()
             .with_root_certificates(roots);
         let mut config = match &caller.shows {
-            Shows::Certificate(files) => {
+            Credential::Certificate(files) => {
                 let chain = vec![CertificateDer::from_pem_file(&files.cert).unwrap()];
                 builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&files.key).unwrap()).unwrap()
             }
-            Shows::Nothing | Shows::Token(_) => builder.with_no_client_auth(),
+            Credential::Nothing | Credential::Token(_) => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![protocol.into()];
         Arc::new(config)
@@ -224,7 +224,7 @@ async fn request(channel: &Channel, row: &Row, caller: &Caller) -> Fallible<Outc
     let zone = if caller.word == Some("zone token") { ZONE } else { "nothing" };
     let path = path.replace("{zone}", zone).replace("{id}", NO_ID).replace("{name}", "missing");
     let mut request = Request::builder().method(method).uri(path).header("content-type", "application/json");
-    if let Shows::Token(token) = &caller.shows {
+    if let Credential::Token(token) = &caller.shows {
         request = request.header("authorization", format!("Bearer {token}"));
     }
     let status = channel.clone().oneshot(request.body(body(b"{}"))?).await?.status();

@@ -39,7 +39,7 @@ const BLOCK_MAX: Duration = Duration::from_secs(120);
 const ASKED: &str = "systemctl.asked";
 
 /// An operator's working folder and the system behind it.
-pub struct Desk {
+pub struct Workstation {
     /// The system.
     pub rig: EdgeRig,
     /// The page whose commands are run.
@@ -62,7 +62,7 @@ fn shown(path: &Path) -> String {
     path.display().to_string()
 }
 
-impl Desk {
+impl Workstation {
     /// Starts voters, a relay, an authority and data centres.
     pub fn new() -> Self {
         let mut cluster = Cluster::prepared(3, Folder::new());

@@ -32,9 +32,9 @@ const END_MAX: Duration = Duration::from_secs(40);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Ends the visits, even if the test panics, because it waits for their threads.
-struct Over<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -114,7 +114,7 @@ fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
                 }
             });
         }
-        let _over = Over(&over);
+        let _over = StopGuard(&over);
         for round in 0..ROUNDS {
             more_visits();
             assert_eq!(running_node.terminate(END_MAX), Some(0));

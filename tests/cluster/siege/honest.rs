@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use crate::harness::authority::COMMAND_MAX;
-use crate::harness::client::{Ask, Store};
+use crate::harness::client::{Store, StoreRequest};
 use crate::harness::deadline::{Stopwatch, poll};
 use crate::harness::edge::EdgeRig;
 use crate::harness::history::Outcome;
@@ -79,7 +79,7 @@ struct Act {
 }
 
 /// Results of the users of one kind in a period.
-pub struct Met {
+pub struct UserResults {
     /// Number of successful acts that ended in the period.
     pub served: usize,
     /// Number of failed acts that began in the period.
@@ -90,7 +90,7 @@ pub struct Met {
     pub times: Vec<Duration>,
 }
 
-impl Met {
+impl UserResults {
     /// Duration at a quantile, in milliseconds.
     pub fn ms(&self, quantile: f64) -> f64 {
         let place = (self.times.len() as f64 * quantile) as usize;
@@ -142,7 +142,7 @@ impl Honest {
             let (runtime, socket) = (runtime(), edge.dir.join("kv.sock"));
             let store = runtime.block_on(async { Store::over_socket(&socket, ANSWER_MAX) });
             all.employ(Kind::Read, VISIT_EVERY, move || {
-                match runtime.block_on(store.ask("cert/", &Ask::GetLocal { copy: 0 })) {
+                match runtime.block_on(store.ask("cert/", &StoreRequest::GetLocal { copy: 0 })) {
                     Outcome::Read { .. } => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
@@ -196,14 +196,14 @@ impl Honest {
     }
 
     /// Results of the users of a kind in a period; all acts of the period must have ended.
-    pub fn met(&self, kind: Kind, within: &Range<Duration>) -> Met {
+    pub fn met(&self, kind: Kind, within: &Range<Duration>) -> UserResults {
         let acts = self.acts.lock().unwrap_or_else(PoisonError::into_inner);
         let of_kind = || acts.iter().filter(|act| act.kind == kind);
         let begun = || of_kind().filter(|act| within.contains(&act.time.start));
         let mut times: Vec<Duration> =
             begun().filter(|act| act.problem.is_none()).map(|act| act.time.end - act.time.start).collect();
         times.sort_unstable();
-        Met {
+        UserResults {
             served: of_kind().filter(|act| act.problem.is_none() && within.contains(&act.time.end)).count(),
             failed: begun().filter(|act| act.problem.is_some()).count(),
             problem: begun().find_map(|act| act.problem.clone()),

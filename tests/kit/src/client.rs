@@ -33,7 +33,7 @@ const REOPEN: Duration = Duration::from_millis(100);
 
 /// A question to the store. Values are the bytes themselves; a workload writes each value only once per key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ask {
+pub enum StoreRequest {
     /// A read that sees every write answered before it.
     Get,
     /// A read of the asked node's own copy; `copy` is the copy's number in the history.
@@ -42,7 +42,7 @@ pub enum Ask {
     Write { expected: Option<u64>, value: Option<Vec<u8>> },
 }
 
-impl Ask {
+impl StoreRequest {
     fn action(&self) -> Action {
         match self {
             Self::Get => Action::Get,
@@ -129,7 +129,7 @@ impl Store {
     }
 
     /// Asks, and records question and answer.
-    pub async fn recorded(&self, tape: &Recorder, client: u32, key: &str, ask: &Ask) -> Outcome {
+    pub async fn recorded(&self, tape: &Recorder, client: u32, key: &str, ask: &StoreRequest) -> Outcome {
         let pending = tape.invoke(client, key, ask.action());
         let outcome = self.ask(key, ask).await;
         pending.end(outcome);
@@ -139,10 +139,10 @@ impl Store {
     /// Reads a node's own copy, and records question and answer. If the process was restarted meanwhile, the answer may
     /// come from either run and is recorded for neither.
     pub async fn recorded_local(&self, tape: &Recorder, client: u32, key: &str, copy: &LocalCopy) -> Outcome {
-        let ask = Ask::GetLocal { copy: copy.now() };
+        let ask = StoreRequest::GetLocal { copy: copy.now() };
         let pending = tape.invoke(client, key, ask.action());
         let outcome = self.ask(key, &ask).await;
-        if ask != (Ask::GetLocal { copy: copy.now() }) {
+        if ask != (StoreRequest::GetLocal { copy: copy.now() }) {
             return Outcome::Unknown;
         }
         pending.end(outcome);
@@ -150,11 +150,11 @@ impl Store {
     }
 
     /// Asks.
-    pub async fn ask(&self, key: &str, ask: &Ask) -> Outcome {
+    pub async fn ask(&self, key: &str, ask: &StoreRequest) -> Outcome {
         let answer = match ask {
-            Ask::Get => self.get(key, true).await,
-            Ask::GetLocal { .. } => self.get(key, false).await,
-            Ask::Write { expected, value } => self.write(key, *expected, value.as_deref()).await,
+            StoreRequest::Get => self.get(key, true).await,
+            StoreRequest::GetLocal { .. } => self.get(key, false).await,
+            StoreRequest::Write { expected, value } => self.write(key, *expected, value.as_deref()).await,
         };
         answer.unwrap_or_else(|error| match error {
             ClientError::Value(_) => Outcome::Failed,

@@ -162,7 +162,7 @@ impl fmt::Display for Operation {
 
 /// The promise that a history breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Law {
+pub enum Guarantee {
     /// A read shows no record that was replaced before the read began.
     StaleRead,
     /// An answered write stays visible until another one replaces it.
@@ -208,7 +208,7 @@ pub enum Law {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// The promise.
-    pub law: Law,
+    pub law: Guarantee,
     /// The key; empty if the promise is about the whole log.
     pub key: String,
     /// The operations, in the order in which they were sent.
@@ -295,7 +295,7 @@ impl History {
 
     pub(crate) fn violation(
         &self,
-        law: Law,
+        law: Guarantee,
         key: Option<u32>,
         operations: impl IntoIterator<Item = Operation>,
         because: impl Into<String>,

@@ -20,7 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::client::{Ask, Store};
+use super::client::{Store, StoreRequest};
 use super::cluster::{Cluster, Credentials, NODE_MAX};
 use super::deadline::eventually;
 use super::history::{Outcome, Recorder};
@@ -212,14 +212,16 @@ async fn work(shared: Arc<Shared>, number: u32, store: Store, copies: Vec<LocalC
             format!("{number}-{writes}-{:.>bytes$}", "").into_bytes()
         };
         let ask = match choice {
-            0..30 => Ask::Get,
-            30..50 => Ask::GetLocal { copy: 0 },
-            50..78 => Ask::Write { expected: None, value: Some(value()) },
-            78..84 => Ask::Write { expected: None, value: None },
-            84..98 => Ask::Write { expected: Some(seen.get(&key).copied().unwrap_or(0)), value: Some(value()) },
-            _ => Ask::Write { expected: Some(seen.get(&key).copied().unwrap_or(0)), value: None },
+            0..30 => StoreRequest::Get,
+            30..50 => StoreRequest::GetLocal { copy: 0 },
+            50..78 => StoreRequest::Write { expected: None, value: Some(value()) },
+            78..84 => StoreRequest::Write { expected: None, value: None },
+            84..98 => {
+                StoreRequest::Write { expected: Some(seen.get(&key).copied().unwrap_or(0)), value: Some(value()) }
+            }
+            _ => StoreRequest::Write { expected: Some(seen.get(&key).copied().unwrap_or(0)), value: None },
         };
-        let outcome = if let Ask::GetLocal { .. } = ask {
+        let outcome = if let StoreRequest::GetLocal { .. } = ask {
             let (store, copy) = random.pick(&copies);
             store.recorded_local(&shared.tape, number, &key, copy).await
         } else {
@@ -228,7 +230,7 @@ async fn work(shared: Arc<Shared>, number: u32, store: Store, copies: Vec<LocalC
         match outcome {
             Outcome::Written { index } => {
                 shared.written.fetch_add(1, Ordering::Relaxed);
-                let there = matches!(ask, Ask::Write { value: Some(_), .. });
+                let there = matches!(ask, StoreRequest::Write { value: Some(_), .. });
                 seen.insert(key, if there { index } else { 0 });
             }
             Outcome::Read { record, .. } => drop(seen.insert(key, record.map_or(0, |record| record.mod_index))),
@@ -259,7 +261,7 @@ pub fn read_back(cluster: &Cluster, tape: &Recorder) {
                     let locals: Vec<Store> =
                         copies.iter().map(|copy| Store::over_socket(&copy.socket, BACK_MAX)).collect();
                     for key in keys.iter().skip(number as usize).step_by(BACK_CLIENTS as usize) {
-                        let read = store.recorded(&tape, client, key, &Ask::Get).await;
+                        let read = store.recorded(&tape, client, key, &StoreRequest::Get).await;
                         assert!(matches!(read, Outcome::Read { .. }), "{key}: {read:?}");
                         for (store, copy) in locals.iter().zip(&copies) {
                             let read = store.recorded_local(&tape, client, key, copy).await;

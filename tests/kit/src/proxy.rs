@@ -80,17 +80,17 @@ impl Link {
         Self::Open { there: flow, back: flow }
     }
 
-    fn flow(self, way: Way) -> Flow {
+    fn flow(self, way: Direction) -> Flow {
         match (self, way) {
-            (Self::Open { there, .. }, Way::There) => there,
-            (Self::Open { back, .. }, Way::Back) => back,
+            (Self::Open { there, .. }, Direction::There) => there,
+            (Self::Open { back, .. }, Direction::Back) => back,
             (Self::Reset, _) => Flow::Drop,
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Direction {
     There,
     Back,
 }
@@ -131,7 +131,7 @@ impl View {
     }
 }
 
-struct Door {
+struct Endpoint {
     address: SocketAddr,
     rules: watch::Sender<Rules>,
 }
@@ -139,7 +139,7 @@ struct Door {
 /// The proxies of a test, by the names of their nodes.
 pub struct Mesh {
     runtime: Option<Runtime>,
-    doors: BTreeMap<String, Door>,
+    doors: BTreeMap<String, Endpoint>,
     owners: Owners,
     seed: u64,
 }
@@ -165,7 +165,7 @@ impl Mesh {
         let listener = TcpListener::from_std(listener).expect("the runtime takes it");
         drop(entered);
         let (rules, seen) = watch::channel(Rules { named: BTreeMap::new(), others: Link::PASS });
-        let before = self.doors.insert(name.to_owned(), Door { address, rules });
+        let before = self.doors.insert(name.to_owned(), Endpoint { address, rules });
         assert!(before.is_none(), "two nodes named {name}");
         runtime.spawn(accept(listener, target, seen, self.owners.clone(), self.seed));
         address
@@ -215,7 +215,7 @@ impl Mesh {
         self.doors.keys().for_each(|name| self.set_all(name, Link::PASS));
     }
 
-    fn door(&self, name: &str) -> &Door {
+    fn door(&self, name: &str) -> &Endpoint {
         self.doors.get(name).unwrap_or_else(|| panic!("no node named {name}"))
     }
 }
@@ -256,10 +256,10 @@ fn reset(stream: &TcpStream) {
 async fn connection(mut caller: TcpStream, target: SocketAddr, mut view: View, random: Random) {
     // If the way to the node is blocked, the node does not notice the caller. The caller's data meanwhile waits or is
     // lost.
-    let first = view.until(|link| link.flow(Way::There) != Flow::Hold).await;
-    if first.flow(Way::There) == Flow::Drop {
+    let first = view.until(|link| link.flow(Direction::There) != Flow::Hold).await;
+    if first.flow(Direction::There) == Flow::Drop {
         tokio::select! {
-            _ = view.until(|link| link.flow(Way::There) != Flow::Drop || link == Link::Reset) => {}
+            _ = view.until(|link| link.flow(Direction::There) != Flow::Drop || link == Link::Reset) => {}
             _ = swallow(&mut caller) => {}
         }
         return reset(&caller);
@@ -290,8 +290,8 @@ async fn carry(caller: &mut TcpStream, node: &mut TcpStream, view: &View, mut ra
     let (from_caller, to_caller) = caller.split();
     let (from_node, to_node) = node.split();
     let other = Random::from_seed(random.bits());
-    let there = direction(from_caller, to_node, view.clone(), Way::There, random);
-    let back = direction(from_node, to_caller, view.clone(), Way::Back, other);
+    let there = direction(from_caller, to_node, view.clone(), Direction::There, random);
+    let back = direction(from_node, to_caller, view.clone(), Direction::Back, other);
     tokio::try_join!(there, back).map(drop)
 }
 
@@ -302,7 +302,7 @@ async fn direction(
     from: impl AsyncRead + Unpin,
     to: impl AsyncWrite + Unpin,
     view: View,
-    way: Way,
+    way: Direction,
     random: Random,
 ) -> io::Result<()> {
     let (queue, due) = mpsc::channel(QUEUE_CHUNKS_MAX);
@@ -314,7 +314,7 @@ async fn take_in(
     mut from: impl AsyncRead + Unpin,
     queue: mpsc::Sender<Chunk>,
     mut view: View,
-    way: Way,
+    way: Direction,
     mut random: Random,
 ) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES_MAX];
@@ -349,7 +349,7 @@ async fn hand_out(
     mut to: impl AsyncWrite + Unpin,
     mut due: mpsc::Receiver<Chunk>,
     mut view: View,
-    way: Way,
+    way: Direction,
 ) -> io::Result<()> {
     while let Some((chunk, at)) = due.recv().await {
         sleep_until(at).await;
@@ -366,7 +366,7 @@ async fn hand_out(
 }
 
 /// The stream has a gap now: no data passes until the link is restored, then the connection ends.
-async fn lost(view: &mut View, way: Way) -> io::Result<()> {
+async fn lost(view: &mut View, way: Direction) -> io::Result<()> {
     view.until(|link| link.flow(way) != Flow::Drop).await;
     Err(io::ErrorKind::ConnectionReset.into())
 }

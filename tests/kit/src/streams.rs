@@ -51,7 +51,7 @@ pub struct Watch {
 
 /// The promise that a stream breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamLaw {
+pub enum StreamGuarantee {
     /// Indexes only grow.
     OutOfOrder,
     /// No entry comes twice on one connection, nor one from before its start.
@@ -82,7 +82,7 @@ pub enum StreamLaw {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamFault {
     /// The promise.
-    pub law: StreamLaw,
+    pub law: StreamGuarantee,
     /// The stream's name.
     pub stream: String,
     /// Position of the faulty message; the number of messages if the end is at fault.
@@ -217,7 +217,11 @@ impl<'a> Walk<'a> {
         for (at, item) in self.watch.items.iter().enumerate() {
             assert!(self.opened || matches!(item, WatchItem::Opened { .. }), "{}: not opened", self.watch.name);
             if self.resync && !matches!(item, WatchItem::Opened { .. }) {
-                return Err(self.fault(StreamLaw::ResyncWithoutCause, at, "the stream went on after it".to_owned()));
+                return Err(self.fault(
+                    StreamGuarantee::ResyncWithoutCause,
+                    at,
+                    "the stream went on after it".to_owned(),
+                ));
             }
             match item {
                 WatchItem::Opened { after } => self.open(*after),
@@ -226,7 +230,7 @@ impl<'a> Walk<'a> {
                 WatchItem::Resync { oldest } => {
                     if self.position >= *oldest {
                         let because = format!("at {}, where a watch could start after {oldest}", self.position);
-                        return Err(self.fault(StreamLaw::ResyncWithoutCause, at, because));
+                        return Err(self.fault(StreamGuarantee::ResyncWithoutCause, at, because));
                     }
                     // A watch can no longer get the entries before this index.
                     (self.resync, self.position) = (true, *oldest);
@@ -235,12 +239,12 @@ impl<'a> Walk<'a> {
         }
         let end = self.watch.items.len();
         if let Some(missing) = self.missing(until) {
-            return Err(self.fault(StreamLaw::Unfinished, end, format!("{missing} did not come")));
+            return Err(self.fault(StreamGuarantee::Unfinished, end, format!("{missing} did not come")));
         }
         Ok(())
     }
 
-    fn fault(&self, law: StreamLaw, item: usize, because: String) -> StreamFault {
+    fn fault(&self, law: StreamGuarantee, item: usize, because: String) -> StreamFault {
         StreamFault { law, stream: self.watch.name.clone(), item, because }
     }
 
@@ -267,26 +271,30 @@ impl<'a> Walk<'a> {
     fn changes(&mut self, at: usize, index: u64, events: &[Event]) -> Result<(), StreamFault> {
         if index <= self.last_event {
             let again = index == self.last_event || self.met_before(at, index);
-            let law = if again { StreamLaw::Repeated } else { StreamLaw::OutOfOrder };
+            let law = if again { StreamGuarantee::Repeated } else { StreamGuarantee::OutOfOrder };
             return Err(self.fault(law, at, format!("{index} after {}", self.last_event)));
         }
         if index <= self.last_progress {
             let because = format!("{index} after progress {}", self.last_progress);
-            return Err(self.fault(StreamLaw::ProgressAhead, at, because));
+            return Err(self.fault(StreamGuarantee::ProgressAhead, at, because));
         }
         if let Some(missing) = self.missing(index - 1) {
-            return Err(self.fault(StreamLaw::Gap, at, format!("{missing} did not come before {index}")));
+            return Err(self.fault(StreamGuarantee::Gap, at, format!("{missing} did not come before {index}")));
         }
         if let Some(event) = events.iter().find(|event| !event.key.starts_with(&self.watch.prefix)) {
             let because = format!("{} is not under {:?}", event.key, self.watch.prefix);
-            return Err(self.fault(StreamLaw::OutsidePrefix, at, because));
+            return Err(self.fault(StreamGuarantee::OutsidePrefix, at, because));
         }
         let Some(committed) = self.ledger.entries.get(&index) else {
-            return Err(self.fault(StreamLaw::Phantom, at, format!("nobody wrote {events:?} at {index}")));
+            return Err(self.fault(StreamGuarantee::Phantom, at, format!("nobody wrote {events:?} at {index}")));
         };
         let whole = under(&committed.events, &self.watch.prefix);
         if whole != events {
-            return Err(self.fault(StreamLaw::WrongChanges, at, format!("{index} is {whole:?}, came as {events:?}")));
+            return Err(self.fault(
+                StreamGuarantee::WrongChanges,
+                at,
+                format!("{index} is {whole:?}, came as {events:?}"),
+            ));
         }
         (self.position, self.last_event, self.last_sent) = (index, index, index);
         Ok(())
@@ -309,10 +317,14 @@ impl<'a> Walk<'a> {
         // own earlier messages.
         let before = self.last_progress.max(self.last_sent);
         if applied < before {
-            return Err(self.fault(StreamLaw::ProgressWentBack, at, format!("{applied} after {before}")));
+            return Err(self.fault(StreamGuarantee::ProgressWentBack, at, format!("{applied} after {before}")));
         }
         if let Some(missing) = self.missing(applied) {
-            return Err(self.fault(StreamLaw::ProgressAhead, at, format!("{applied}, but {missing} did not come")));
+            return Err(self.fault(
+                StreamGuarantee::ProgressAhead,
+                at,
+                format!("{applied}, but {missing} did not come"),
+            ));
         }
         self.position = self.position.max(applied);
         self.last_progress = applied;
@@ -360,29 +372,33 @@ pub fn check_tails(tails: &[Tail], until: u64) -> Result<(), StreamFault> {
                     (position, signed, opened) = (after, 0, true);
                 }
                 TailItem::Entry { index, .. } if index > position + 1 => {
-                    return fault(StreamLaw::Gap, at, format!("{index} after {position}"));
+                    return fault(StreamGuarantee::Gap, at, format!("{index} after {position}"));
                 }
                 TailItem::Entry { index, .. } if index <= position => {
-                    return fault(StreamLaw::Repeated, at, format!("{index} after {position}"));
+                    return fault(StreamGuarantee::Repeated, at, format!("{index} after {position}"));
                 }
                 TailItem::Entry { index, content } => {
                     let (other, name) = log.entry(index).or_insert((content, &tail.name));
                     if *other != content {
-                        return fault(StreamLaw::Fork, at, format!("{index} is {content:?}, in {name} {other:?}"));
+                        return fault(
+                            StreamGuarantee::Fork,
+                            at,
+                            format!("{index} is {content:?}, in {name} {other:?}"),
+                        );
                     }
                     position = index;
                 }
                 TailItem::Checkpoint { index } => {
                     if index > position || index < signed {
                         let because = format!("{index} at {position}, after {signed}");
-                        return fault(StreamLaw::CheckpointOutOfPlace, at, because);
+                        return fault(StreamGuarantee::CheckpointOutOfPlace, at, because);
                     }
                     signed = index;
                 }
             }
         }
         if position < until {
-            return fault(StreamLaw::Unfinished, tail.items.len(), format!("ends at {position}, not at {until}"));
+            return fault(StreamGuarantee::Unfinished, tail.items.len(), format!("ends at {position}, not at {until}"));
         }
     }
     Ok(())

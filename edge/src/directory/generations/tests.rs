@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::directory::tests::{served, usable};
 use crate::directory::{Staleness, Unusable};
-use crate::fixture::{Later, World, generation};
+use crate::fixture::{LaterGeneration, World, generation};
 
 fn raw(world: &World, number: u32) -> (Vec<u8>, bytes::Bytes) {
     let key = RecordKey::System(generation(number)).to_bytes();
@@ -27,7 +27,7 @@ fn alarms(directory: &Directory) -> String {
 fn rotated() -> (World, Directory, (Vec<u8>, bytes::Bytes)) {
     let (mut world, _) = served();
     let directory = world.store.directory(None);
-    world.prepare(&Later::new(2));
+    world.prepare(&LaterGeneration::new(2));
     let active = raw(&world, 1);
     world.set_states(&[(1, State::Retiring), (2, State::Active)]);
     directory.catch_up();
@@ -56,12 +56,12 @@ fn an_older_record_of_a_generation_changes_nothing_and_raises_an_alarm() {
 #[test]
 fn one_generation_is_active_at_a_time_whichever_of_the_two_an_entry_names_first() {
     let (mut world, directory, _) = rotated();
-    world.prepare(&Later::new(3));
+    world.prepare(&LaterGeneration::new(3));
     world.set_states(&[(3, State::Active), (2, State::Retiring), (1, State::Destroyed)]);
     directory.catch_up();
     assert_eq!((live(&directory), directory.refused()), (vec![3, 2], 0));
     // Another generation, although the last one has not been retired.
-    world.prepare(&Later::new(4));
+    world.prepare(&LaterGeneration::new(4));
     world.set_states(&[(4, State::Active)]);
     directory.catch_up();
     assert_eq!((directory.active_generation(), directory.refused()), (Some(generation(3)), 1));
@@ -75,7 +75,7 @@ fn one_generation_is_active_at_a_time_whichever_of_the_two_an_entry_names_first(
 fn a_lower_generation_does_not_become_active_again() {
     let (mut world, directory, _) = rotated();
     for number in [3, 4] {
-        world.prepare(&Later::new(number));
+        world.prepare(&LaterGeneration::new(number));
     }
     world.set_states(&[(1, State::Destroyed), (2, State::Retiring), (4, State::Active)]);
     directory.catch_up();

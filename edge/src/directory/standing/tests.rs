@@ -73,7 +73,7 @@ fn one_of_each() -> (World, Vec<RecordKey>) {
 
 /// Ways in which a node learns of a change.
 #[derive(Debug, Clone, Copy)]
-enum How {
+enum Delivery {
     /// Change by change.
     Follows,
     /// By reading everything again, as after a snapshot.
@@ -82,14 +82,14 @@ enum How {
     Restarts,
 }
 
-fn look(world: &World, folder: &Path, directory: Directory, how: How) -> Directory {
+fn look(world: &World, folder: &Path, directory: Directory, how: Delivery) -> Directory {
     let directory = match how {
-        How::Follows => directory,
-        How::ReadsAgain => {
+        Delivery::Follows => directory,
+        Delivery::ReadsAgain => {
             world.store.local.changes().restart(world.store.local.applied_index());
             directory
         }
-        How::Restarts => {
+        Delivery::Restarts => {
             world.store.local.make_durable().unwrap();
             directory.catch_up();
             drop(directory);
@@ -102,7 +102,7 @@ fn look(world: &World, folder: &Path, directory: Directory, how: How) -> Directo
 
 #[test]
 fn the_newest_record_of_every_kind_is_used_again_once_it_is_put_back() {
-    for how in [How::Follows, How::ReadsAgain, How::Restarts] {
+    for how in [Delivery::Follows, Delivery::ReadsAgain, Delivery::Restarts] {
         let folder = tempfile::tempdir().unwrap();
         let (mut world, keys) = one_of_each();
         let mut directory = world.store.directory(Some(folder.path()));
@@ -153,7 +153,7 @@ fn a_node_that_was_off_when_the_newest_record_came_back_uses_it() {
 
 #[test]
 fn another_record_of_the_newest_version_is_never_used() {
-    for how in [How::Follows, How::ReadsAgain, How::Restarts] {
+    for how in [Delivery::Follows, Delivery::ReadsAgain, Delivery::Restarts] {
         let folder = tempfile::tempdir().unwrap();
         let (mut world, certs) = served();
         let key = certs[0].key();

@@ -14,9 +14,9 @@ use tonic::{Request, Response, Status};
 
 use super::*;
 use crate::directory::Directory;
-use crate::fixture::{Later, World, generation};
+use crate::fixture::{LaterGeneration, World, generation};
 use crate::identity::TlsKey;
-use crate::identity::tests::Desk;
+use crate::identity::tests::EnrolmentRig;
 use crate::keyring::Keyring;
 
 /// An authority with these keys for the machine.
@@ -62,7 +62,7 @@ struct Rig {
     authority: Authority,
     plan: Plan,
     _key: TlsKey,
-    _desk: Desk,
+    _desk: EnrolmentRig,
 }
 
 const DE: &[(&str, &str)] = &[("country", "DE")];
@@ -70,7 +70,7 @@ const DE: &[(&str, &str)] = &[("country", "DE")];
 impl Rig {
     async fn new(mut world: World) -> Self {
         world.store.cover();
-        let (directory, desk, authority) = (world.store.directory(None), Desk::new(), Authority::default());
+        let (directory, desk, authority) = (world.store.directory(None), EnrolmentRig::new(), Authority::default());
         let socket: PathBuf = desk.folder.path().join("authority.sock");
         let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
         let service = MachineServer::new(authority.clone());
@@ -117,7 +117,7 @@ async fn an_answer_for_some_generations_leaves_the_others_and_a_destroyed_one_is
     let mut rig = Rig::new(World::new(Mode::Production)).await;
     rig.look().await.unwrap();
     assert_eq!((rig.held(), rig.authority.calls()), (vec![1], 0), "nothing is missing");
-    let second = Later::new(2);
+    let second = LaterGeneration::new(2);
     rig.world.prepare(&second);
     // As for a machine that has moved: it keeps the first key, and gets no other key of that generation.
     rig.authority.gives([(2, &second.key("DE"))]);
@@ -139,7 +139,7 @@ async fn an_answer_for_some_generations_leaves_the_others_and_a_destroyed_one_is
 #[tokio::test]
 async fn after_a_cancelled_rotation_the_new_key_is_dropped_and_the_one_in_use_stays() {
     let mut rig = Rig::new(World::new(Mode::Production)).await;
-    let second = Later::new(2);
+    let second = LaterGeneration::new(2);
     rig.world.prepare(&second);
     rig.authority.gives([(2, &second.key("DE"))]);
     rig.look_later().await.unwrap();
@@ -152,7 +152,7 @@ async fn after_a_cancelled_rotation_the_new_key_is_dropped_and_the_one_in_use_st
 #[tokio::test]
 async fn a_key_that_cannot_be_used_costs_no_other() {
     let mut rig = Rig::new(World::new(Mode::Production)).await;
-    let second = Later::new(2);
+    let second = LaterGeneration::new(2);
     rig.world.prepare(&second);
     assert!(rig.look_later().await.unwrap_err().contains("sealed"), "an authority whose keys are closed");
     assert_eq!(rig.held(), [1]);
@@ -181,7 +181,7 @@ async fn a_machine_that_was_away_for_a_whole_rotation_catches_up_by_its_certific
     let view = rig.directory.cert(&cert.zone, &cert.id).unwrap();
     keyring.key(&view).await.unwrap();
     // The whole rotation happens while the machine is offline.
-    let second = Later::new(2);
+    let second = LaterGeneration::new(2);
     rig.world.prepare(&second);
     rig.world.store.put(second.encrypt("country: DE", &policy));
     rig.world.set_states(&[(1, State::Retiring), (2, State::Active)]);

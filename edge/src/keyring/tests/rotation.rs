@@ -5,7 +5,7 @@ use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::{PolicyCiphertext, State};
 
 use super::*;
-use crate::fixture::{Later, MadePolicy};
+use crate::fixture::{LaterGeneration, MadePolicy};
 
 const POLICY: &str = "country: DE";
 const DE: &[(&str, &str)] = &[("country", "DE")];
@@ -21,15 +21,15 @@ struct Node {
 }
 
 /// The second generation, and the data under it.
-struct Second {
-    system: Later,
+struct SecondGeneration {
+    system: LaterGeneration,
     ciphertext: PolicyCiphertext,
     key: AttributeKey,
 }
 
-impl Second {
+impl SecondGeneration {
     fn of(node: &Node) -> Self {
-        let system = Later::new(2);
+        let system = LaterGeneration::new(2);
         Self { ciphertext: system.encrypt(POLICY, &node.policy), key: system.key("DE"), system }
     }
 }
@@ -76,7 +76,7 @@ impl Node {
         Self { world, policy, directory, machine, keyring, cert }
     }
 
-    fn arrives(&mut self, arrival: Arrival, second: &Second) {
+    fn arrives(&mut self, arrival: Arrival, second: &SecondGeneration) {
         match arrival {
             Prepared => self.world.prepare(&second.system),
             Sealed => drop(self.world.store.put(second.ciphertext.clone())),
@@ -88,7 +88,7 @@ impl Node {
     }
 
     /// Signs with the keys in memory, and as a process that starts at this moment.
-    async fn signs(&self) -> Result<(), NotHere> {
+    async fn signs(&self) -> Result<(), KeyUnavailable> {
         let cert = view(&self.directory, &self.cert);
         self.keyring.key(&cert).await?;
         Keyring::new(self.directory.clone(), self.machine.clone()).key(&cert).await.map(drop)
@@ -124,7 +124,7 @@ fn orders(arrivals: &[Arrival]) -> Vec<Vec<Arrival>> {
 #[tokio::test]
 async fn no_handshake_fails_in_whatever_order_ciphertexts_keys_and_states_arrive() {
     let first = Node::new();
-    let second = Second::of(&first);
+    let second = SecondGeneration::of(&first);
     let place = |order: &[Arrival], arrival| order.iter().position(|other| *other == arrival);
     let all = orders(&[Prepared, Sealed, Record, Key, Switch]);
     // The authority prepares a generation before it is active.
@@ -148,7 +148,7 @@ async fn no_handshake_fails_in_whatever_order_ciphertexts_keys_and_states_arrive
 #[tokio::test]
 async fn a_generation_is_proven_once_every_policy_key_was_opened_through_it_alone() {
     let mut node = Node::new();
-    let second = Second::of(&node);
+    let second = SecondGeneration::of(&node);
     let other = node.world.policy("not country: US");
     node.directory.catch_up();
     assert_eq!((node.prove().await, node.keyring.decryptions()), (1, 2), "nothing is opened twice");
@@ -170,7 +170,7 @@ async fn a_generation_is_proven_once_every_policy_key_was_opened_through_it_alon
 #[tokio::test]
 async fn without_a_key_of_the_new_generation_others_are_asked_and_nothing_is_proven() {
     let mut node = Node::new();
-    let second = Second::of(&node);
+    let second = SecondGeneration::of(&node);
     for arrival in [Prepared, Switch] {
         node.arrives(arrival, &second);
     }
@@ -184,7 +184,7 @@ async fn without_a_key_of_the_new_generation_others_are_asked_and_nothing_is_pro
     node.world.serve(&cert);
     node.directory.catch_up();
     let refused = node.keyring.key(&view(&node.directory, &cert)).await.unwrap_err();
-    assert_eq!(refused, NotHere::NoCiphertext);
+    assert_eq!(refused, KeyUnavailable::NoCiphertext);
     let refusal = cinnabar_edge_api::Refusal::from(refused);
     assert_eq!(refusal.code, cinnabar_edge_api::refusal::RefusalCode::NotPermitted, "the router asks other machines");
 }
@@ -219,7 +219,7 @@ async fn an_attribute_key_and_the_record_about_it_arrive_in_any_order() {
 #[tokio::test]
 async fn an_old_attribute_key_opens_nothing_of_the_new_generation() {
     let node = Node::new();
-    let (second, name) = (Second::of(&node), &node.policy.0);
+    let (second, name) = (SecondGeneration::of(&node), &node.policy.0);
     let ciphertext = Ciphertext::from_bytes(&second.ciphertext.ciphertext).unwrap();
     let open = |key: &AttributeKey| PolicySecretKey::decrypt(key, &ciphertext, b"acme", &name.id.0, name.version.0);
     // Without any check of generations: only the encryption.
@@ -231,7 +231,7 @@ async fn an_old_attribute_key_opens_nothing_of_the_new_generation() {
 #[tokio::test]
 async fn a_key_opens_if_and_only_if_its_attributes_satisfy_and_its_generation_is_not_destroyed() {
     let first = Node::new();
-    let second = Second::of(&first);
+    let second = SecondGeneration::of(&first);
     for (country, satisfies) in [("DE", true), ("US", false)] {
         let keys = [(1, first.world.key(country)), (2, second.system.key(country))];
         for states in

@@ -34,7 +34,7 @@ impl SignService {
         stream: Permit<Caller>,
         (answers, mut cut): (mpsc::Sender<Answered>, Cut<Answered>),
     ) {
-        let shutdown = self.parts.shutdown.clone();
+        let shutdown = self.params.shutdown.clone();
         let unread = Arc::new(Notify::new());
         let stops = tokio::select! {
             biased;
@@ -58,7 +58,7 @@ impl SignService {
     async fn until_cut(&self, caller: &Caller, stream: &Permit<Caller>) {
         let revoked = async {
             let Caller::Peer(peer) = caller else { return std::future::pending().await };
-            while !self.parts.records.is_revoked(peer) {
+            while !self.params.records.is_revoked(peer) {
                 tokio::time::sleep(REVOKED_LOOK_EVERY).await;
             }
         };
@@ -80,7 +80,7 @@ impl SignService {
         let caller = Arc::new(caller.clone());
         let open = Arc::new(Semaphore::new(STREAM_OPEN_MAX));
         while let Ok(Some(message)) = requests.message().await {
-            let (id, arrived) = (message.id, self.parts.clock.now());
+            let (id, arrived) = (message.id, self.params.clock.now());
             if let Some(connection) = &connection {
                 connection.renew();
             }

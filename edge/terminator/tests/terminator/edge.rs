@@ -38,7 +38,7 @@ enum Key {
 }
 
 /// A certificate with its key.
-pub struct Held {
+pub struct TestCertificate {
     key: Key,
     pub pkcs8: Vec<u8>,
     pub record: Certificate,
@@ -62,7 +62,7 @@ impl Ca {
     }
 
     /// A certificate for these names.
-    pub fn issue(&self, id: u8, version: u64, kind: Kind, names: &[&str]) -> Held {
+    pub fn issue(&self, id: u8, version: u64, kind: Kind, names: &[&str]) -> TestCertificate {
         let algorithm = match kind {
             Kind::P256 => &PKCS_ECDSA_P256_SHA256,
             Kind::P384 => &PKCS_ECDSA_P384_SHA384,
@@ -88,7 +88,7 @@ impl Ca {
             spki_sha256: Bytes::copy_from_slice(spki.as_ref()),
             serves: String::new(),
         };
-        Held { key, pkcs8, record }
+        TestCertificate { key, pkcs8, record }
     }
 }
 
@@ -127,7 +127,7 @@ impl Key {
 /// The state that a test changes while the server runs.
 #[derive(Default)]
 pub struct State {
-    names: Mutex<HashMap<String, Vec<Arc<Held>>>>,
+    names: Mutex<HashMap<String, Vec<Arc<TestCertificate>>>>,
     pub signed: AtomicU64,
     pub in_flight: AtomicUsize,
     pub delay_ms: AtomicU64,
@@ -137,7 +137,7 @@ pub struct State {
 }
 
 impl State {
-    pub fn serve(&self, name: &str, held: &[&Arc<Held>]) {
+    pub fn serve(&self, name: &str, held: &[&Arc<TestCertificate>]) {
         self.names.lock().unwrap().insert(name.to_owned(), held.iter().map(|held| Arc::clone(held)).collect());
     }
 

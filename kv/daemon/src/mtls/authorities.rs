@@ -25,9 +25,9 @@ pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
 /// An authority that was replaced, for as long as machines may reconnect with its certificates.
 #[derive(Default, derive_more::Debug)]
 #[debug("Returning({})", self.0.load().is_some())]
-pub(super) struct Returning(ArcSwapOption<(Roots, Arc<IsKnown>)>);
+pub(super) struct ReplacedCa(ArcSwapOption<(Roots, Arc<IsKnown>)>);
 
-impl Returning {
+impl ReplacedCa {
     /// The edge machine that has this certificate of that authority.
     pub(super) fn identify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Option<Identity> {
         let returning = self.0.load_full()?;

@@ -21,7 +21,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::authorities::Returning;
+use super::authorities::ReplacedCa;
 use crate::id::{ClusterId, IdError, Identity, NodeName, Role};
 use crate::pki::{BACKDATE_S, read_cluster};
 use crate::revocations::Revocations;
@@ -399,7 +399,7 @@ pub(super) struct PeerVerifier {
     pub(super) accept: Accept,
     pub(super) revocations: Arc<Revocations>,
     /// Edge machines of an authority that was replaced; only at the authority's port.
-    pub(super) returning: Option<Arc<Returning>>,
+    pub(super) returning: Option<Arc<ReplacedCa>>,
 }
 
 impl PeerVerifier {

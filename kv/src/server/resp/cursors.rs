@@ -20,7 +20,7 @@ const CURSOR_MAX: u64 = (1 << 53) - 1;
 const CURSORS_PER_SECOND: u64 = 1 << 21;
 
 #[derive(Debug)]
-struct Place {
+struct Position {
     after: Bytes,
     /// The cursor whose request returned this one.
     before: u64,
@@ -32,7 +32,7 @@ struct Place {
 pub struct Cursors {
     last: u64,
     /// Ordered by age, because the numbers only grow.
-    places: BTreeMap<u64, Place>,
+    places: BTreeMap<u64, Position>,
 }
 
 impl Cursors {
@@ -60,7 +60,7 @@ impl Cursors {
         self.last = if self.last >= CURSOR_MAX { 1 } else { self.last + 1 };
         // The key is part of a larger buffer, which a copy does not keep in memory.
         let after = Bytes::copy_from_slice(&after);
-        self.places.insert(self.last, Place { after, before, given: now });
+        self.places.insert(self.last, Position { after, before, given: now });
         self.last
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 
 /// The furthest committed entry seen so far, and the terms whose leaders were checked.
 #[derive(Default)]
@@ -18,7 +18,7 @@ impl Invariant for Acknowledged {
         "acknowledged"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             let Some(voter) = node.voter.as_ref().filter(|voter| voter.is_leader) else { continue };
             // An older leader that does not know of its end may lack entries that were committed since.

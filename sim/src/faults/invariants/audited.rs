@@ -2,7 +2,7 @@
 //! Source: authority/src/audit.rs; docs/authority.md.
 
 use super::Invariant;
-use crate::faults::services::moment::{Closing, Line, Told};
+use crate::faults::services::moment::{AuditEntry, Closing, Line};
 
 /// The healer's act: its line names the records that it restores.
 const HEALED: &str = "replace missing records";
@@ -10,12 +10,12 @@ const HEALED: &str = "replace missing records";
 /// Checks the audit log at the end of the run.
 pub struct Audited;
 
-fn has(told: &Told, name: &str, word: &str) -> bool {
+fn has(told: &AuditEntry, name: &str, word: &str) -> bool {
     told.details.get(name).is_some_and(|text| text.split(' ').any(|other| other == word))
 }
 
 /// Does this line of the audit log cover the act?
-fn tells(told: &Told, line: &Line) -> bool {
+fn tells(told: &AuditEntry, line: &Line) -> bool {
     let (name, word) = &line.detail;
     let is_subject = line.subject.as_ref().is_none_or(|subject| *subject == told.subject);
     let is_act = line.acts.contains(&told.act.as_str()) && is_subject && (name.is_empty() || has(told, name, word));

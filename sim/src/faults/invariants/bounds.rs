@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cinnabar_kv::limits::{DISK_RESERVE_BYTES, DOWNSTREAMS, SIMULATED_RING_BYTES, SNAPSHOT_FILES_MAX};
 use cinnabar_kv_api::limits::{FRAME_BYTES_TARGET, VOTERS_MAX};
 
-use super::{Invariant, Kept, Seen};
+use super::{Invariant, NodeView, ResourceUse};
 use crate::faults::network::HostId;
 
 /// Bytes that a node may write although only the reserve is free on its disk: votes, members, the end of its state.
@@ -38,7 +38,7 @@ pub struct Bounds {
 
 impl Bounds {
     /// Counts the checks since this part of the log was no longer needed.
-    fn looks(&mut self, node: &Seen, kept: &Kept) -> u32 {
+    fn looks(&mut self, node: &NodeView, kept: &ResourceUse) -> u32 {
         let fresh = || Purge { life: node.life, upto: kept.purgeable, looks: 0 };
         let purge = self.purges.entry(node.host).or_insert_with(fresh);
         if purge.life != node.life || node.purged >= purge.upto {
@@ -48,7 +48,7 @@ impl Bounds {
         purge.looks
     }
 
-    fn check_node(&mut self, node: &Seen, kept: &Kept) -> Result<(), String> {
+    fn check_node(&mut self, node: &NodeView, kept: &ResourceUse) -> Result<(), String> {
         let voters = node.voter.as_ref().map_or(0, |voter| voter.voters.len());
         // openraft keeps the entries that an absent voter still needs, so a voter's log has no such bound.
         let looks = if node.voter.is_none() { self.looks(node, kept) } else { 0 };
@@ -79,7 +79,7 @@ impl Invariant for Bounds {
         "bounds"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         self.followers.extend(nodes.iter().filter(|node| node.voter.is_none()).map(|node| node.host));
         nodes.iter().try_for_each(|node| node.kept.map_or(Ok(()), |kept| self.check_node(node, &kept)))
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 use crate::faults::network::HostId;
 
 struct Last {
@@ -23,7 +23,7 @@ impl Invariant for ForwardOnly {
         "forward-only"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             let (index, term) = (node.point.applied.index, node.voter.as_ref().map_or(0, |voter| voter.term));
             let id = node.voter.as_ref().map(|voter| voter.id);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 use crate::faults::network::HostId;
 
 struct Last {
@@ -23,7 +23,7 @@ impl Invariant for HeldLog {
         "held-log"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             // If the node itself installed a snapshot, its log starts again.
             let same_log = |last: &Last| last.life == node.life && node.purged <= last.index;

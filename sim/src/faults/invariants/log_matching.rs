@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use cinnabar_kv_api::ChainHead;
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 
 /// Chain heads by index and term, each with the node that had it first.
 #[derive(Default)]
@@ -17,7 +17,7 @@ impl Invariant for LogMatching {
         "log-matching"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             for at in [&node.last, &node.point.applied] {
                 let (head, first) = self.0.entry((at.index, at.term)).or_insert_with(|| (at.head, node.name.clone()));

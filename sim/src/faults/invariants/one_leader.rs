@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use cinnabar_kv_api::NodeId;
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 
 /// Leaders by term.
 #[derive(Default)]
@@ -16,7 +16,7 @@ impl Invariant for OneLeader {
         "one-leader"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             let Some(voter) = node.voter.as_ref().filter(|voter| voter.is_leader) else { continue };
             let (id, name) = self.0.entry(voter.term).or_insert_with(|| (voter.id, node.name.clone()));

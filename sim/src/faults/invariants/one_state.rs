@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use cinnabar_kv_api::{ChainHead, StateHash};
 
-use super::{Invariant, Seen};
+use super::{Invariant, NodeView};
 
 /// Applied points by log index, each with the node that reached it first.
 #[derive(Default)]
@@ -17,7 +17,7 @@ impl Invariant for OneState {
         "one-state"
     }
 
-    fn check(&mut self, nodes: &[Seen]) -> Result<(), String> {
+    fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes.iter().filter(|node| node.is_serving) {
             let (index, head, hash) = (node.point.applied.index, node.point.applied.head, node.point.state_hash);
             let found = self.0.entry(index).or_insert_with(|| (head, hash, node.name.clone()));

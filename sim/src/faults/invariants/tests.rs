@@ -5,9 +5,9 @@ use cinnabar_kv_api::{ChainHead, StateHash};
 
 use super::*;
 use crate::faults::services::ledger::Signed;
-use crate::faults::services::moment::{Attack, Follower, Line, Name, Told};
+use crate::faults::services::moment::{Attack, AuditEntry, Follower, Line, Name};
 
-fn voter(host: HostId, term: u64, leads: bool) -> Seen {
+fn voter(host: HostId, term: u64, leads: bool) -> NodeView {
     let id = host as u64 + 1;
     let point = Point {
         applied: LogPoint::default(),
@@ -17,7 +17,7 @@ fn voter(host: HostId, term: u64, leads: bool) -> Seen {
         store: None,
         membership: None,
     };
-    Seen {
+    NodeView {
         host,
         name: format!("v{id}"),
         life: 1,
@@ -43,14 +43,14 @@ fn at(index: u64, term: u64, payload: &'static [u8]) -> LogPoint {
     LogPoint { index, term, head: ChainHead::GENESIS.next(index, term, payload) }
 }
 
-fn applied(mut node: Seen, applied: LogPoint) -> Seen {
+fn applied(mut node: NodeView, applied: LogPoint) -> NodeView {
     node.last = applied;
     Arc::make_mut(&mut node.point).applied = applied;
     node
 }
 
 /// Checks moments in order; only the last one may break the invariant.
-fn breaks(name: &str, moments: &[Vec<Seen>]) {
+fn breaks(name: &str, moments: &[Vec<NodeView>]) {
     let mut invariant = all().into_iter().find(|invariant| invariant.name() == name).expect("it exists");
     let (last, before) = moments.split_last().expect("there is a moment");
     for seen in before {
@@ -98,7 +98,7 @@ fn a_state_that_goes_back_is_found_while_its_process_runs() {
     breaks("forward-only", &[vec![before], vec![after]]);
 }
 
-const LITTLE: Kept = Kept {
+const LITTLE: ResourceUse = ResourceUse {
     change_bytes: 0,
     frame_bytes: 0,
     downstreams: 1,
@@ -107,18 +107,18 @@ const LITTLE: Kept = Kept {
     free: Some(Free { first: 40 << 20, now: 39 << 20 }),
 };
 
-fn keeping(kept: Kept) -> Vec<Seen> {
-    vec![Seen { kept: Some(kept), ..voter(0, 1, false) }]
+fn keeping(kept: ResourceUse) -> Vec<NodeView> {
+    vec![NodeView { kept: Some(kept), ..voter(0, 1, false) }]
 }
 
 #[test]
 fn more_than_a_bound_is_found() {
     for much in [
-        Kept { change_bytes: 1 << 20, ..LITTLE },
-        Kept { frame_bytes: 1 << 20, ..LITTLE },
-        Kept { downstreams: 100, ..LITTLE },
-        Kept { snapshots: 3, ..LITTLE },
-        Kept { free: Some(Free { first: 40 << 20, now: 20 << 20 }), ..LITTLE },
+        ResourceUse { change_bytes: 1 << 20, ..LITTLE },
+        ResourceUse { frame_bytes: 1 << 20, ..LITTLE },
+        ResourceUse { downstreams: 100, ..LITTLE },
+        ResourceUse { snapshots: 3, ..LITTLE },
+        ResourceUse { free: Some(Free { first: 40 << 20, now: 20 << 20 }), ..LITTLE },
     ] {
         breaks("bounds", &[keeping(LITTLE), keeping(much)]);
     }
@@ -132,7 +132,7 @@ fn more_than_a_bound_is_found() {
 fn a_log_that_is_purged_under_a_snapshot_is_found() {
     let held = |last, purged| {
         let node = applied(voter(0, 1, false), at(last, 1, b"a"));
-        vec![Seen { purged, is_held: true, ..node }]
+        vec![NodeView { purged, is_held: true, ..node }]
     };
     // In between, the node itself installs a snapshot, up to entry 20.
     breaks("held-log", &[held(5, 2), held(9, 5), held(20, 20), held(30, 20), held(31, 21)]);
@@ -140,7 +140,8 @@ fn a_log_that_is_purged_under_a_snapshot_is_found() {
 
 #[test]
 fn a_replica_that_keeps_its_log_for_ever_is_found() {
-    let second = |purged| vec![Seen { voter: None, purged, ..keeping(Kept { purgeable: 9, ..LITTLE }).remove(0) }];
+    let second =
+        |purged| vec![NodeView { voter: None, purged, ..keeping(ResourceUse { purgeable: 9, ..LITTLE }).remove(0) }];
     let (seconds, last) = (vec![second(9); 40], vec![second(5); 20]);
     breaks("bounds", &[seconds, last].concat());
 }
@@ -237,7 +238,7 @@ fn an_act_without_its_line_is_found() {
         subject: Some("cert/shop/a".to_owned()),
         detail: ("key", "abcd".to_owned()),
     };
-    let told = |act: &str, subject: &str, detail: (&str, &str)| Told {
+    let told = |act: &str, subject: &str, detail: (&str, &str)| AuditEntry {
         act: act.to_owned(),
         subject: subject.to_owned(),
         details: [(detail.0.to_owned(), detail.1.to_owned())].into(),

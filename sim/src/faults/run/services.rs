@@ -9,7 +9,7 @@ use cinnabar_kit::random::Random;
 use super::{Run, Step};
 use crate::faults::host::Crash;
 use crate::faults::input::Act;
-use crate::faults::invariants::Seen;
+use crate::faults::invariants::NodeView;
 use crate::faults::network::HostId;
 use crate::faults::services::{Services, steps};
 use crate::faults::system::System;
@@ -78,7 +78,7 @@ impl Run<'_> {
 
     /// Adds the edge nodes' copies to the nodes of the store. With `closely`, the invariants of the services are
     /// checked, too.
-    pub(super) fn look_at_services(&mut self, seen: &mut Vec<Seen>, closely: bool) -> Step {
+    pub(super) fn look_at_services(&mut self, seen: &mut Vec<NodeView>, closely: bool) -> Step {
         let Some(services) = &mut self.services else { return Ok(()) };
         let copies = services.copies(&self.system);
         if closely {

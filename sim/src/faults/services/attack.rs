@@ -12,7 +12,7 @@ use cinnabar_kit::intruder;
 use cinnabar_kit::random::Random;
 
 use super::moment::Attack;
-use super::places::Places;
+use super::places::Topology;
 use super::records::Records;
 
 /// Attacks in one history: each takes some twenty pairings.
@@ -24,7 +24,7 @@ const CONDITIONS_MAX: usize = 4;
 type Keys = BTreeMap<Generation, Arc<AttributeKey>>;
 
 /// Tries some attacks. The machine's place decides what it may open, not the system's records.
-pub fn attack(records: &Records, places: &Places, machines: &[(&str, Keys)], random: &mut Random) -> Vec<Attack> {
+pub fn attack(records: &Records, places: &Topology, machines: &[(&str, Keys)], random: &mut Random) -> Vec<Attack> {
     let ciphertexts = records.all().filter_map(|(_, record)| match record {
         AnyContent::PolicyCiphertext(one) => Some((one, Ciphertext::from_bytes(&one.ciphertext).ok()?)),
         _ => None,

@@ -20,9 +20,9 @@ use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED2
 use rustls::pki_types::alg_id;
 use serde_json::{Value, json};
 
-use super::edge::{Edge, Papers, signer_address};
+use super::edge::{Edge, MachineFiles, signer_address};
 use super::ledger::{CustomerKey, Ledger, Signed, Stored};
-use super::places::{POLICIES, Places, ZONE, hostname};
+use super::places::{POLICIES, Topology, ZONE, hostname};
 use super::rest::{Answer, Rest};
 use crate::faults::input::Config;
 use crate::faults::network::HostId;
@@ -43,7 +43,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// State that all callers share.
 struct Shared {
     ledger: Mutex<Ledger>,
-    places: Arc<Places>,
+    places: Arc<Topology>,
     trace: Trace,
     /// Signs customers' certificates.
     issuer: Issuer<'static, KeyPair>,
@@ -68,7 +68,7 @@ impl Callers {
     ///
     /// # Errors
     /// When a certificate cannot be made.
-    pub fn new(system: &System, config: &Config, authority: &str, places: Arc<Places>) -> anyhow::Result<Self> {
+    pub fn new(system: &System, config: &Config, authority: &str, places: Arc<Topology>) -> anyhow::Result<Self> {
         let host = config.clients_host();
         let env = system.hosts.env(host).clone();
         let operator = system.certificates.tls(Role::Operator, "olga", env.clock.clone())?;
@@ -99,7 +99,7 @@ impl Callers {
     }
 
     /// Creates the zone and enrols these machines, as operators do.
-    pub fn enrol(&self, system: &System, machines: Vec<(MachineId, Arc<Papers>)>) {
+    pub fn enrol(&self, system: &System, machines: Vec<(MachineId, Arc<MachineFiles>)>) {
         let (rest, shared) = (self.rest.clone(), self.shared.clone());
         shared.waits("enrolment", "not done");
         self.spawn(system, async move {
@@ -281,7 +281,7 @@ async fn put(store: &Client, key: &Key, mod_index: u64, value: Bytes) -> bool {
     matches!(written, Ok(WriteOutcome::Written { .. }))
 }
 
-async fn enrol(rest: &Rest, machines: Vec<(MachineId, Arc<Papers>)>) -> anyhow::Result<()> {
+async fn enrol(rest: &Rest, machines: Vec<(MachineId, Arc<MachineFiles>)>) -> anyhow::Result<()> {
     let limits = json!({ "data_centers_min": 1 });
     rest.insist("/v1/zones", &json!({ "id": ZONE, "domains": [format!("{ZONE}.example")], "limits": limits })).await?;
     for (machine, papers) in machines {

@@ -40,13 +40,13 @@ pub struct Edge {
     /// Its machine.
     pub machine: MachineId,
     /// The files of its machine, which enrolment writes.
-    pub papers: Arc<Papers>,
+    pub papers: Arc<MachineFiles>,
     /// Client for the services of its machine; none while the node is down.
     pub client: Option<EdgeClient>,
 }
 
 /// The files of a machine.
-pub struct Papers {
+pub struct MachineFiles {
     conf: EdgeConfig,
     env: Env,
     /// The cluster's CAs, PEM: the voters' certificates come from another CA than the machines'.
@@ -106,7 +106,7 @@ impl Edge {
             router: RouterConfig::default(),
         };
         let (env, ca_pem) = (system.hosts.env(host).clone(), system.certificates.trusted()?);
-        let papers = Arc::new(Papers { conf, env, ca_pem, copied_key: file("copied.key") });
+        let papers = Arc::new(MachineFiles { conf, env, ca_pem, copied_key: file("copied.key") });
         Ok(Self { process: Process::new(host, machine.as_str()), machine, papers, client: None })
     }
 
@@ -124,7 +124,7 @@ impl Edge {
     }
 }
 
-impl Papers {
+impl MachineFiles {
     /// Reads an enrolment token; returns the request for the authority's `/v1/enrol`.
     ///
     /// # Errors

@@ -66,7 +66,7 @@ pub struct Line {
 
 /// An act in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct AuditEntry {
     /// The act that was about to start.
     pub act: String,
     /// Its subject.
@@ -83,7 +83,7 @@ pub struct Closing {
     /// Attacks on policies' keys.
     pub attacks: Vec<Attack>,
     /// Acts in the audit log.
-    pub acts: Vec<Told>,
+    pub acts: Vec<AuditEntry>,
     /// Lines that the audit log must contain, according to the records in the store.
     pub lines: Vec<Line>,
     /// Problems of certificates that the authority reported as stored.

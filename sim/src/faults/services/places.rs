@@ -33,7 +33,7 @@ pub fn hostname(name: usize) -> String {
 }
 
 /// The machines of a history.
-pub struct Places {
+pub struct Topology {
     /// The machines, in the order of the edge nodes.
     pub machines: Vec<MachineId>,
     /// The operator's inventory file.
@@ -42,7 +42,7 @@ pub struct Places {
     policies: Vec<Policy>,
 }
 
-impl Places {
+impl Topology {
     /// Creates this many machines.
     ///
     /// # Errors
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn every_policy_has_a_holder_among_the_first_two_machines_and_some_have_no_other() {
-        let places = Places::new(EDGES_MAX, &"sim".parse().unwrap()).unwrap();
+        let places = Topology::new(EDGES_MAX, &"sim".parse().unwrap()).unwrap();
         let holders = |policy| {
             let machines = places.machines.iter().map(MachineId::as_str);
             machines.filter(|machine| places.may_hold(machine, policy)).collect::<Vec<_>>()

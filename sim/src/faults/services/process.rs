@@ -9,12 +9,12 @@ use crate::faults::network::HostId;
 use crate::faults::system::System;
 
 /// State of one start of a process: its parts while it runs, and the reason of its end.
-struct Life<R> {
+struct Incarnation<R> {
     running: Option<R>,
     ended: Option<String>,
 }
 
-impl<R> Default for Life<R> {
+impl<R> Default for Incarnation<R> {
     fn default() -> Self {
         Self { running: None, ended: None }
     }
@@ -28,15 +28,15 @@ pub struct Process<R> {
     pub name: String,
     /// Number of its starts.
     pub lives: u32,
-    life: Arc<Mutex<Life<R>>>,
+    life: Arc<Mutex<Incarnation<R>>>,
     /// Time of the next start, in milliseconds of simulated time.
     restart_ms: Option<u64>,
 }
 
 /// Lets the process itself publish its state.
-pub struct Window<R>(Arc<Mutex<Life<R>>>);
+pub struct Window<R>(Arc<Mutex<Incarnation<R>>>);
 
-fn lock<R>(life: &Mutex<Life<R>>) -> MutexGuard<'_, Life<R>> {
+fn lock<R>(life: &Mutex<Incarnation<R>>) -> MutexGuard<'_, Incarnation<R>> {
     life.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

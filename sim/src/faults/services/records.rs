@@ -18,7 +18,7 @@ use super::moment::Name;
 const LISTS_ALL: u8 = 2;
 
 /// A record, and its encoded bytes.
-struct Known {
+struct EncodedRecord {
     mod_index: u64,
     value: Bytes,
     /// None if the record does not verify.
@@ -28,7 +28,7 @@ struct Known {
 /// The newest records, and old ones that an attacker could restore.
 pub struct Records {
     verifier: Verifier,
-    known: BTreeMap<RecordKey, Known>,
+    known: BTreeMap<RecordKey, EncodedRecord>,
     /// Old records of generations and machines, each since replaced by a newer one.
     replaced: Vec<(RecordKey, Bytes)>,
 }
@@ -54,7 +54,7 @@ impl Records {
                 replaced.push((key.clone(), before.value.clone()));
             }
             let read = verifier.read_any_at(record.mod_index, bytes, &record.value).ok();
-            known.insert(key, Known { mod_index: record.mod_index, value: record.value.clone(), record: read });
+            known.insert(key, EncodedRecord { mod_index: record.mod_index, value: record.value.clone(), record: read });
             true
         });
         if scanned.is_ok() {

@@ -35,22 +35,22 @@ pub struct Costs {
 }
 
 /// Another node and the time that a frame takes to it or from it, in seconds.
-pub type Way = (usize, f64);
+pub type Hop = (usize, f64);
 
 /// A voter or a relay.
 #[derive(Debug, Clone, Default)]
 pub struct Node {
     /// Its upstreams in the order of preference; none is a voter.
-    pub upstreams: Vec<Way>,
+    pub upstreams: Vec<Hop>,
     /// Machines that follow it.
     pub machines: usize,
     /// Time that a frame takes to these machines, in seconds.
     pub machines_s: f64,
     /// Upstreams of these machines after it fails, in the order of preference.
-    pub next: Vec<Way>,
+    pub next: Vec<Hop>,
     /// Bytes that it sent.
     pub sent_bytes: f64,
-    pub(super) relays: Vec<Way>,
+    pub(super) relays: Vec<Hop>,
     /// Machines that joined after their relay was lost.
     pub(super) guests: Vec<(usize, f64)>,
     pub(super) applied: u32,
@@ -82,9 +82,9 @@ enum Event {
     Lost(usize),
     /// The nodes that follow it have noticed.
     Left(usize),
-    RelayJoins(usize, Way),
+    RelayJoins(usize, Hop),
     /// Machines that followed the first node join another.
-    MachinesJoin(usize, Way),
+    MachinesJoin(usize, Hop),
 }
 
 /// Changes, `rate` of them a second, and the nodes that fail after the first second.
@@ -210,7 +210,7 @@ impl Simulation<'_> {
 
     /// The followers of a lost node try others in turn, and get the missed entries from their logs.
     fn left(&mut self, now: f64, lost: usize) {
-        let find = |nodes: &[Node], ways: &[Way]| {
+        let find = |nodes: &[Node], ways: &[Hop]| {
             let others = ways.iter().filter(|(node, _)| *node != lost);
             let (tried, way) = others.enumerate().find(|(_, (node, _))| !nodes[*node].is_lost)?;
             Some((now + tried as f64 * SILENT_S + WAYS_TO_CONNECT * way.1, *way))

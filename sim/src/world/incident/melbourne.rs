@@ -31,30 +31,30 @@ pub struct Args {
 }
 
 /// Results for visitors whose key is local.
-struct Seen {
+struct Results {
     times: Times,
     gave_up: f64,
 }
 
 /// Ways to handle requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Strategy {
     InOrder,
     TaskEach,
 }
 
 /// Simulates [`LENGTH_S`] of requests that are handled in one of the ways.
-fn run_one(args: &Args, remote_per_second: f64, way: Way, seed: u64) -> Seen {
+fn run_one(args: &Args, remote_per_second: f64, way: Strategy, seed: u64) -> Results {
     let (mut chance, patience) = (Chance::new(seed), ROUTE_DEADLINE.as_secs_f64());
     let (far, mut now) = (remote_per_second / args.per_second, 0.0);
     // Time at which the connection, or each processor, becomes free; the earliest on top, in nanoseconds.
-    let workers = if way == Way::InOrder { 1 } else { PROCESSORS };
+    let workers = if way == Strategy::InOrder { 1 } else { PROCESSORS };
     let mut free_at: BinaryHeap<std::cmp::Reverse<u64>> = (0..workers).map(|_| std::cmp::Reverse(0)).collect();
     let (mut times, mut gave_up, mut local) = (Vec::new(), 0, 0);
     while now < LENGTH_S {
         now += chance.until_next(args.per_second);
         let is_far = chance.happens(far);
-        if is_far && way == Way::TaskEach {
+        if is_far && way == Strategy::TaskEach {
             continue;
         }
         local += usize::from(!is_far);
@@ -72,7 +72,7 @@ fn run_one(args: &Args, remote_per_second: f64, way: Way, seed: u64) -> Seen {
             times.push(end - now);
         }
     }
-    Seen { times: times.into(), gave_up: gave_up as f64 / local.max(1) as f64 }
+    Results { times: times.into(), gave_up: gave_up as f64 / local.max(1) as f64 }
 }
 
 /// Limits of the model.
@@ -91,7 +91,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
     let mut names = Vec::from(["in order, half", "in order, 99 %", "a task each, 99 %"].map(Line::named));
     let (mut rows, mut last) = (Vec::new(), None);
     for rate in rates.into_iter().chain([args.remote_per_second]) {
-        let [in_order, each] = [Way::InOrder, Way::TaskEach].map(|way| run_one(args, rate, way, seed));
+        let [in_order, each] = [Strategy::InOrder, Strategy::TaskEach].map(|way| run_one(args, rate, way, seed));
         let quantiles = [in_order.times.at(0.5), in_order.times.at(0.99), each.times.at(0.99)];
         for (line, quantile) in names.iter_mut().zip(quantiles) {
             line.points.push((rate, quantile * 1e3));
@@ -162,10 +162,10 @@ mod tests {
     fn a_connection_in_order_is_full_after_six_far_requests_a_second_and_tasks_never_wait() {
         let args = Args { per_second: 5_000.0, remote_per_second: 200.0, remote_ms: 175.0 };
         let one = |rate, way| run_one(&args, rate, way, 1);
-        let in_order = one(200.0, Way::InOrder);
+        let in_order = one(200.0, Strategy::InOrder);
         assert!(in_order.gave_up > 0.9, "{}", in_order.gave_up);
-        assert!(one(1.0, Way::InOrder).gave_up < 0.01);
-        let each = one(200.0, Way::TaskEach);
+        assert!(one(1.0, Strategy::InOrder).gave_up < 0.01);
+        let each = one(200.0, Strategy::TaskEach);
         assert!(each.gave_up == 0.0 && each.times.at(0.99) < 1e-4, "{:?}", each.times.at(0.99));
     }
 }

@@ -53,7 +53,7 @@ impl Args {
 
 /// A way to handle requests.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct Strategy {
     /// Listed machines that no longer exist.
     gone: usize,
     workers: usize,
@@ -62,7 +62,7 @@ struct Way {
 }
 
 /// Results for callers, and the number of requests that were handled at the same time.
-struct Seen {
+struct Results {
     times: Times,
     gave_up: f64,
     busy: f64,
@@ -78,7 +78,7 @@ enum Event {
 /// One machine of the pod.
 struct Machine<'a> {
     args: &'a Args,
-    way: Way,
+    way: Strategy,
     chance: Chance,
     events: Events<Event>,
     waiting: VecDeque<f64>,
@@ -125,7 +125,7 @@ fn patience_s() -> f64 {
     DEADLINE_MS_MAX as f64 / 1e3
 }
 
-fn run_one(args: &Args, way: Way, seed: u64) -> Seen {
+fn run_one(args: &Args, way: Strategy, seed: u64) -> Results {
     let mut machine = Machine {
         args,
         way,
@@ -159,16 +159,16 @@ fn run_one(args: &Args, way: Way, seed: u64) -> Seen {
         machine.work(now);
     }
     let ended = times.len() + machine.gave_up;
-    Seen { gave_up: machine.gave_up as f64 / ended.max(1) as f64, busy: area / LENGTH_S, times: times.into() }
+    Results { gave_up: machine.gave_up as f64 / ended.max(1) as f64, busy: area / LENGTH_S, times: times.into() }
 }
 
 /// The ways to handle requests, with their names.
-fn ways(gone: usize) -> Vec<(String, Way)> {
-    let pools = POOLS.map(|workers| (format!("{} workers", count(workers)), Way { gone, workers, ejects: false }));
-    let each = Way { gone, workers: usize::MAX, ejects: false };
+fn ways(gone: usize) -> Vec<(String, Strategy)> {
+    let pools = POOLS.map(|workers| (format!("{} workers", count(workers)), Strategy { gone, workers, ejects: false }));
+    let each = Strategy { gone, workers: usize::MAX, ejects: false };
     let tasks = [
         ("a task each".to_owned(), each),
-        ("a task each, machines that fail left alone".to_owned(), Way { ejects: true, ..each }),
+        ("a task each, machines that fail left alone".to_owned(), Strategy { ejects: true, ..each }),
     ];
     pools.into_iter().chain(tasks).collect()
 }
@@ -177,9 +177,9 @@ fn ways(gone: usize) -> Vec<(String, Way)> {
 pub fn run(args: &Args, seed: u64) -> Report {
     let gone = usize::from(args.gone);
     let by_law = args.rate() * args.mean_s(gone);
-    let runs: Vec<(String, Seen)> =
+    let runs: Vec<(String, Results)> =
         ways(gone).into_iter().map(|(name, way)| (name, run_one(args, way, seed))).collect();
-    let row = |(name, seen): &(String, Seen)| {
+    let row = |(name, seen): &(String, Results)| {
         let times = [0.5, 0.99].map(|share| time(seen.times.at(share)));
         let [half, most] = times;
         vec![name.clone(), number(seen.busy), half, most, percent(seen.gave_up)]
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_thousand_times_the_workers_leave_the_slowest_as_slow_and_leaving_machines_alone_does_not() {
-        let seen: Vec<Seen> = ways(1).into_iter().map(|(_, way)| run_one(&ARGS, way, 1)).collect();
+        let seen: Vec<Results> = ways(1).into_iter().map(|(_, way)| run_one(&ARGS, way, 1)).collect();
         let slow = |n: usize| seen[n].times.at(0.99);
         assert!(slow(0) > 1.0 && slow(3) > 1.0 && (slow(0) - slow(3)).abs() < 0.05, "{} {}", slow(0), slow(3));
         assert!(slow(5) < 0.06, "{}", slow(5));
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn littles_law_counts_the_busy_workers() {
         for gone in [0, 1, 10] {
-            let busy = run_one(&ARGS, Way { gone, workers: usize::MAX, ejects: false }, 1).busy;
+            let busy = run_one(&ARGS, Strategy { gone, workers: usize::MAX, ejects: false }, 1).busy;
             let by_law = ARGS.rate() * ARGS.mean_s(gone);
             assert!((busy / by_law - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {by_law} by the law");
         }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Action, History, Law, NEVER, Operation, Outcome, Record, Tick, Value, Violation};
+use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Record, Tick, Value, Violation};
 
 type Verdict = Result<(), Box<Violation>>;
 
@@ -50,14 +50,14 @@ fn check_log(history: &History) -> Verdict {
     for pair in entries.windows(2) {
         if pair[0].0 == pair[1].0 {
             let because = format!("both are entry {}", pair[0].0);
-            return Err(history.violation(Law::TwoWritesOneIndex, None, [*pair[0].1, *pair[1].1], because));
+            return Err(history.violation(Guarantee::TwoWritesOneIndex, None, [*pair[0].1, *pair[1].1], because));
         }
     }
     let mut done: Option<(u64, &Operation)> = None;
     for (index, operation) in entries.into_iter().rev() {
         if let Some((later, other)) = done.filter(|(_, other)| other.returned < operation.invoked) {
             let because = format!("entry {later} was answered before entry {index} was sent");
-            return Err(history.violation(Law::EffectOutOfTime, None, [*operation, *other], because));
+            return Err(history.violation(Guarantee::EffectOutOfTime, None, [*operation, *other], because));
         }
         if done.is_none_or(|(_, other)| operation.returned < other.returned) {
             done = Some((index, operation));
@@ -99,7 +99,12 @@ fn check_stamps_go_forward(history: &History) -> Verdict {
         let stamp = index_of(operation);
         if let Some(before) = bound.filter(|before| stamp != 0 && stamp < index_of(before)) {
             let because = format!("stamp {stamp} after {} was answered", index_of(before));
-            return Err(history.violation(Law::StampWentBack, Some(operation.key), [*before, *operation], because));
+            return Err(history.violation(
+                Guarantee::StampWentBack,
+                Some(operation.key),
+                [*before, *operation],
+                because,
+            ));
         }
     }
     Ok(())
@@ -166,7 +171,7 @@ impl<'a> KeyLog<'a> {
         Self { history, key, operations, entries: BTreeMap::new(), traced: HashMap::new(), removed_from }
     }
 
-    fn broken(&self, law: Law, shown_by: impl IntoIterator<Item = usize>, because: String) -> Box<Violation> {
+    fn broken(&self, law: Guarantee, shown_by: impl IntoIterator<Item = usize>, because: String) -> Box<Violation> {
         let operations: Vec<Operation> = shown_by.into_iter().map(|position| self.operations[position]).collect();
         self.history.violation(law, Some(self.key), operations, because)
     }
@@ -182,7 +187,7 @@ impl<'a> KeyLog<'a> {
             let before = self.entries.insert(index, Entry { writer: Some(position), change });
             if let Some(other) = before.and_then(|entry| entry.writer) {
                 let because = format!("both are entry {index}");
-                return Err(self.broken(Law::TwoWritesOneIndex, [other, position], because));
+                return Err(self.broken(Guarantee::TwoWritesOneIndex, [other, position], because));
             }
         }
         Ok(())
@@ -206,10 +211,10 @@ impl<'a> KeyLog<'a> {
         }
         for (reader, Record { value, mod_index }) in self.reads() {
             if mod_index == 0 {
-                return Err(self.broken(Law::MixedRecord, [reader], "a record that no entry wrote".to_owned()));
+                return Err(self.broken(Guarantee::MixedRecord, [reader], "a record that no entry wrote".to_owned()));
             }
             let Some(&writer) = writers.get(&value) else {
-                return Err(self.broken(Law::PhantomValue, [reader], format!("nobody ever wrote {value:?}")));
+                return Err(self.broken(Guarantee::PhantomValue, [reader], format!("nobody ever wrote {value:?}")));
             };
             let at_index = self.entries.get(&mod_index).and_then(|entry| entry.writer);
             if at_index == Some(writer) && self.operations[writer].outcome == (Outcome::Written { index: mod_index }) {
@@ -218,7 +223,7 @@ impl<'a> KeyLog<'a> {
             let elsewhere = match self.operations[writer].outcome {
                 Outcome::Failed | Outcome::Refused { .. } => {
                     let because = format!("{value:?} was not accepted, but is there");
-                    return Err(self.broken(Law::FailedWriteSeen, [writer, reader], because));
+                    return Err(self.broken(Guarantee::FailedWriteSeen, [writer, reader], because));
                 }
                 Outcome::Written { index } => Some(index),
                 _ => self.traced.get(&writer).copied(),
@@ -227,11 +232,11 @@ impl<'a> KeyLog<'a> {
                 (Some(index), _) if index == mod_index => {}
                 (_, Some(other)) => {
                     let because = format!("entry {mod_index} is another write's");
-                    return Err(self.broken(Law::MixedRecord, [other, writer, reader], because));
+                    return Err(self.broken(Guarantee::MixedRecord, [other, writer, reader], because));
                 }
                 (Some(index), None) => {
                     let because = format!("{value:?} is entry {index}, and entry {mod_index} too");
-                    return Err(self.broken(Law::DuplicateEffect, [writer, reader], because));
+                    return Err(self.broken(Guarantee::DuplicateEffect, [writer, reader], because));
                 }
                 (None, None) => {
                     self.traced.insert(writer, mod_index);
@@ -271,7 +276,7 @@ impl<'a> KeyLog<'a> {
             let witness = &self.operations[position];
             if sent.partition_point(|tick| *tick < witness.returned) <= needed {
                 let refused = matches!(witness.outcome, Outcome::Refused { .. });
-                let law = if refused { Law::IndexNeverWritten } else { Law::ConditionOnWrongIndex };
+                let law = if refused { Guarantee::IndexNeverWritten } else { Guarantee::ConditionOnWrongIndex };
                 return Err(self.broken(law, [position], format!("no write can be entry {index}")));
             }
         }
@@ -288,7 +293,7 @@ impl<'a> KeyLog<'a> {
                 && matches!(operation.action, Action::Write { expected, .. } if expected == Some(actual))
             {
                 let because = "the condition held, as its own answer says".to_owned();
-                return Err(self.broken(Law::RefusedWithoutCause, [position], because));
+                return Err(self.broken(Guarantee::RefusedWithoutCause, [position], because));
             }
         }
         let mut stands: Option<(u64, Option<usize>)> = None;
@@ -298,7 +303,7 @@ impl<'a> KeyLog<'a> {
                 let before = stands.map_or(0, |(index, _)| index);
                 let rival = held.get(&met).copied().filter(|_| met > 0 && entry.change != Change::Nothing);
                 if met != before && !(met == 0 && self.removed_from < self.operations[position].returned) {
-                    let law = rival.map_or(Law::ConditionOnWrongIndex, |_| Law::ConditionHeldTwice);
+                    let law = rival.map_or(Guarantee::ConditionOnWrongIndex, |_| Guarantee::ConditionHeldTwice);
                     let shown_by = [Some(position), rival, stands.and_then(|(_, writer)| writer)];
                     let because = format!("entry {index} met {met}, but before it stands {before}");
                     return Err(self.broken(law, shown_by.into_iter().flatten(), because));
@@ -399,7 +404,11 @@ impl<'a> KeyLog<'a> {
                 return Err(self.too_old(line, late, saw));
             }
             let because = format!("by the log, entry {index} or a later one was there before this write was sent");
-            return Err(self.broken(Law::EffectOutOfTime, [Some(late), known.shown_by].into_iter().flatten(), because));
+            return Err(self.broken(
+                Guarantee::EffectOutOfTime,
+                [Some(late), known.shown_by].into_iter().flatten(),
+                because,
+            ));
         }
         Ok(())
     }
@@ -415,11 +424,11 @@ impl<'a> KeyLog<'a> {
         let answered = writer.is_some_and(|writer| self.operations[writer].returned < began);
         let unknown = writer.is_none_or(|writer| self.operations[writer].outcome == Outcome::Unknown);
         let law = match () {
-            () if line.changes[position] == Change::Removed && saw > 0 => Law::Resurrected,
-            () if unknown => Law::UnknownSeenThenUnseen,
-            () if !answered => Law::ReadWentBack,
-            () if line.seen_max < index => Law::LostWrite,
-            () => Law::StaleRead,
+            () if line.changes[position] == Change::Removed && saw > 0 => Guarantee::Resurrected,
+            () if unknown => Guarantee::UnknownSeenThenUnseen,
+            () if !answered => Guarantee::ReadWentBack,
+            () if line.seen_max < index => Guarantee::LostWrite,
+            () => Guarantee::StaleRead,
         };
         let old = self.entries.get(&saw).and_then(|entry| entry.writer);
         let because = format!("saw {saw} after {index} was known");
@@ -466,7 +475,7 @@ impl<'a> KeyLog<'a> {
                 // The next change is included: an answer from after its stamp is the usual cause.
                 let next = self.entries.range(applied + 1..).find(|(_, entry)| entry.change != Change::Nothing);
                 let entries = [newest, next].into_iter().flatten().filter_map(|(_, entry)| entry.writer);
-                return Err(self.broken(Law::WrongStamp, entries.chain([position]), because));
+                return Err(self.broken(Guarantee::WrongStamp, entries.chain([position]), because));
             }
         }
         Ok(())

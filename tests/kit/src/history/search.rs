@@ -19,7 +19,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{Action, History, Law, NEVER, Operation, Outcome, Tick, Value, Violation};
+use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Tick, Value, Violation};
 use crate::random::Random;
 
 /// Maximum number of remembered configurations, about 35 bytes each.
@@ -30,7 +30,7 @@ const UNNAMED: u64 = u64::MAX;
 /// Checks a whole history; returns the number of visited configurations.
 ///
 /// # Errors
-/// [`Law::NotLinearizable`] with the shortest part that has no order, [`Law::Undecided`] if memory ran out.
+/// [`Guarantee::NotLinearizable`] with the shortest part that has no order, [`Guarantee::Undecided`] if memory ran out.
 pub fn check(history: &History) -> Result<usize, Box<Violation>> {
     let mut visited = 0;
     for (key, operations) in history.by_key().iter().enumerate() {
@@ -43,7 +43,7 @@ pub fn check(history: &History) -> Result<usize, Box<Violation>> {
             Answer::OutOfMemory => {
                 let key = u32::try_from(key).expect("keys are numbered in 32 bits");
                 let because = format!("{VISITED_MAX} configurations of {} operations visited", operations.len());
-                return Err(history.violation(Law::Undecided, Some(key), [], because));
+                return Err(history.violation(Guarantee::Undecided, Some(key), [], because));
             }
         }
     }
@@ -66,7 +66,7 @@ fn refusal(history: &History, key: u32, operations: &[Operation]) -> Box<Violati
     let last = answers[low];
     let part: Vec<Operation> = operations.iter().filter(|o| o.invoked < last).copied().collect();
     let because = format!("no order of these explains the answer at {last}");
-    history.violation(Law::NotLinearizable, Some(key), part, because)
+    history.violation(Guarantee::NotLinearizable, Some(key), part, because)
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -6,7 +6,9 @@
 
 use std::collections::HashMap;
 
-use super::{Action, History, Law, NEVER, Operation, Outcome, Pending, Record, Recorder, Value, index_order, search};
+use super::{
+    Action, Guarantee, History, NEVER, Operation, Outcome, Pending, Record, Recorder, Value, index_order, search,
+};
 use crate::random::Random;
 
 #[derive(Clone, Copy)]
@@ -158,7 +160,7 @@ fn a_hundred_thousand_operations_of_sixteen_clients_are_accepted() {
 }
 
 /// A function that certainly breaks a sound history; `None` if the history has no place for this fault.
-type Wound = fn(&mut History, &mut Random) -> Option<()>;
+type Corruption = fn(&mut History, &mut Random) -> Option<()>;
 
 /// A random position among the operations that fit.
 fn any(history: &History, random: &mut Random, fits: impl Fn(&Operation) -> bool) -> Option<usize> {
@@ -291,7 +293,7 @@ fn lose_a_write(history: &mut History, random: &mut Random) -> Option<()> {
     None
 }
 
-const WOUNDS: [(&str, Wound); 8] = [
+const WOUNDS: [(&str, Corruption); 8] = [
     ("older record", read_an_older_record),
     ("removed record", read_a_removed_record),
     ("older index", meet_an_older_index),
@@ -316,7 +318,7 @@ fn one_wound_anywhere_is_found_by_both_judges() {
             wounded += 1;
             assert!(index_order::check(&history).is_err(), "{name}, seed {seed}: the log's judge accepts");
             let found = search::check(&history).map_err(|violation| violation.law);
-            assert_eq!(found, Err(Law::NotLinearizable), "{name}, seed {seed}");
+            assert_eq!(found, Err(Guarantee::NotLinearizable), "{name}, seed {seed}");
         }
         assert!(wounded >= 20, "{name}: only {wounded} histories had a place for it");
     }
@@ -332,6 +334,6 @@ fn one_wound_in_a_hundred_thousand_operations_is_found() {
             .unwrap_or_else(|| panic!("{name}: no place in so long a history"));
         assert!(history.check().is_err(), "{name} is accepted");
         let found = search::check(&history).map_err(|violation| violation.law);
-        assert_eq!(found, Err(Law::NotLinearizable), "{name}");
+        assert_eq!(found, Err(Guarantee::NotLinearizable), "{name}");
     }
 }

@@ -1,6 +1,6 @@
-//! Streams written by hand: each broken one must be refused with the right [`StreamLaw`], each sound one accepted.
+//! Streams written by hand: each broken one must be refused with the right [`StreamGuarantee`], each sound one accepted.
 
-use super::{Event, Ledger, StreamLaw, Tail, TailItem, Value, Watch, WatchItem, check_tails};
+use super::{Event, Ledger, StreamGuarantee, Tail, TailItem, Value, Watch, WatchItem, check_tails};
 use crate::history::{Action, Outcome, Recorder};
 
 fn event(key: &str, value: &str) -> Event {
@@ -41,7 +41,7 @@ fn accepted(items: &[WatchItem]) {
 }
 
 /// Refused with this law, at this message.
-fn refused(items: &[WatchItem], law: StreamLaw, item: usize) {
+fn refused(items: &[WatchItem], law: StreamGuarantee, item: usize) {
     let fault = ledger().check_watches(&[watch(items)], 9).expect_err("the stream is broken");
     assert_eq!((fault.law, fault.item), (law, item), "{fault}");
 }
@@ -71,9 +71,9 @@ fn sound_watches_are_accepted() {
 fn a_watch_resumes_where_it_was_or_earlier() {
     accepted(&[open(0), entry(3), open(3), entry(5), progress(5), open(5), entry(6), entry(8)]);
     accepted(&[open(0), entry(3), entry(5), open(3), entry(5), entry(6), entry(8)]);
-    refused(&[open(0), entry(3), open(3), entry(6), entry(8)], StreamLaw::Gap, 3);
-    refused(&[open(0), entry(3), entry(5), open(5), entry(5), entry(6), entry(8)], StreamLaw::Repeated, 4);
-    refused(&[open(0), entry(3), entry(5), open(5), entry(3), entry(6), entry(8)], StreamLaw::Repeated, 4);
+    refused(&[open(0), entry(3), open(3), entry(6), entry(8)], StreamGuarantee::Gap, 3);
+    refused(&[open(0), entry(3), entry(5), open(5), entry(5), entry(6), entry(8)], StreamGuarantee::Repeated, 4);
+    refused(&[open(0), entry(3), entry(5), open(5), entry(3), entry(6), entry(8)], StreamGuarantee::Repeated, 4);
 }
 
 #[test]
@@ -84,62 +84,66 @@ fn a_watcher_that_skips_by_itself_is_told_so() {
 
 #[test]
 fn an_entry_left_out_is_refused() {
-    refused(&[open(0), entry(3), entry(6), entry(8)], StreamLaw::Gap, 2);
-    refused(&[open(0), entry(5), entry(6), entry(8)], StreamLaw::Gap, 1);
-    refused(&[open(0), entry(3), entry(5), entry(6)], StreamLaw::Unfinished, 4);
+    refused(&[open(0), entry(3), entry(6), entry(8)], StreamGuarantee::Gap, 2);
+    refused(&[open(0), entry(5), entry(6), entry(8)], StreamGuarantee::Gap, 1);
+    refused(&[open(0), entry(3), entry(5), entry(6)], StreamGuarantee::Unfinished, 4);
 }
 
 #[test]
 fn an_entry_twice_or_out_of_order_is_refused() {
-    refused(&[open(0), entry(3), entry(3), entry(5)], StreamLaw::Repeated, 2);
-    refused(&[open(0), entry(3), entry(5), entry(3)], StreamLaw::Repeated, 3);
+    refused(&[open(0), entry(3), entry(3), entry(5)], StreamGuarantee::Repeated, 2);
+    refused(&[open(0), entry(3), entry(5), entry(3)], StreamGuarantee::Repeated, 3);
     let late = WatchItem::Changes { index: 4, events: vec![event("a/9", "late")] };
-    refused(&[open(0), entry(3), entry(5), late], StreamLaw::OutOfOrder, 3);
+    refused(&[open(0), entry(3), entry(5), late], StreamGuarantee::OutOfOrder, 3);
 }
 
 #[test]
 fn an_entry_that_nobody_wrote_is_refused() {
     let phantom = WatchItem::Changes { index: 4, events: vec![event("a/9", "z")] };
-    refused(&[open(0), entry(3), WatchItem::Changes { index: 9, events: vec![event("a/9", "z")] }], StreamLaw::Gap, 2);
+    refused(
+        &[open(0), entry(3), WatchItem::Changes { index: 9, events: vec![event("a/9", "z")] }],
+        StreamGuarantee::Gap,
+        2,
+    );
     let mut other = ledger();
     other.entries.remove(&4);
     let fault = other.check_watches(&[watch(&[open(0), entry(3), phantom])], 9).unwrap_err();
-    assert_eq!((fault.law, fault.item), (StreamLaw::Phantom, 2), "{fault}");
+    assert_eq!((fault.law, fault.item), (StreamGuarantee::Phantom, 2), "{fault}");
 }
 
 #[test]
 fn part_of_an_entry_or_another_content_is_refused() {
     let half = WatchItem::Changes { index: 6, events: vec![event("a/1", "x6")] };
-    refused(&[open(5), half, entry(8)], StreamLaw::WrongChanges, 1);
+    refused(&[open(5), half, entry(8)], StreamGuarantee::WrongChanges, 1);
     let swapped = WatchItem::Changes { index: 6, events: vec![event("a/3", "x6"), event("a/1", "x6")] };
-    refused(&[open(5), swapped, entry(8)], StreamLaw::WrongChanges, 1);
+    refused(&[open(5), swapped, entry(8)], StreamGuarantee::WrongChanges, 1);
     let old = WatchItem::Changes { index: 5, events: vec![event("a/2", "x4")] };
-    refused(&[open(3), old, entry(6)], StreamLaw::WrongChanges, 1);
+    refused(&[open(3), old, entry(6)], StreamGuarantee::WrongChanges, 1);
 }
 
 #[test]
 fn a_change_outside_the_prefix_is_refused() {
     let all = WatchItem::Changes { index: 6, events: ledger().entries[&6].events.clone() };
-    refused(&[open(5), all, entry(8)], StreamLaw::OutsidePrefix, 1);
+    refused(&[open(5), all, entry(8)], StreamGuarantee::OutsidePrefix, 1);
 }
 
 #[test]
 fn progress_ahead_of_a_missing_event_is_refused() {
-    refused(&[open(0), entry(3), progress(5), entry(5)], StreamLaw::ProgressAhead, 2);
-    refused(&[open(0), progress(3), entry(3)], StreamLaw::ProgressAhead, 1);
+    refused(&[open(0), entry(3), progress(5), entry(5)], StreamGuarantee::ProgressAhead, 2);
+    refused(&[open(0), progress(3), entry(3)], StreamGuarantee::ProgressAhead, 1);
     // An event that is optional still may not come after progress that rules it out.
     let mut other = ledger();
     other.unknown(vec![event("a/9", "u")]);
     let late = WatchItem::Changes { index: 7, events: vec![event("a/9", "u")] };
     let items = [open(6), progress(7), late, entry(8)];
     let fault = other.check_watches(&[watch(&items)], 9).unwrap_err();
-    assert_eq!((fault.law, fault.item), (StreamLaw::ProgressAhead, 1), "{fault}");
+    assert_eq!((fault.law, fault.item), (StreamGuarantee::ProgressAhead, 1), "{fault}");
 }
 
 #[test]
 fn progress_that_goes_back_is_refused() {
-    refused(&[open(0), entry(3), progress(4), progress(3)], StreamLaw::ProgressWentBack, 3);
-    refused(&[open(0), entry(3), progress(2)], StreamLaw::ProgressWentBack, 2);
+    refused(&[open(0), entry(3), progress(4), progress(3)], StreamGuarantee::ProgressWentBack, 3);
+    refused(&[open(0), entry(3), progress(2)], StreamGuarantee::ProgressWentBack, 2);
 }
 
 #[test]
@@ -147,8 +151,8 @@ fn a_watch_gives_up_only_for_cause_and_then_ends() {
     let resync = |oldest| WatchItem::Resync { oldest };
     accepted(&[open(0), resync(5), open(5), entry(6), entry(8)]);
     accepted(&[open(0), resync(9)]);
-    refused(&[open(5), resync(5)], StreamLaw::ResyncWithoutCause, 1);
-    refused(&[open(0), resync(5), entry(6)], StreamLaw::ResyncWithoutCause, 2);
+    refused(&[open(5), resync(5)], StreamGuarantee::ResyncWithoutCause, 1);
+    refused(&[open(0), resync(5), entry(6)], StreamGuarantee::ResyncWithoutCause, 2);
 }
 
 #[test]
@@ -160,11 +164,11 @@ fn an_unknown_write_that_one_watcher_saw_is_owed_to_all() {
     let without = watch(&[open(5), entry(6), entry(8)]);
     ledger.clone().check_watches(&[with.clone(), with.clone()], 9).unwrap_or_else(|fault| panic!("{fault}"));
     ledger.clone().check_watches(&[without.clone(), without.clone()], 9).unwrap_or_else(|fault| panic!("{fault}"));
-    assert_eq!(ledger.clone().check_watches(&[without, with], 9).unwrap_err().law, StreamLaw::Gap);
+    assert_eq!(ledger.clone().check_watches(&[without, with], 9).unwrap_err().law, StreamGuarantee::Gap);
     // It took effect once: a second index has no write.
     let again = WatchItem::Changes { index: 9, events: vec![event("a/9", "u")] };
     let twice = watch(&[open(5), entry(6), seen, entry(8), again]);
-    assert_eq!(ledger.check_watches(&[twice], 9).unwrap_err().law, StreamLaw::Phantom);
+    assert_eq!(ledger.check_watches(&[twice], 9).unwrap_err().law, StreamGuarantee::Phantom);
 }
 
 #[test]
@@ -184,8 +188,8 @@ fn a_ledger_of_a_history_owes_what_surely_changed_something() {
     // The first one may not be missing.
     ledger.clone().check_watches(&[watch(&all[..3])], 5).unwrap_or_else(|fault| panic!("{fault}"));
     let late = [open(0), changes(3, value("x")), changes(4, None), progress(5), changes(5, None)];
-    assert_eq!(ledger.clone().check_watches(&[watch(&late)], 5).unwrap_err().law, StreamLaw::ProgressAhead);
-    assert_eq!(ledger.check_watches(&[watch(&all[..2])], 5).unwrap_err().law, StreamLaw::Unfinished);
+    assert_eq!(ledger.clone().check_watches(&[watch(&late)], 5).unwrap_err().law, StreamGuarantee::ProgressAhead);
+    assert_eq!(ledger.check_watches(&[watch(&all[..2])], 5).unwrap_err().law, StreamGuarantee::Unfinished);
 }
 
 fn tail(name: &str, items: &[TailItem]) -> Tail {
@@ -204,7 +208,7 @@ fn signed(index: u64) -> TailItem {
     TailItem::Checkpoint { index }
 }
 
-fn tail_refused(items: &[TailItem], law: StreamLaw, item: usize) {
+fn tail_refused(items: &[TailItem], law: StreamGuarantee, item: usize) {
     let sound = tail("sound", &[start(0), carries(1), carries(2), carries(3)]);
     let fault = check_tails(&[sound, tail("broken", items)], 3).expect_err("the tail is broken");
     assert_eq!((fault.law, fault.item, fault.stream.as_str()), (law, item, "broken"), "{fault}");
@@ -219,20 +223,20 @@ fn sound_tails_are_accepted() {
 
 #[test]
 fn a_tail_with_a_hole_a_repeat_or_an_early_end_is_refused() {
-    tail_refused(&[start(0), carries(1), carries(3)], StreamLaw::Gap, 2);
-    tail_refused(&[start(0), carries(1), carries(1)], StreamLaw::Repeated, 2);
-    tail_refused(&[start(1), carries(1)], StreamLaw::Repeated, 1);
-    tail_refused(&[start(0), carries(1), carries(2)], StreamLaw::Unfinished, 3);
+    tail_refused(&[start(0), carries(1), carries(3)], StreamGuarantee::Gap, 2);
+    tail_refused(&[start(0), carries(1), carries(1)], StreamGuarantee::Repeated, 2);
+    tail_refused(&[start(1), carries(1)], StreamGuarantee::Repeated, 1);
+    tail_refused(&[start(0), carries(1), carries(2)], StreamGuarantee::Unfinished, 3);
 }
 
 #[test]
 fn two_logs_under_one_index_are_refused() {
     let other = TailItem::Entry { index: 2, content: Value::of(b"other") };
-    tail_refused(&[start(0), carries(1), other], StreamLaw::Fork, 2);
+    tail_refused(&[start(0), carries(1), other], StreamGuarantee::Fork, 2);
 }
 
 #[test]
 fn a_checkpoint_ahead_of_its_entries_or_going_back_is_refused() {
-    tail_refused(&[start(0), carries(1), signed(2)], StreamLaw::CheckpointOutOfPlace, 2);
-    tail_refused(&[start(0), carries(1), carries(2), signed(2), signed(1)], StreamLaw::CheckpointOutOfPlace, 4);
+    tail_refused(&[start(0), carries(1), signed(2)], StreamGuarantee::CheckpointOutOfPlace, 2);
+    tail_refused(&[start(0), carries(1), carries(2), signed(2), signed(1)], StreamGuarantee::CheckpointOutOfPlace, 4);
 }

@@ -190,18 +190,18 @@ pub fn lose(world: &mut World, visitor: &Visitor) -> Fallible<()> {
 }
 
 /// The data centre that signs for another one, and the duration of a handshake there.
-struct Asked {
+struct RemoteSigner {
     id: &'static str,
     by: String,
     handshake_ms: f64,
 }
 
 /// Visits every data centre except one, to find the signers.
-fn signers(world: &World, visitor: &Visitor, without: &str) -> Fallible<Vec<Asked>> {
+fn signers(world: &World, visitor: &Visitor, without: &str) -> Fallible<Vec<RemoteSigner>> {
     let sites = SITES.iter().filter(|site| site.id != without);
     let asked = sites.map(|site| {
         let seen = visit(visitor, world.at(site.id)).map_err(|problem| format!("{}: {problem}", site.id))?;
-        Ok(Asked { id: site.id, by: seen.signed_by, handshake_ms: seen.handshake_ms })
+        Ok(RemoteSigner { id: site.id, by: seen.signed_by, handshake_ms: seen.handshake_ms })
     });
     asked.collect()
 }

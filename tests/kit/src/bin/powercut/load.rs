@@ -23,13 +23,13 @@ const NEVER: u64 = 1 << 40;
 
 /// Running writers.
 pub struct Load {
-    told: Arc<Told>,
+    told: Arc<LoadProgress>,
     stop: watch::Sender<bool>,
     writers: Vec<JoinHandle<(Share, Vec<String>)>>,
 }
 
 #[derive(Default)]
-struct Told {
+struct LoadProgress {
     acks: AtomicU64,
     filled: AtomicBool,
     writes: AtomicU64,
@@ -38,7 +38,7 @@ struct Told {
 
 struct Writer {
     client: Client,
-    told: Arc<Told>,
+    told: Arc<LoadProgress>,
     share: Share,
     rng: Rng,
     wrong: Vec<String>,
@@ -49,7 +49,7 @@ impl Load {
     /// it can, always to all its keys at once; with 0 it does nothing.
     pub fn start(client: &Client, ledger: &mut Ledger, fill: u64, rng: &mut Rng) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let told = Arc::new(Told::default());
+        let told = Arc::new(LoadProgress::default());
         let mut shares = std::mem::take(&mut ledger.shares);
         let last = shares.pop();
         let mut writer = |share| {

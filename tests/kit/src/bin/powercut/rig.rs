@@ -65,7 +65,7 @@ pub struct Round {
 }
 
 /// Results of the comparison after a cut.
-pub struct Found {
+pub struct Comparison {
     /// Missing acknowledged writes, and differences between nodes.
     pub lost: Vec<String>,
     /// Linearizable reads right after the start that missed an acknowledged write.
@@ -232,7 +232,7 @@ impl Rig {
     }
 
     /// Turns the power on, and compares the store with all acknowledged writes.
-    pub async fn restore(&mut self, kind: Kind, next: Kind) -> Step<Found> {
+    pub async fn restore(&mut self, kind: Kind, next: Kind) -> Step<Comparison> {
         self.keep = if matches!(next, Kind::Purge | Kind::Snapshot) { "1MiB" } else { "16MiB" };
         if kind == Kind::Start {
             self.power_on()?;
@@ -256,7 +256,7 @@ impl Rig {
             lost.extend(self.ledger.compare(&self.cluster.nodes[n].name, found));
         }
         let (stale, late) = self.ledger.judge(&reads);
-        Ok(Found { lost, stale, late })
+        Ok(Comparison { lost, stale, late })
     }
 
     fn power_on(&mut self) -> Step<()> {

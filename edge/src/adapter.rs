@@ -15,13 +15,13 @@ use crate::signer::SigningKey;
 
 /// The directory and the keyring, with the traits that the signer and the router need.
 #[derive(Debug)]
-pub struct Glue {
+pub struct Adapter {
     directory: Directory,
     keyring: Keyring,
     staleness: Staleness,
 }
 
-impl Glue {
+impl Adapter {
     /// Access to these records and keys; signatures for others end when the data is older than `staleness`.
     pub fn new(directory: Directory, keyring: Keyring, staleness: Staleness) -> Self {
         Self { directory, keyring, staleness }
@@ -38,7 +38,7 @@ impl Glue {
     }
 }
 
-impl Records for Glue {
+impl Records for Adapter {
     fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<CertRef, Refusal> {
         Ok(self.directory.cert(zone, id)?)
     }
@@ -72,13 +72,13 @@ impl Records for Glue {
     }
 }
 
-impl Keys for Glue {
+impl Keys for Adapter {
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>> {
         Box::pin(async move { Ok(self.keyring.key(cert).await?) })
     }
 }
 
-impl Peers for Glue {
+impl Peers for Adapter {
     fn all_peers(&self) -> Arc<Holders> {
         // Peers refuse every probe of a revoked machine, and the log would report this as their fault.
         if self.directory.trust().revoked {
@@ -103,12 +103,12 @@ mod tests {
         let directory = world.store.directory(None);
         let keyring = Keyring::new(directory.clone(), MachineKeys::default());
         let staleness = Staleness { head_max_ms: u64::MAX, remote_stale_max_ms: u64::MAX };
-        let glue = Glue::new(directory.clone(), keyring, staleness);
-        assert!(glue.may_sign_local().is_ok() && !glue.all_peers().data_centers.is_empty());
+        let adapter = Adapter::new(directory.clone(), keyring, staleness);
+        assert!(adapter.may_sign_local().is_ok() && !adapter.all_peers().data_centers.is_empty());
         world.revoke("fra-1");
         directory.catch_up();
-        let refused = glue.may_sign_local().unwrap_err();
+        let refused = adapter.may_sign_local().unwrap_err();
         assert_eq!((refused.code, refused.message.as_str()), (RefusalCode::NotPermitted, "this machine is revoked"));
-        assert!(glue.all_peers().data_centers.is_empty(), "others would refuse it, and its log would blame them");
+        assert!(adapter.all_peers().data_centers.is_empty(), "others would refuse it, and its log would blame them");
     }
 }
