@@ -263,7 +263,7 @@ mod tests {
         }
         assert_eq!(pace.next(&greedy, now), now + WAIT_MAX, "requests that nobody waits for any more have an end");
         assert_eq!(pace.next(&greedy, now + PACE * 99), now + PACE * 99, "what was waited for is forgotten");
-        assert_eq!(pace.0.lock().unwrap().len(), 1, "and so are scrapers that left");
+        assert_eq!(pace.0.lock().len(), 1, "and so are scrapers that left");
     }
 
     #[tokio::test]

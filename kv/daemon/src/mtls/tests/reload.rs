@@ -98,7 +98,7 @@ fn an_authority_that_the_process_does_not_believe_is_refused_at_each_load() {
     let believed = Arc::new(Mutex::new(ours.to_owned()));
     let load = || {
         let believed = Arc::clone(&believed);
-        let check = move |pem: &[u8]| match pem == believed.lock().unwrap().as_bytes() {
+        let check = move |pem: &[u8]| match pem == believed.lock().as_bytes() {
             true => Ok(()),
             false => Err("a stranger".to_owned()),
         };
@@ -115,7 +115,7 @@ fn an_authority_that_the_process_does_not_believe_is_refused_at_each_load() {
     let Signature { certificate, scheme, signature } = signature;
     let verify = || tls.verify_signed(&certificate, scheme, b"word", &signature, VOTERS, now());
     assert!(verify().is_err(), "the old authorities stay in use");
-    *believed.lock().unwrap() = both;
+    *believed.lock() = both;
     assert_eq!(tls.reload().unwrap(), Reload::Loaded);
     verify().unwrap();
 }
