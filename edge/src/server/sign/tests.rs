@@ -23,7 +23,7 @@ use crate::testing::{Cluster, DIGEST, EC, Node, RSA, verify_ec};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-fn code<T: fmt::Debug>(answer: Result<T, Refusal>) -> RefusalCode {
+fn code<T: std::fmt::Debug>(answer: Result<T, Refusal>) -> RefusalCode {
     answer.unwrap_err().code
 }
 
