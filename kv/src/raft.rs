@@ -228,11 +228,6 @@ impl Voter {
         &self.log
     }
 
-    /// Milestones of its log.
-    pub fn milestones(&self) -> &Arc<Milestones> {
-        &self.milestones
-    }
-
     /// Creates a new cluster of these voters, and names the store by an encoded genesis.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
 use super::error::CliError;
+use super::people;
 
 /// Most bytes that a command reads from one file: beyond every key and every ciphertext that a store would carry.
 pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -58,8 +59,7 @@ impl From<OsString> for Destination {
 
 /// A path for people: control characters in a name must not reach their terminal.
 fn printable(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
+    people::plain(&path.to_string_lossy())
 }
 
 impl Source {

@@ -93,12 +93,6 @@ impl Shutdown {
         self.tasks.spawn(task)
     }
 
-    /// Number of spawned tasks that have not ended.
-    #[must_use]
-    pub fn running(&self) -> usize {
-        self.tasks.len()
-    }
-
     /// Begins the shutdown if it has not begun yet, and waits for the spawned tasks, at most [`DRAIN_TIMEOUT`].
     pub async fn drain(&self) -> Drained {
         self.trigger();
