@@ -109,7 +109,6 @@ pub struct Voter {
     id: NodeId,
     local: Arc<Local>,
     log: Log,
-    milestones: Arc<Milestones>,
     disk: Arc<Disk>,
     given_up: watch::Sender<u64>,
     taken: Arc<AcceptedAppends>,
@@ -184,8 +183,7 @@ impl Voter {
         let machine = StateMachine::new(params.local.clone(), params.log.clone(), params.milestones.clone(), installed)
             .map_err(|error: io::Error| fatal(&error))?;
         let silence_ms_max = OUT_OF_TOUCH_ELECTIONS * params.timing.election_ms_max;
-        let (env, local, log, milestones, disk) =
-            (params.env, params.local, params.log, params.milestones, params.disk);
+        let VoterParams { id, env, local, log, disk, .. } = params;
         let (given_up, taken) = (watch::Sender::new(0), Arc::new(AcceptedAppends::default()));
         let network = Network {
             env: env.clone(),
@@ -196,21 +194,9 @@ impl Voter {
             given_up: given_up.subscribe(),
             taken: taken.clone(),
         };
-        let raft = Raft::new(params.id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
+        let raft = Raft::new(id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
         let heard_ms = AtomicU64::new(0);
-        Ok(Arc::new(Self {
-            raft,
-            id: params.id,
-            local,
-            log,
-            milestones,
-            disk,
-            given_up,
-            taken,
-            env,
-            silence_ms_max,
-            heard_ms,
-        }))
+        Ok(Arc::new(Self { raft, id, local, log, disk, given_up, taken, env, silence_ms_max, heard_ms }))
     }
 
     /// openraft itself, for the server between voters.

@@ -1,4 +1,5 @@
-//! Streams written by hand: each broken one must be refused with the right [`StreamGuarantee`], each sound one accepted.
+//! Streams written by hand: each broken one must be refused with the right [`StreamGuarantee`], each sound one
+//! accepted.
 
 use super::{Event, Ledger, StreamGuarantee, Tail, TailItem, Value, Watch, WatchItem, check_tails};
 use crate::history::{Action, Outcome, Recorder};
