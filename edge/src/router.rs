@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
+use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_daemon::{Env, Shutdown, Tls};
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 
 pub use self::candidates::Ranked;
 use self::latency::Latency;
-use self::pool::{Patience, Pool, Probed, Target, Verdict};
+use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
 use self::retries::RetryBudget;
 use crate::directory::{Holder, Holders};
 use crate::limits::{
@@ -74,6 +75,8 @@ pub struct Health {
 }
 
 /// Requests signatures from other machines.
+#[derive(derive_more::Debug)]
+#[debug("Router {{ me: {me:?}, .. }}")]
 pub struct Router {
     config: RouterConfig,
     me: MachineId,
@@ -87,12 +90,6 @@ pub struct Router {
     surveys: Mutex<HashMap<DataCenterId, Instant>>,
     random: AtomicU64,
     metrics: SignMetrics,
-}
-
-impl std::fmt::Debug for Router {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Router").field("me", &self.me).finish_non_exhaustive()
-    }
 }
 
 impl Router {
@@ -218,10 +215,10 @@ impl Router {
 
     /// Time limit of an attempt: as configured, or longer if the round trips to the peer need it, but at most the
     /// remaining time.
-    fn patience(&self, target: &Target, round_trip: Duration, left: Duration) -> Patience {
+    fn patience(&self, target: &Target, round_trip: Duration, left: Duration) -> AttemptLimit {
         let trips = if target.is_connected() { ATTEMPT_ROUND_TRIPS } else { COLD_ROUND_TRIPS };
         let full = self.config.attempt_timeout.max(round_trip * trips);
-        Patience { timeout: left.min(full), is_full: left >= full }
+        AttemptLimit { timeout: left.min(full), is_full: left >= full }
     }
 
     async fn attempt(
@@ -341,10 +338,7 @@ impl Router {
 
     /// A uniformly distributed random number, not secret: SplitMix64.
     fn draw(&self) -> u64 {
-        let mut z = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        split_mix(self.random.fetch_add(SPLIT_MIX_STEP, Ordering::Relaxed))
     }
 
     /// The same trace with a new span: W3C Trace Context section 3.2.2.4.

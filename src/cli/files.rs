@@ -4,7 +4,6 @@
 //! their owner only from the first byte on.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -15,6 +14,7 @@ use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
 use super::error::CliError;
+use super::people;
 
 /// Most bytes that a command reads from one file: beyond every key and every ciphertext that a store would carry.
 pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -23,11 +23,13 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const TEMPORARY_PREFIX: &str = ".cinnabar-";
 
 /// Input of a command: a file, or standard input for `-`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}", _0.as_deref().map_or("standard input".to_owned(), printable))]
 pub struct Source(Option<PathBuf>);
 
 /// Output of a command: a file, or standard output for `-`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}", _0.as_deref().map_or("standard output".to_owned(), printable))]
 pub struct Destination(Option<PathBuf>);
 
 /// Permissions of a written file.
@@ -57,26 +59,7 @@ impl From<OsString> for Destination {
 
 /// A path for people: control characters in a name must not reach their terminal.
 fn printable(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(path) => f.write_str(&printable(path)),
-            None => f.write_str("standard input"),
-        }
-    }
-}
-
-impl fmt::Display for Destination {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(path) => f.write_str(&printable(path)),
-            None => f.write_str("standard output"),
-        }
-    }
+    people::plain(&path.to_string_lossy())
 }
 
 impl Source {

@@ -50,13 +50,13 @@ pub fn print_error(text: &str) {
 }
 
 /// Standard output that shows the newest state of something: written over on a terminal, else one text after the other.
-pub struct Live {
+pub struct LiveOutput {
     /// Lines on the terminal that the next text takes the place of.
     lines: usize,
     is_terminal: bool,
 }
 
-impl Live {
+impl LiveOutput {
     /// Nothing is shown yet. JSON is never written over.
     pub fn new(format: Format) -> Self {
         Self { lines: 0, is_terminal: format == Format::Text && std::io::stdout().is_terminal() }
@@ -81,11 +81,6 @@ impl Live {
         let back = if before > 0 { format!("\x1b[{before}A\x1b[J") } else { String::new() };
         print_text(&format!("{back}{text}"))
     }
-}
-
-/// Bytes in base 16, lower case.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// An age in milliseconds; null when there is nothing yet that could have one.

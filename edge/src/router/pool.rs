@@ -45,6 +45,8 @@ struct Connection {
 }
 
 /// A connected machine.
+#[derive(derive_more::Debug)]
+#[debug("Target({}, {}, {})", self.machine, self.data_center, self.address)]
 pub struct Target {
     /// The machine.
     pub machine: MachineId,
@@ -59,12 +61,6 @@ pub struct Target {
     /// Time of the last request; none if there were only probes.
     asked: Mutex<Option<Instant>>,
     seconds: Histogram,
-}
-
-impl std::fmt::Debug for Target {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Target({}, {}, {})", self.machine, self.data_center, self.address)
-    }
 }
 
 /// Counts a request while it is open.
@@ -84,14 +80,14 @@ impl Drop for Pending<'_> {
 }
 
 /// Releases the trial slot of the breaker if the request is cancelled.
-struct Entered<'a> {
+struct TrialGuard<'a> {
     target: &'a Target,
     looked: bool,
     now: Instant,
     settled: bool,
 }
 
-impl Drop for Entered<'_> {
+impl Drop for TrialGuard<'_> {
     fn drop(&mut self) {
         if !self.settled {
             self.target.breaker.lock().abandoned(self.looked, self.now);
@@ -101,7 +97,7 @@ impl Drop for Entered<'_> {
 
 /// Time limit of an attempt.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct AttemptLimit {
     /// The time limit.
     pub timeout: Duration,
     /// Does silence for this time mean that the peer has failed? Not if a visitor left very little time.
@@ -183,13 +179,13 @@ impl Target {
     pub async fn attempt(
         &self,
         request: SignRequest,
-        patience: Patience,
+        patience: AttemptLimit,
         clock: &dyn cinnabar_daemon::Clock,
     ) -> Attempted {
         let start = clock.now();
         *self.asked.lock() = Some(start);
         let looked = self.breaker.lock().enter(start);
-        let mut entered = Entered { target: self, looked, now: start, settled: false };
+        let mut entered = TrialGuard { target: self, looked, now: start, settled: false };
         let connection = self.connection();
         let _pending = Pending::new(&connection.pending);
         let answered = connection.answered.load(Ordering::Relaxed);

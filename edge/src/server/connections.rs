@@ -4,7 +4,6 @@
 //! Flow: [`connections`] gives every accepted connection a [`PeerPermit`]; the signer renews it with each request that
 //! comes over the connection. Probes do not renew it, because every node probes its peers all the time.
 
-use std::fmt;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use cinnabar_daemon::admission::{Admission, Permit};
 use cinnabar_daemon::{Acceptor, PeerInfo, TlsIo};
 use futures::{Stream, StreamExt};
 use metrics::Counter;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 
@@ -52,6 +51,8 @@ pub fn connections(
 }
 
 /// A connection that fails as soon as a newer one has replaced it.
+#[derive(derive_more::Debug)]
+#[debug("PeerConnection {{ io: {io:?}, .. }}")]
 pub struct PeerConnection {
     io: TlsIo,
     permit: PeerPermit,
@@ -64,12 +65,6 @@ impl PeerConnection {
     fn new(io: TlsIo, permit: PeerPermit, closed: Counter) -> Self {
         let held = permit.clone();
         Self { io, permit, taken: Box::pin(async move { held.revoked().await }), is_taken: false, closed }
-    }
-}
-
-impl fmt::Debug for PeerConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerConnection").field("io", &self.io).finish_non_exhaustive()
     }
 }
 
@@ -95,28 +90,4 @@ impl AsyncRead for PeerConnection {
     }
 }
 
-impl AsyncWrite for PeerConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, buffers)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-}
+cinnabar_daemon::forward_async_write!(PeerConnection, io);

@@ -28,7 +28,7 @@ pub const CLOSED: &str = "cinnabar_edge_peer_connections_closed_total";
 
 /// Origin of a request, and place of the signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Where {
+pub enum SignPath {
     /// A service of this machine made the request, and this machine signed.
     Local,
     /// A service of this machine made the request, and another machine signed.
@@ -37,7 +37,7 @@ pub enum Where {
     Peer,
 }
 
-impl Where {
+impl SignPath {
     /// Every value.
     pub const ALL: [Self; 3] = [Self::Local, Self::Remote, Self::Peer];
 
@@ -57,7 +57,8 @@ const NO_SCHEME: &str = "none";
 pub const SIGNED: &str = "signed";
 
 /// Handles of the metrics.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SignMetrics")]
 pub struct SignMetrics {
     /// By place and scheme: the counters of results, first for signatures and then for each of [`CODES`], and the
     /// duration.
@@ -71,18 +72,12 @@ pub struct SignMetrics {
     pub(crate) closed: Counter,
 }
 
-impl std::fmt::Debug for SignMetrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SignMetrics")
-    }
-}
-
 impl SignMetrics {
     /// Creates every handle, describes every metric, and starts every label value at zero.
     pub fn new() -> Self {
         describe();
         let mut cells = Vec::new();
-        for place in Where::ALL {
+        for place in SignPath::ALL {
             for scheme in Scheme::ALL.into_iter().map(Scheme::as_str).chain([NO_SCHEME]) {
                 let results = std::iter::once(SIGNED).chain(CODES.into_iter().map(word));
                 let count = |result| counter!(SIGN, "where" => place.as_str(), "scheme" => scheme, "result" => result);
@@ -112,7 +107,7 @@ impl SignMetrics {
 
     /// Counts an answered request with its duration. `refused` is none for a signature, `scheme` is none if it is
     /// unknown.
-    pub fn answered(&self, place: Where, scheme: Option<Scheme>, refused: Option<RefusalCode>, seconds: f64) {
+    pub fn answered(&self, place: SignPath, scheme: Option<Scheme>, refused: Option<RefusalCode>, seconds: f64) {
         let scheme = Scheme::ALL.iter().position(|known| Some(*known) == scheme).unwrap_or(Scheme::ALL.len());
         let result = match refused {
             None => 0,

@@ -3,7 +3,6 @@
 //! `h(0)` is 32 zero bytes; `h(i) = BLAKE3(domain || h(i-1) || index || term || payload)`, numbers as 8 bytes
 //! little-endian, the payload as it was received. Two logs with one head at one index are the same log.
 
-use std::fmt;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -17,25 +16,28 @@ pub const STATE_HASH_BYTES: usize = 32;
 macro_rules! hash_type {
     ($name:ident, $bytes:expr, $doc:literal) => {
         #[doc = $doc]
-        #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+        #[derive(
+            Clone,
+            Copy,
+            PartialEq,
+            Eq,
+            Hash,
+            PartialOrd,
+            Ord,
+            Default,
+            Serialize,
+            Deserialize,
+            derive_more::Debug,
+            derive_more::Display,
+        )]
+        #[debug("{}", hex::encode(_0))]
+        #[display("{}", hex::encode(_0))]
         pub struct $name(pub [u8; $bytes]);
 
         impl $name {
             /// The bytes, as messages carry them.
             pub fn to_bytes(&self) -> Bytes {
                 Bytes::copy_from_slice(&self.0)
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{self}")
             }
         }
 
@@ -84,14 +86,6 @@ impl std::str::FromStr for StoreId {
     fn from_str(text: &str) -> Result<Self, crate::Error> {
         let malformed =
             || crate::Error::Malformed { what: "store id", problem: "not 32 hexadecimal digits".to_owned() };
-        // The digits are checked one by one: the standard parser accepts a sign as well.
-        if text.len() != 32 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(malformed());
-        }
-        let mut id = [0; 16];
-        for (n, byte) in id.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * n..2 * n + 2], 16).map_err(|_| malformed())?;
-        }
-        Ok(Self(id))
+        hex::FromHex::from_hex(text).map(Self).map_err(|_| malformed())
     }
 }

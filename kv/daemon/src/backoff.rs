@@ -3,18 +3,14 @@
 //! Invariant: a delay is between half its step and its whole step. So many nodes that lose one upstream at the same
 //! moment do not all reconnect at the same moment, and none reconnects immediately.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::env::Rng;
 
-/// First step, unless the caller has a reason for another.
-pub const FIRST_DEFAULT: Duration = Duration::from_millis(50);
-/// Largest step, unless the caller has a reason for another.
-pub const MAX_DEFAULT: Duration = Duration::from_secs(5);
-
 /// The delays between attempts at one thing.
+#[derive(derive_more::Debug)]
+#[debug("Backoff {{ step: {step:?}, max: {max:?}, .. }}")]
 pub struct Backoff {
     first: Duration,
     max: Duration,
@@ -33,12 +29,6 @@ impl Backoff {
         Self { first, max, step: first, rng }
     }
 
-    /// [`FIRST_DEFAULT`] to [`MAX_DEFAULT`].
-    #[must_use]
-    pub fn with_defaults(rng: Arc<dyn Rng>) -> Self {
-        Self::new(FIRST_DEFAULT, MAX_DEFAULT, rng)
-    }
-
     /// The delay before the next attempt: between half the current step and all of it.
     pub fn next_delay(&mut self) -> Duration {
         let step = self.step;
@@ -52,12 +42,6 @@ impl Backoff {
     /// Starts over after a success.
     pub fn reset(&mut self) {
         self.step = self.first;
-    }
-}
-
-impl fmt::Debug for Backoff {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backoff").field("step", &self.step).field("max", &self.max).finish_non_exhaustive()
     }
 }
 
@@ -101,8 +85,13 @@ mod tests {
 
     #[test]
     fn two_nodes_do_not_wait_equally_long() {
-        let mut all: Vec<_> =
-            (0..8).map(|_| Backoff::with_defaults(Arc::new(SystemRng)).next_delay().as_nanos()).collect();
+        let mut all: Vec<_> = (0..8)
+            .map(|_| {
+                Backoff::new(Duration::from_millis(50), Duration::from_secs(5), Arc::new(SystemRng))
+                    .next_delay()
+                    .as_nanos()
+            })
+            .collect();
         all.sort_unstable();
         all.dedup();
         assert!(all.len() > 1);

@@ -7,10 +7,9 @@
 //! [`scrape`](crate::scrape) serves the same pages to other hosts.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -23,6 +22,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::RwLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -87,7 +87,8 @@ impl AdminError {
 }
 
 /// The named checks of a process; cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Health {{ ready: {:?}, .. }}", self.ready())]
 pub struct Health {
     shutdown: Shutdown,
     live: Arc<RwLock<Vec<(&'static str, Check)>>>,
@@ -153,14 +154,8 @@ impl Health {
     }
 }
 
-impl fmt::Debug for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Health").field("ready", &self.ready()).finish_non_exhaustive()
-    }
-}
-
 fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, check: Check) {
-    let mut checks = checks.write().unwrap_or_else(PoisonError::into_inner);
+    let mut checks = checks.write();
     assert!(!name.is_empty() && name != SHUTDOWN, "a check needs a unique name");
     assert!(checks.iter().all(|(taken, _)| *taken != name), "check `{name}` is registered twice");
     assert!(checks.len() < CHECKS_MAX, "too many health checks");
@@ -169,7 +164,7 @@ fn register(checks: &RwLock<Vec<(&'static str, Check)>>, name: &'static str, che
 
 fn ask(checks: &RwLock<Vec<(&'static str, Check)>>) -> Vec<(&'static str, Finding)> {
     // Copied out, so that a slow check never keeps others from registering.
-    let checks = checks.read().unwrap_or_else(PoisonError::into_inner).clone();
+    let checks = checks.read().clone();
     checks.iter().map(|(name, check)| (*name, check())).collect()
 }
 

@@ -8,12 +8,12 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
@@ -60,7 +60,7 @@ impl LocalListener {
                 Ok((Box::new(stream), LocalPeer { user }))
             }
             Kind::Simulated(calls) => {
-                let next = |cx: &mut Context<'_>| calls.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(cx);
+                let next = |cx: &mut Context<'_>| calls.lock().poll_recv(cx);
                 let stream = poll_fn(next).await.ok_or(io::ErrorKind::NotConnected)?;
                 Ok((Box::new(stream), LocalPeer { user: own_user() }))
             }
@@ -177,31 +177,7 @@ impl AsyncRead for LocalConnection {
     }
 }
 
-impl AsyncWrite for LocalConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-}
+crate::forward_async_write!(LocalConnection, stream);
 
 #[cfg(test)]
 mod tests {

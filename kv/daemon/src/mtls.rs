@@ -21,16 +21,16 @@ mod signed;
 mod tests;
 mod verify;
 
-use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ::metrics::{counter, gauge};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -45,7 +45,7 @@ use tokio::sync::Notify;
 use self::acceptor::PREFACE;
 pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result, is_of_the_peer};
 pub use self::authorities::IsKnown;
-use self::authorities::Returning;
+use self::authorities::ReplacedCa;
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
 pub use self::io::{PeerInfo, RevocableIo, TlsIo};
@@ -117,6 +117,8 @@ pub enum Reload {
 }
 
 /// The current certificates of this process, and everything that is made with them.
+#[derive(derive_more::Debug)]
+#[debug("Tls {{ identity: {identity:?}, files: {files:?}, .. }}")]
 pub struct Tls {
     files: TlsFiles,
     cluster: ClusterId,
@@ -127,7 +129,7 @@ pub struct Tls {
     current: ArcSwap<Loaded>,
     revocations: Arc<Revocations>,
     /// The authority that was replaced, whose machines may still reconnect.
-    returning: Arc<Returning>,
+    returning: Arc<ReplacedCa>,
     /// Is another certificate wanted before the usual time?
     is_wanted: AtomicBool,
     wanted: Notify,
@@ -136,7 +138,7 @@ pub struct Tls {
 }
 
 /// The parts that all sets of certificates of a process share.
-type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<Returning>);
+type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<ReplacedCa>);
 
 /// One consistent set of certificates; never changed, only replaced.
 struct Loaded {
@@ -270,7 +272,7 @@ impl Tls {
     /// # Errors
     /// [`TlsError`]; the old certificates stay in use.
     pub fn reload(&self) -> Result<Reload, TlsError> {
-        let _one_at_a_time = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.reloading.lock();
         let outcome = self.reload_locked();
         let result = match &outcome {
             Ok(Reload::Loaded) => "loaded",
@@ -432,12 +434,6 @@ impl Tls {
     }
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("identity", &self.identity).field("files", &self.files).finish_non_exhaustive()
-    }
-}
-
 // === impl Loaded ===
 
 impl Loaded {
@@ -588,6 +584,8 @@ fn unix_time(unix_ms: u64) -> UnixTime {
 }
 
 /// Our clock behind the interface that rustls requires.
+#[derive(derive_more::Debug)]
+#[debug("WallTime")]
 struct WallTime(Arc<dyn Clock>);
 
 fn wall_time(clock: &Arc<dyn Clock>) -> Arc<WallTime> {
@@ -597,11 +595,5 @@ fn wall_time(clock: &Arc<dyn Clock>) -> Arc<WallTime> {
 impl TimeProvider for WallTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(unix_time(self.0.unix_ms()))
-    }
-}
-
-impl fmt::Debug for WallTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WallTime")
     }
 }

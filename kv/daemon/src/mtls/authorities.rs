@@ -5,12 +5,12 @@
 //! certificate that no process trusts: the authority's port accepts it ([`Tls::let_return`]) if it knows the key.
 //! Invariant: the trust file is replaced as a whole, and only by one that loads.
 
-use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::sync::Notify;
 
@@ -24,22 +24,17 @@ use crate::id::{Identity, Role};
 pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
 
 /// An authority that was replaced, for as long as machines may reconnect with its certificates.
-#[derive(Default)]
-pub(super) struct Returning(ArcSwapOption<(Roots, Arc<IsKnown>)>);
+#[derive(Default, derive_more::Debug)]
+#[debug("Returning({})", self.0.load().is_some())]
+pub(super) struct ReplacedCa(ArcSwapOption<(Roots, Arc<IsKnown>)>);
 
-impl Returning {
+impl ReplacedCa {
     /// The edge machine that has this certificate of that authority.
     pub(super) fn identify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Option<Identity> {
         let returning = self.0.load_full()?;
         let (roots, is_known) = &*returning;
         let found = roots.verify(leaf, &[], Purpose::Client, now).ok()?;
         (found.role == Role::Edge && is_known(&found, leaf.as_ref())).then_some(found)
-    }
-}
-
-impl fmt::Debug for Returning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Returning({})", self.0.load().is_some())
     }
 }
 

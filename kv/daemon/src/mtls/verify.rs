@@ -6,7 +6,6 @@
 //! next. DNS names are ignored. Source: RFC 5280 section 6; X509-SVID section 5 (exactly one URI SAN).
 
 use std::cmp::Reverse;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::authorities::Returning;
+use super::authorities::ReplacedCa;
 use crate::id::{ClusterId, IdError, Identity, NodeName, Role};
 use crate::pki::{BACKDATE_S, read_cluster};
 use crate::revocations::Revocations;
@@ -224,7 +223,8 @@ pub(super) enum Purpose {
 }
 
 /// The authorities we trust and the cluster they vouch for.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Roots({} of cluster {})", self.anchors.len(), self.cluster)]
 pub(super) struct Roots {
     /// The one that lasts longest first.
     anchors: Arc<[TrustAnchor<'static>]>,
@@ -289,12 +289,6 @@ impl Roots {
 
     pub(super) fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
         &self.algorithms
-    }
-}
-
-impl fmt::Debug for Roots {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Roots({} of cluster {})", self.anchors.len(), self.cluster)
     }
 }
 
@@ -405,7 +399,7 @@ pub(super) struct PeerVerifier {
     pub(super) accept: Accept,
     pub(super) revocations: Arc<Revocations>,
     /// Edge machines of an authority that was replaced; only at the authority's port.
-    pub(super) returning: Option<Arc<Returning>>,
+    pub(super) returning: Option<Arc<ReplacedCa>>,
 }
 
 impl PeerVerifier {
