@@ -302,14 +302,15 @@ pub fn of_custody(error: &CustodyError) -> Problem {
         )),
         CustodyError::NoGeneration(generation) => sealed(format!(
             "Copy `system.{generation}.sealed` and `system.{generation}.public` into this process's data folder from that \
-             of the process that made them, then run `cinnabar-authority unseal`."
+             of the process that made them, then run `cinnabar-authority unseal --dir DIR`."
         )),
         CustodyError::Passphrases { wanted, known, .. } => {
             let detail = format!(
                 "The next system secret key is sealed to the {wanted} passphrases of the last one, and {known} of them \
                  are known here."
             );
-            let hint = "Run `cinnabar-authority unseal` with each of them, one after the other; then ask again.";
+            let hint =
+                "Run `cinnabar-authority unseal --dir DIR` with each of them, one after the other; then ask again.";
             Problem::new(Code::Sealed, detail).hint(hint)
         }
         other => internal("a system secret key", other),
