@@ -21,6 +21,7 @@ mod status;
 mod store;
 mod terminate;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cinnabar_daemon::memory;
@@ -181,6 +182,9 @@ enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
+    /// Write the man pages into an existing folder; for packages.
+    #[command(hide = true)]
+    ManPages { out: PathBuf },
 }
 
 /// Reports a command line that could not be read; `--help` and `--version` come here too.
@@ -248,6 +252,9 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "cinnabar", &mut std::io::stdout());
             Ok(())
+        }
+        Command::ManPages { out } => {
+            clap_mangen::generate_to(Cli::command(), &out).map_err(|error| CliError::file(&out, error))
         }
     };
     match result {

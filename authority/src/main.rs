@@ -33,7 +33,7 @@ use cinnabar_daemon::config::{DurationMs, ENV_PREFIX, load};
 use cinnabar_daemon::id::data_center_name;
 use cinnabar_daemon::pki::CertificateAuthority;
 use cinnabar_daemon::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, file, memory, telemetry};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -303,6 +303,14 @@ enum Command {
         #[arg(long, value_name = "HEAD")]
         anchor: Option<AuditHead>,
     },
+    /// Print a completion script for a shell.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into an existing folder; for packages.
+    #[command(hide = true)]
+    ManPages { out: PathBuf },
 }
 
 fn failed(error: impl std::fmt::Display) -> ProcessError {
@@ -408,6 +416,13 @@ fn run(command: Command) -> Result<Value, ProcessError> {
             }))
         }
         Command::AuditVerify { file, dir, anchor } => audit_verify(file, dir.as_deref(), anchor.as_ref()),
+        Command::Completion { shell } => {
+            clap_complete::generate(shell, &mut Cli::command(), "cinnabar-authority", &mut std::io::stdout());
+            Ok(Value::Null)
+        }
+        Command::ManPages { out } => {
+            clap_mangen::generate_to(Cli::command(), out).map(|()| Value::Null).map_err(failed)
+        }
     }
 }
 
