@@ -221,7 +221,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     let whole = std::path::absolute(out).unwrap_or_else(|_| out.to_owned());
     let first = &plan.operators()[0];
     let mut text = format!("These steps remain, from the new folder on:\n     cd {}\n", whole.display());
-    text += "1. Install the hosts. `cinnabar` and `cinnabar-authority` must be in /usr/bin there.\n";
+    text += "1. Install the hosts. They need the package `cinnabar`; the authority also needs `cinnabar-authority`.\n";
     for host in plan.hosts() {
         let (name, address) = (host.name(), host.address());
         text += &format!("     scp -r {name} root@{address}: && ssh -t root@{address} sh {name}/install\n");

@@ -228,8 +228,12 @@ impl HostFolder<'_> {
     }
 }
 
-const ADD_USERS: &str = "install -D -m 0644 cinnabar.conf /etc/sysusers.d/cinnabar.conf\nsystemd-sysusers\n";
-const ADD_UNITS: &str = "install -m 0644 cinnabar-*.service /etc/systemd/system/\nsystemctl daemon-reload\n";
+// A copy in /etc hides the package's file, also after an upgrade. So only files that differ from it are copied.
+const ADD_USERS: &str = "cmp -s cinnabar.conf /usr/lib/sysusers.d/cinnabar.conf ||
+    install -D -m 0644 cinnabar.conf /etc/sysusers.d/cinnabar.conf\nsystemd-sysusers\n";
+const ADD_UNITS: &str = "for unit in cinnabar-*.service; do
+    [ ! -e /etc/systemd/system/$unit ] && cmp -s $unit /usr/lib/systemd/system/$unit ||
+        install -m 0644 $unit /etc/systemd/system/\ndone\nsystemctl daemon-reload\n";
 const PASSPHRASE: &str = "[ -e 'CREDENTIAL' ] || systemd-ask-password 'Passphrase of the authority:' |
     systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\n";
 
