@@ -38,6 +38,7 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim) faults
 
+.PHONY: packages test-packages
 .PHONY: help setup demo demo-down demo-abe test test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
@@ -63,6 +64,14 @@ demo-abe: setup ## only the encryption: a policy, a machine that may open and on
 
 test: setup ## all tests
 	$(CARGO) test --workspace --locked
+
+packages: ## Debian packages, in target/packages; BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority)
+	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
+
+test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
 
 test-planted: ## plant each known defect and see that the attack tests turn red
 	@scripts/test-planted

@@ -272,6 +272,8 @@ fn scripts_can_be_run() {
         ".ci/run",
         "scripts/setup",
         "scripts/demo",
+        "scripts/packages",
+        "scripts/test-packages",
         "scripts/test-planted",
         "scripts/constant-time",
         "scripts/fuzz",
