@@ -42,6 +42,7 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
+.PHONY: packages test-packages
 .PHONY: help setup demo demo-down demo-abe test test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
@@ -67,6 +68,14 @@ demo-abe: setup ## only the encryption: a policy, a machine that may open and on
 
 test: setup ## all tests
 	$(CARGO) test --workspace --locked
+
+packages: ## Debian packages, in target/packages; BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority)
+	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
+
+test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
 
 test-planted: ## plant each known defect and check that the attack tests fail
 	@scripts/test-planted

@@ -1,7 +1,7 @@
 //! Histories written by hand: each broken one must be refused with the right [`Guarantee`], each sound one accepted.
 
 use super::{
-    Action, Guarantee, History, NEVER, Operation, Outcome, Record, Recorder, Rule, Tick, Value, index_order, search,
+    Action, Guarantee, History, NEVER, Operation, Outcome, Record, Recorder, Tick, Value, index_order, search,
 };
 
 /// One operation: client, time sent, time answered, question, answer.

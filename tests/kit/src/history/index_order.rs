@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Record, Rule, Tick, Value, Violation};
+use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Record, Tick, Value, Violation};
 
 type Verdict = Result<(), Box<Violation>>;
 

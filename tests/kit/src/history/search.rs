@@ -19,7 +19,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Rule, Tick, Value, Violation};
+use super::{Action, Guarantee, History, NEVER, Operation, Outcome, Tick, Value, Violation};
 use crate::random::Random;
 
 /// Maximum number of remembered configurations, about 35 bytes each.

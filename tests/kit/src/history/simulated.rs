@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use super::{
-    Action, Guarantee, History, NEVER, Operation, Outcome, Pending, Record, Recorder, Rule, Value, index_order, search,
+    Action, Guarantee, History, NEVER, Operation, Outcome, Pending, Record, Recorder, Value, index_order, search,
 };
 use crate::random::Random;
 
