@@ -77,6 +77,11 @@ impl WebCertificate {
         };
         let (chain_pem, key_pem) = (text(cert)?, Zeroizing::new(text(key)?));
         let leaf = CertificateDer::from_pem_slice(chain_pem.as_bytes()).map_err(|error| error.to_string())?;
+        // Otherwise the first machine would refuse it, after all hosts are installed.
+        if x509_parser::parse_x509_certificate(&leaf).is_ok_and(|(_, parsed)| parsed.is_ca()) {
+            let hint = "`openssl req -x509` needs `-addext basicConstraints=critical,CA:FALSE`";
+            return Err(format!("authority.cert: {} is a CA certificate, not a server's; {hint}", cert.display()));
+        }
         let host = ServerName::try_from(name).map_err(|_| format!("authority.name: `{name}` is no host name"))?;
         let fits = EndEntityCert::try_from(&leaf).and_then(|leaf| leaf.verify_is_valid_for_subject_name(&host));
         fits.map_err(|_| format!("authority.cert: {} is no server's certificate for {name}", cert.display()))?;
@@ -102,5 +107,17 @@ mod tests {
             let refused = WebCertificate::read(other, (&cert, &key), &env).map(drop).unwrap_err();
             assert!(refused.contains(&format!("is no server's certificate for {other}")), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_ca_certificate_is_refused_with_the_option_for_openssl() {
+        let (folder, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let [cert, key] = ["web.pem", "web.key"].map(|name| folder.path().join(name));
+        let mut params = CertificateParams::new(["keys.example".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        fs::write(&cert, params.self_signed(&pair).unwrap().pem()).unwrap();
+        fs::write(&key, pair.serialize_pem()).unwrap();
+        let refused = WebCertificate::read("keys.example", (&cert, &key), &Env::system()).map(drop).unwrap_err();
+        assert!(refused.contains("CA:FALSE"), "{refused}");
     }
 }
