@@ -82,14 +82,6 @@ pub const KEYS_AGAIN: Duration = Duration::from_secs(600);
 pub const RSA_QUEUE_PER_CORE: usize = 256;
 /// Elliptic-curve signatures that may wait, per core, in each of the two lanes: a tenth of a second of work.
 pub const EC_QUEUE_PER_CORE: usize = 4096;
-/// Elliptic-curve signatures that a worker takes from its queue at once: at most this many of peers' signatures are
-/// made before a new local one.
-pub const EC_BATCH: usize = 8;
-/// Signatures whose callers are woken together if more than [`ANSWERS_HELD_ABOVE`] signatures wait.
-pub const ANSWERS_AT_ONCE: usize = 4;
-/// Number of waiting signatures above which finished ones are held back: the delay is then a small part of the total
-/// wait.
-pub const ANSWERS_HELD_ABOVE: usize = 4 * ANSWERS_AT_ONCE;
 /// Maximum number of cores for the size of queues and the number of workers.
 pub const SIGNER_CORES_MAX: usize = 64;
 

@@ -174,7 +174,7 @@ async fn an_abandoned_request_is_not_signed_and_shutdown_answers_the_rest() {
 }
 
 #[tokio::test]
-async fn a_thread_that_signs_for_a_peer_also_signs_queued_requests_without_overtaking_them() {
+async fn a_peer_is_served_on_its_thread_only_with_a_permit_and_after_waiting_local_requests() {
     let bench = Bench::new();
     let push = |lane| {
         let (answer, answered) = oneshot::channel();
@@ -187,15 +187,17 @@ async fn a_thread_that_signs_for_a_peer_also_signs_queued_requests_without_overt
     while bench.signer.ec.waiting() > 0 {
         tokio::task::yield_now().await;
     }
-    let mut waiting = [push(Lane::Forwarded), push(Lane::Local)];
-    let own = bench.signer.sign(bench.work(&bench.p256, Lane::Forwarded)).now_or_never();
-    own.expect("it is signed without the worker").unwrap();
-    for answered in &mut waiting {
-        answered.try_recv().expect("what came before it is signed, too").unwrap();
-    }
-    let left = push(Lane::Forwarded);
-    bench.gate.open(2);
-    for answered in [first, left] {
-        answered.await.unwrap().unwrap();
+    let of_peer = || Box::pin(bench.signer.sign(bench.work(&bench.p256, Lane::Forwarded)));
+    of_peer().now_or_never().expect("it is signed without the worker").unwrap();
+
+    let (permit, mut without_permit) = (bench.signer.for_peers.try_acquire().unwrap(), of_peer());
+    assert!((&mut without_permit).now_or_never().is_none());
+    drop(permit);
+    let (local, mut after_local) = (push(Lane::Local), of_peer());
+    assert!((&mut after_local).now_or_never().is_none());
+
+    bench.gate.open(4);
+    for signature in [first.await.unwrap(), local.await.unwrap(), without_permit.await, after_local.await] {
+        signature.unwrap();
     }
 }
