@@ -45,13 +45,15 @@ fn plan(folder: &Folder) -> (String, u16) {
     (text, https)
 }
 
-/// Unpacks a host's files with the `tar` line of its install script, and starts its processes with the commands of
+/// Unpacks a host's files with the `tar` block of its install script, and starts its processes with the commands of
 /// their units.
 fn install(folder: &Folder, name: &str, passphrase: &Path) -> Vec<Child> {
     let own = folder.join("hosts").join(name);
     let script = fs::read_to_string(own.join("install")).unwrap();
-    let lay = script.lines().find(|line| line.starts_with("tar ")).unwrap();
+    let lay = &script[script.find("if [ -d files ]").unwrap()..];
+    let lay = lay.split_inclusive("\nfi\n").next().unwrap();
     run(Command::new("sh").args(["-ec", lay]).current_dir(&own), COMMAND_MAX).unwrap();
+    assert!(!own.join("files").exists());
     // In production, systemd creates this folder.
     fs::create_dir_all(folder.join(name).join("run/cinnabar-issuer")).unwrap();
     let mut children = Vec::new();

@@ -1,6 +1,6 @@
 //! The files of a host: configuration, certificates, systemd units, and the script that installs them.
 //!
-//! A host's folder contains `files`, a tree that is copied to `/`, and next to it the files for systemd.
+//! A host's folder contains `files`, a tree that is moved to `/`, and next to it the files for systemd.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use toml::Value;
 use super::plan::{Folder, Host, HostRole, MACHINES, Plan, Port};
 use super::web::WebCertificate;
 
-/// The tree that is copied to `/`.
+/// The tree that is moved to `/`.
 pub const TREE: &str = "files";
 /// The users of all processes.
 const USERS: &str = include_str!("../../../deploy/systemd/cinnabar.conf");
@@ -198,8 +198,7 @@ impl HostFolder<'_> {
         let text = format!(
             "#!/bin/sh\n# Installs this folder on the host {} and starts it, as root. Files that are there stay.\n\
              set -eu\ncd \"$(dirname \"$0\")\"\n{ADD_USERS}\
-             tar -C {TREE} -cf - . | tar -C / -xf - --skip-old-files --no-same-owner\n\
-             {owners}{credential}{ADD_UNITS}systemctl enable --now {}\n",
+             {MOVE_TREE}{owners}{credential}{ADD_UNITS}systemctl enable --now {}\n",
             self.host.name(),
             services.join(" "),
         );
@@ -228,6 +227,12 @@ impl HostFolder<'_> {
     }
 }
 
+// A tree that stayed would keep keys that a rotation destroys. A pipe would hide a failure of the first `tar`.
+const MOVE_TREE: &str = "if [ -d files ]; then
+    trap 'rm -f files.tar' EXIT
+    (umask 077 && tar -C files -cf files.tar .)
+    tar -C / -xf files.tar --skip-old-files --no-same-owner
+    rm -rf files files.tar\nfi\n";
 // A copy in /etc hides the package's file, also after an upgrade. So only files that differ from it are copied.
 const ADD_USERS: &str = "cmp -s cinnabar.conf /usr/lib/sysusers.d/cinnabar.conf ||
     install -D -m 0644 cinnabar.conf /etc/sysusers.d/cinnabar.conf\nsystemd-sysusers\n";
@@ -262,4 +267,34 @@ pub fn machines(plan: &Plan, out: &Path, web: &WebCertificate) -> Result<(), Str
         plan.url(),
     );
     put(&folder.join("install"), text, PASSABLE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_tree_is_removed_only_after_a_successful_copy() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let succeeds = |before: &str| {
+            let script = format!("{before}\n{}", MOVE_TREE.replace("-C / ", "-C root "));
+            assert!(script.contains("-C root "));
+            let output = Command::new("sh").arg("-euc").arg(script).current_dir(folder.path()).output().unwrap();
+            assert!(!at("files.tar").exists());
+            output.status.success()
+        };
+        put(&at("files/key"), "secret", PRIVATE).unwrap();
+        assert!(!succeeds(""), "the target is missing");
+        fs::create_dir(at("root")).unwrap();
+        assert!(!succeeds("tar() { command tar \"$@\" && [ $3 != -cf ]; }"), "the first tar fails");
+        assert!(succeeds("tar() { command tar \"$@\" && [ $(stat -c %a files.tar) = 600 ]; }"));
+        assert!(!at(TREE).exists());
+        fs::remove_file(at("root/key")).unwrap();
+        assert!(succeeds(""));
+        assert!(!at("root/key").exists(), "a destroyed key is not restored");
+    }
 }
