@@ -52,7 +52,7 @@ pub struct Plan {
     /// The address and the certificate of the authority.
     pub authority: AuthorityPlan,
     /// The user of all processes; without it, each process has its own.
-    user: Option<String>,
+    user: Option<Spanned<String>>,
     /// Ports other than the default ones.
     #[serde(default)]
     ports: BTreeMap<Port, NonZeroU16>,
@@ -217,6 +217,7 @@ impl Plan {
         if self.authority.cert.is_some() != self.authority.key.is_some() {
             return fault(&self.authority.name, "authority: write both `cert` and `key`, or neither");
         }
+        self.user.as_ref().map_or(Ok(()), check_user)?;
         let mut names = BTreeSet::from([OPERATORS, MACHINES]);
         for host in &self.host {
             if !names.insert(host.name().as_str()) {
@@ -272,6 +273,10 @@ impl Plan {
                 if !path.is_absolute() {
                     return fault(&host.name, format!("paths: {}: must be absolute", path.display()));
                 }
+                let text = path.to_string_lossy();
+                if !is_plain(&text, b"/._-") || text.contains("..") {
+                    return fault(&host.name, format!("paths: {text}: write only letters, digits and `/._-`, no `..`"));
+                }
                 if !folders.insert((address, path.clone())) {
                     let problem = format!("host.paths: {} is used twice at {address}; set another one", path.display());
                     return fault(&host.name, problem);
@@ -326,7 +331,7 @@ impl Plan {
 
     /// The user of a process.
     pub fn user(&self, process: &str) -> String {
-        self.user.clone().unwrap_or_else(|| format!("cinnabar-{process}"))
+        self.user.as_ref().map_or_else(|| format!("cinnabar-{process}"), |user| user.get_ref().clone())
     }
 
     /// The authority's HTTPS, `https://HOST`.
@@ -384,10 +389,22 @@ fn fault<T>(at: &Spanned<T>, problem: impl Into<String>) -> Result<(), Fault> {
     Err(Fault(Some(at.span()), problem.into()))
 }
 
+/// Does the text consist of one or more ASCII letters, digits and bytes of `others`?
+fn is_plain(text: &str, others: &[u8]) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
+}
+
+fn check_user(user: &Spanned<String>) -> Result<(), Fault> {
+    let text = user.get_ref();
+    if is_plain(text, b"._-") && !text.starts_with(['.', '-']) {
+        return Ok(());
+    }
+    fault(user, format!("user: `{text}` is not a user; write letters, digits and `._-`, with no `.` or `-` first"))
+}
+
 fn check_address(address: &Spanned<String>, field: &str) -> Result<(), Fault> {
     let text = address.get_ref();
-    let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-    if is_name || text.parse::<IpAddr>().is_ok() {
+    if is_plain(text, b"-.") || text.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
     fault(address, format!("{field}: `{text}` is not a host; write a name or an address, without a port"))
@@ -452,5 +469,20 @@ mod tests {
             let refused = refused(&EXAMPLE.replacen(old, new, 1));
             assert!(refused.contains(problem), "{new}: {refused}");
         }
+    }
+
+    #[test]
+    fn paths_and_users_that_are_unsafe_in_a_script_are_refused() {
+        for path in ["/a/../../b", "/a b", "/a'b", "/$(id)", "/%h", "/a\\nb"] {
+            let problem = refused(&format!("paths.state = \"{path}\"\n{EXAMPLE}"));
+            assert!(problem.contains("write only letters, digits and `/._-`"), "{problem}");
+        }
+        for user in ["", "-R", ".a", "a;id", "a/b"] {
+            let problem = refused(&format!("user = '{user}'\n{EXAMPLE}"));
+            assert!(problem.starts_with(":1:8: user: "), "{problem}");
+        }
+        let text = format!("user = '_a.B-1'\npaths.state = '/_a/.B-1'\n{EXAMPLE}");
+        let plan = Plan::parse(&text).map_err(|Fault(_, problem)| problem).unwrap();
+        assert_eq!(plan.user("voter"), "_a.B-1");
     }
 }
