@@ -220,12 +220,14 @@ impl<'a> System<'a> {
 /// The remaining steps, as commands that can be copied.
 fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     let whole = std::path::absolute(out).unwrap_or_else(|_| out.to_owned());
+    let whole = whole.to_string_lossy().replace('\'', r"'\''");
     let first = &plan.operators()[0];
-    let mut text = format!("Next steps, in the new folder:\n     cd {}\n", whole.display());
+    let mut text = format!("Next steps, in the new folder:\n     cd '{whole}'\n");
     text += "1. Install the hosts. They need the package `cinnabar`; the authority also needs `cinnabar-authority`.\n";
     for host in plan.hosts() {
         let (name, address) = (host.name(), host.address());
-        text += &format!("     scp -r {name} root@{address}: && ssh -t root@{address} sh {name}/install\n");
+        let target = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+        text += &format!("     scp -rp {name} 'root@{target}:' && ssh -t root@{address} sh {name}/install\n");
     }
     let voters: Vec<String> = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter)).collect();
     text += &format!(
@@ -239,7 +241,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     text +=
         &format!("     ssh -t root@{} cinnabar-authority unseal --dir {} --for 1h\n", host.address(), keys.display());
     text += &format!("     cinnabar machine token {machine} > {machine}.token\n");
-    text += &format!("     scp -r {MACHINES} {machine}.token root@{machine}:\n");
+    text += &format!("     scp -rp {MACHINES} {machine}.token root@{machine}:\n");
     text += &format!("     ssh root@{machine} sh {MACHINES}/install {machine}.token\n");
     text += &format!(
         "Give each operator their folder from `{OPERATORS}`, then delete this copy: it contains private keys.\n"
@@ -249,4 +251,25 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
         text += &format!("Customers trust {url} by {MACHINES}/authority-ca.pem, which is valid for {WEB_DAYS} days.\n");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_keep_file_modes_and_quote_folders_and_ipv6_addresses() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("plan.toml");
+        fs::write(&path, EXAMPLE.replace("core-2.example.com", "2001:db8::2")).unwrap();
+        let text = steps(&Plan::read(&path).unwrap(), Path::new("/bob's hosts"), false);
+        for command in [
+            r"cd '/bob'\''s hosts'",
+            "scp -rp core-1 'root@core-1.example.com:' ",
+            "scp -rp core-2 'root@[2001:db8::2]:' && ssh -t root@2001:db8::2 ",
+            "scp -rp machines ",
+        ] {
+            assert!(text.contains(command), "{command}: {text}");
+        }
+    }
 }
