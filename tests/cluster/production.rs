@@ -54,8 +54,11 @@ fn install(folder: &Folder, name: &str, passphrase: &Path) -> Vec<Child> {
     let lay = lay.split_inclusive("\nfi\n").next().unwrap();
     run(Command::new("sh").args(["-ec", lay]).current_dir(&own), COMMAND_MAX).unwrap();
     assert!(!own.join("files").exists());
-    // In production, systemd creates this folder.
-    fs::create_dir_all(folder.join(name).join("run/cinnabar-issuer")).unwrap();
+    // In production, systemd-tmpfiles creates this folder.
+    let sockets = folder.join(name).join("run/cinnabar-issuer");
+    let entry = format!("'d {} 0755 {}'", sockets.display(), rustix::process::getuid().as_raw());
+    assert_eq!(script.contains(&entry), own.join("cinnabar-issuer.service").exists(), "{script}");
+    fs::create_dir_all(sockets).unwrap();
     let mut children = Vec::new();
     for process in ["voter", "replica", "issuer", "authority"] {
         let Ok(unit) = fs::read_to_string(own.join(format!("cinnabar-{process}.service"))) else { continue };

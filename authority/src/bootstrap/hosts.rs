@@ -188,6 +188,10 @@ impl HostFolder<'_> {
             let folder = self.path(Folder::State, state(process));
             owners += &format!("chown -R {}: '{}'\n", self.plan.user(process), folder.display());
         }
+        let run = self.custom_run().filter(|_| roles.contains(&HostRole::Authority));
+        let run = run.map_or_else(String::new, |run| {
+            format!("entry='d {} 0755 {}'\n{ADD_TMPFILES}", run.display(), self.plan.user("issuer"))
+        });
         put(&self.folder.join("cinnabar.conf"), USERS, PUBLIC)?;
         let services: Vec<String> = all.iter().map(|(process, _)| format!("cinnabar-{process}")).collect();
         let credential = self.path(Folder::Config, "authority.cred");
@@ -198,11 +202,17 @@ impl HostFolder<'_> {
         let text = format!(
             "#!/bin/sh\n# Installs this folder on the host {} and starts it, as root. Files that are there stay.\n\
              set -eu\ncd \"$(dirname \"$0\")\"\n{ADD_USERS}\
-             {MOVE_TREE}{owners}{credential}{ADD_UNITS}systemctl enable --now {}\n",
+             {MOVE_TREE}{owners}{run}{credential}{ADD_UNITS}systemctl enable --now {}\n",
             self.host.name(),
             services.join(" "),
         );
         put(&self.folder.join("install"), text, PASSABLE)
+    }
+
+    /// The folder of the issuer's socket, if it is not in the usual place.
+    fn custom_run(&self) -> Option<PathBuf> {
+        let run = self.plan.path(self.host, Folder::Run);
+        (run != Path::new(Folder::Run.usual())).then(|| run.join("cinnabar-issuer"))
     }
 
     /// A unit with the plan's folders and user.
@@ -219,8 +229,7 @@ impl HostFolder<'_> {
                 &format!("ReadWritePaths={}", own.display()),
             );
         }
-        if process == "issuer" && self.plan.path(self.host, Folder::Run) != Path::new(Folder::Run.usual()) {
-            let own = self.path(Folder::Run, "cinnabar-issuer");
+        if let Some(own) = self.custom_run() {
             text = text.replace("RuntimeDirectory=cinnabar-issuer", &format!("ReadWritePaths={}", own.display()));
         }
         text
@@ -239,6 +248,8 @@ const ADD_USERS: &str = "cmp -s cinnabar.conf /usr/lib/sysusers.d/cinnabar.conf 
 const ADD_UNITS: &str = "for unit in cinnabar-*.service; do
     [ ! -e /etc/systemd/system/$unit ] && cmp -s $unit /usr/lib/systemd/system/$unit ||
         install -m 0644 $unit /etc/systemd/system/\ndone\nsystemctl daemon-reload\n";
+const ADD_TMPFILES: &str = "mkdir -p /etc/tmpfiles.d\necho \"$entry\" >/etc/tmpfiles.d/cinnabar.conf
+systemd-tmpfiles --create /etc/tmpfiles.d/cinnabar.conf\n";
 const PASSPHRASE: &str = "[ -e 'CREDENTIAL' ] || systemd-ask-password 'Passphrase of the authority:' |
     systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\n";
 
