@@ -155,6 +155,8 @@ fn one_plan_makes_a_system_that_serves_a_site() {
         processes.extend(install(&folder, name, Path::new(&passphrase)));
     }
     assert_eq!(processes.len(), 6);
+    let web = fs::metadata(folder.join("core-1/state/authority/serve/tls/web.pem")).unwrap();
+    assert_eq!(web.permissions().mode() & 0o777, 0o600, "it may contain the key");
 
     let operator = Operator { home: folder.join("hosts/operators/alice") };
     let init = steps.lines().find_map(|line| line.trim().strip_prefix("cinnabar ")).unwrap();

@@ -172,7 +172,8 @@ impl HostFolder<'_> {
         self.put(&self.path(Folder::Config, "issuer.toml"), issuer, PUBLIC)?;
         let inventory = toml::to_string(&plan.inventory()).map_err(|error| error.to_string())?;
         self.put(&self.path(Folder::Config, "inventory.toml"), inventory, PUBLIC)?;
-        self.put(&self.web("web.pem"), &web.chain_pem, PUBLIC)?;
+        // The plan may name one file with both the certificate and the key.
+        self.put(&self.web("web.pem"), &web.chain_pem, PRIVATE)?;
         self.put(&self.web("web.key"), web.key_pem.as_bytes(), PRIVATE)
     }
 
