@@ -72,6 +72,13 @@ fn install(folder: &Folder, name: &str, passphrase: &Path) -> Vec<Child> {
     children
 }
 
+/// On some systems, `sh` is bash.
+fn check_syntax(folder: &Folder) {
+    for (shell, name) in [("sh", "core-1"), ("bash", "core-1"), ("sh", "machines"), ("bash", "machines")] {
+        run(Command::new(shell).arg("-n").arg(folder.join(format!("hosts/{name}/install"))), COMMAND_MAX).unwrap();
+    }
+}
+
 /// A customer's web server.
 fn site() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -150,6 +157,7 @@ fn one_plan_makes_a_system_that_serves_a_site() {
         run(command.args(args).args(["--passphrase-file", &passphrase]), COMMAND_MAX).unwrap()
     };
     let steps = authority(&["bootstrap", &plan, "--out", &folder.join("hosts").display().to_string()]);
+    check_syntax(&folder);
     let mut processes: Vec<Child> = Vec::new();
     for (name, _) in HOSTS {
         processes.extend(install(&folder, name, Path::new(&passphrase)));

@@ -272,7 +272,7 @@ pub fn machines(plan: &Plan, out: &Path, web: &WebCertificate) -> Result<(), Str
     }
     let text = format!(
         "#!/bin/sh\n# Lets this machine in and starts it; run it as root: install TOKEN_FILE [--set KEY=VALUE]..\n\
-         set -eu\ntoken=$(realpath \"${{1:?name the file with the machine's token}}\")\nshift\n\
+         set -eu\ntoken=$(realpath \"${{1:?name the file with the token}}\")\nshift\n\
          cd \"$(dirname \"$0\")\"\n{ADD_USERS}\
          cinnabar edge enrol --init --token-file \"$token\" --authority {}{ca} \"$@\"\n\
          {ADD_UNITS}systemctl enable --now cinnabar-edge cinnabar-terminate\n",
