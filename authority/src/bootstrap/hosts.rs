@@ -275,7 +275,7 @@ pub fn machines(plan: &Plan, out: &Path, web: &WebCertificate) -> Result<(), Str
          set -eu\ntoken=$(realpath \"${{1:?name the file with the token}}\")\nshift\n\
          cd \"$(dirname \"$0\")\"\n{ADD_USERS}\
          cinnabar edge enrol --init --token-file \"$token\" --authority {}{ca} \"$@\"\n\
-         {ADD_UNITS}systemctl enable --now cinnabar-edge cinnabar-terminate\n",
+         {ADD_UNITS}systemctl enable --now cinnabar-edge cinnabar-terminate\nrm -f \"$token\"\n",
         plan.url(),
     );
     put(&folder.join("install"), text, PASSABLE)
