@@ -26,3 +26,13 @@ fn a_seed_repeats_byte_for_byte() {
     simulate(&["--replay", "2", "--iterations", "2"]);
     simulate(&["--replay", "2", "--iterations", "2", "--with-authority"]);
 }
+
+#[test]
+fn logs_do_not_change_a_history() {
+    let traces = [&[][..], &["--log", "info"]].map(|log| {
+        let trace = tempfile::NamedTempFile::new().unwrap();
+        simulate(&[&["--seed", "3", "--trace", trace.path().to_str().unwrap()], log].concat());
+        std::fs::read_to_string(trace).unwrap()
+    });
+    assert!(!traces[0].is_empty() && traces[0] == traces[1]);
+}

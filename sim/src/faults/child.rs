@@ -71,11 +71,12 @@ pub fn main(trace_file: Option<&Path>, planted: Option<Defect>, log: Option<&str
     let mut text = String::new();
     std::io::stdin().read_to_string(&mut text)?;
     let input: Input = serde_json::from_str(&text).context("the input")?;
-    mad_turmoil::rand::set_rng(StdRng::seed_from_u64(input.seed));
-    super::entropy::seed_aws_lc();
+    // Before the seed is set: a history must be the same with and without logs.
     if let Some(filter) = log {
         super::log::show(filter)?;
     }
+    mad_turmoil::rand::set_rng(StdRng::seed_from_u64(input.seed));
+    super::entropy::seed_aws_lc();
     let trace = Trace::default();
     let tape = trace.clone();
     // The hash maps of a new thread get keys from this seed.
