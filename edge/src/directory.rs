@@ -8,7 +8,7 @@
 //! Readers never wait. All known data is one value that is replaced as a whole, the disk is read outside of any lock,
 //! and a name without a record is answered from memory.
 //!
-//! Invariant: a record is not used if it does not verify, does not follow the one before it, or was deleted without a
+//! Invariant: a record is not used if it does not verify, is older than the known one, or was deleted without a
 //! tombstone. No older record takes its place: that name fails closed, and the others continue to work. No record at
 //! all is used before a signed head covers the copy, or while a signed head contradicts it. Versions can start again
 //! only after a restore that the authority signed (`history`).

@@ -13,11 +13,10 @@ fn simulate(args: &[&str]) {
 #[test]
 fn inputs_that_once_failed_now_pass() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept");
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_some_and(|end| end == "json") {
-            simulate(&["--input", path.to_str().unwrap()]);
-        }
+    let paths: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert!(!paths.is_empty());
+    for path in paths {
+        simulate(&["--input", path.to_str().unwrap()]);
     }
 }
 

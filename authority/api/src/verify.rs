@@ -384,14 +384,13 @@ impl Verifier {
         Ok(start.version)
     }
 
-    /// Compares a record with the one that the reader has seen under the same key (version 0: none). A reader that sees
-    /// every change demands that it follows directly; one that came by a snapshot, only that it is newer.
+    /// Compares a record with the one that the reader has seen under the same key (version 0: none). It must be newer,
+    /// but may skip versions: the known record may be an old one that an attacker put back (docs/adr/0014).
     ///
     /// # Errors
     /// [`RecordError::Version`].
-    pub fn follows<T>(record: &Checked<T>, known: u64, gapless: bool) -> Result<(), RecordError> {
-        let follows = if gapless { record.previous == known } else { record.version > known };
-        if follows {
+    pub fn follows<T>(record: &Checked<T>, known: u64) -> Result<(), RecordError> {
+        if record.version > known {
             return Ok(());
         }
         let (version, previous) = (record.version, record.previous);

@@ -286,7 +286,7 @@ impl Directory {
         // A record that the store had lost, or that another one had replaced, may return unchanged.
         let is_back = known.version > 0 && found.fingerprint() == known.fingerprint;
         if !is_back {
-            Verifier::follows(&found, known.version, false).map_err(rejected)?;
+            Verifier::follows(&found, known.version).map_err(rejected)?;
         }
         self.check_change(&found).map_err(|problem| rejected(RecordError::Content(problem)))?;
         let key = found.key().clone();

@@ -1,9 +1,8 @@
 //! Applies the copy's records to the directory: first every record once, then each change in order.
 //!
-//! Invariant: a change is compared with the known version of its key and must follow it directly. If changes were
-//! missed (the ring no longer contains them, or a snapshot replaced the copy), everything is read again, and each
-//! record must be newer than the known one, or the same. A known record that is then missing was deleted without
-//! permission. The newest accepted record is accepted again if it returns, but no other record with its version.
+//! Invariant: a record must be newer than the known version of its key. If changes were missed (the ring no longer
+//! contains them, or a snapshot replaced the copy), everything is read again. A known record that is then missing was
+//! deleted without permission. The newest accepted record is accepted again, but no other record with its version.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -373,7 +372,7 @@ impl Inner {
         for (key, hash, taken) in verified {
             // A new policy has no certificates yet.
             let concerns = key.kind() != Kind::Policy || self.standings.get(&hash).version > 0;
-            self.take(&mut world, &key, hash, taken, true, entry.index);
+            self.take(&mut world, &key, hash, taken, entry.index);
             self.epoch += u64::from(matches!(key.kind(), Kind::System | Kind::Machine | Kind::Revoked));
             changed.extend(concerns.then_some(key));
         }
@@ -395,7 +394,7 @@ impl Inner {
         let mut seen = HashSet::with_capacity(found.len());
         for (key, hash, taken) in found {
             seen.insert(hash);
-            self.take(&mut world, &key, hash, taken, false, index);
+            self.take(&mut world, &key, hash, taken, index);
         }
         world.end_reading();
         for hash in self.standings.missing(&seen) {
@@ -444,15 +443,7 @@ impl Inner {
     }
 
     /// Compares a record with the known version of its key, and accepts or refuses it.
-    fn take(
-        &mut self,
-        world: &mut World,
-        key: &RecordKey,
-        hash: KeyHash,
-        taken: ReceivedRecord,
-        gapless: bool,
-        index: u64,
-    ) {
+    fn take(&mut self, world: &mut World, key: &RecordKey, hash: KeyHash, taken: ReceivedRecord, index: u64) {
         let known = self.standings.get(&hash);
         let refused = self.standings.refused(&hash).is_some();
         let (version, outcome) = match taken {
@@ -463,17 +454,13 @@ impl Inner {
             ReceivedRecord::Read(found) => {
                 let (version, fingerprint) = (found.version(), found.fingerprint());
                 let is_back = known.is_newest(version, fingerprint);
-                let returned = is_back && (gapless || refused || known.returned);
-                // The authority rewrites a missing record with a version above any that it may have had. So if a record
-                // was refused, has returned, or is unknown, any newer version is enough.
-                let gapless = gapless && !refused && !known.returned && known.version > 0;
                 let follows = if is_back || simulation::is_planted("lower-generation") {
                     Ok(())
                 } else {
-                    Verifier::follows(&found, known.version, gapless).map_err(Unusable::from)
+                    Verifier::follows(&found, known.version).map_err(Unusable::from)
                 };
                 let put = follows.and_then(|()| self.put(world, key, *found, index));
-                (version, put.map(|()| Standing { version, fingerprint, verified: true, returned }))
+                (version, put.map(|()| Standing { version, fingerprint, verified: true }))
             }
         };
         match outcome {

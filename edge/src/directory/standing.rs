@@ -49,9 +49,6 @@ pub(super) struct Standing {
     pub fingerprint: Fingerprint,
     /// Was that version in a verified record? False if it was only claimed by a record that was not needed yet.
     pub verified: bool,
-    /// Did that record come back after another had replaced it? The next record may then skip versions: an authority
-    /// that considers the returned record forged, as older versions do, writes a version above all of them.
-    pub returned: bool,
 }
 
 impl Standing {
@@ -73,8 +70,7 @@ impl Standing {
             let (previous, known) = (version.saturating_sub(1), self.version);
             return Err(RecordError::Version { version, previous, known }.into());
         }
-        let (verified, returned) = (is_back && self.verified, is_back && (refused || self.returned));
-        Ok(Self { version, fingerprint, verified, returned })
+        Ok(Self { version, fingerprint, verified: is_back && self.verified })
     }
 }
 
@@ -108,7 +104,7 @@ impl Standings {
     pub(super) fn restore(&mut self, kept: &[Refused]) {
         for Refused { key, least, fingerprint } in kept {
             let (version, fingerprint) = (least.saturating_sub(1), *fingerprint);
-            self.part_mut(key).insert(*key, Standing { version, fingerprint, verified: true, returned: false });
+            self.part_mut(key).insert(*key, Standing { version, fingerprint, verified: true });
             let why = RecordError::Version { version, previous: version.saturating_sub(1), known: version };
             Arc::make_mut(&mut self.refused).insert(*key, Unusable::Rejected(why));
         }

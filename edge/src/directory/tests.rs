@@ -122,7 +122,7 @@ fn an_old_record_is_noticed_although_nobody_had_asked_for_the_newer_one() {
 }
 
 #[test]
-fn a_missed_version_a_forgery_a_moved_record_and_a_deletion_each_end_their_name() {
+fn an_older_version_a_forgery_a_moved_record_and_a_deletion_each_end_their_name() {
     let (mut world, certs) = served();
     let directory = world.store.directory(None);
     let key = certs[0].key().to_bytes();
@@ -131,12 +131,13 @@ fn a_missed_version_a_forgery_a_moved_record_and_a_deletion_each_end_their_name(
     let mut forged = good.to_vec();
     *forged.last_mut().unwrap() ^= 1;
     let other = world.store.local.get(&certs[1].key().to_bytes()).unwrap().record.unwrap().value;
-    for (record, why) in [(gap, "version"), (forged.into(), "signature"), (other, "moved")] {
+    world.store.put_raw(&key, gap);
+    for (record, why) in [(good.clone(), "version"), (forged.into(), "signature"), (other, "moved")] {
         world.store.put_raw(&key, record);
         directory.catch_up();
         assert_eq!(reason(&directory, "a.example"), why);
         usable(&directory, "www.b.example").unwrap();
-        // The last valid record is not accepted again, either.
+        // An earlier valid record is not accepted again, either.
         world.store.put_raw(&key, good.clone());
         directory.catch_up();
         assert_eq!(reason(&directory, "a.example"), "version");

@@ -262,11 +262,11 @@ fn versions_follow_one_another() {
     let version = |previous| verifier().read::<Revoked>(&key, &sign(revoked(), previous)).unwrap();
     let (first, second, fifth) = (version(0), version(1), version(4));
     assert_eq!((first.version(), second.version(), fifth.version()), (1, 2, 5));
-    Verifier::follows(&first, 0, true).unwrap();
-    Verifier::follows(&second, 1, true).unwrap();
-    Verifier::follows(&fifth, 1, false).unwrap();
-    for (record, known, gapless) in [(&first, 1, true), (&first, 1, false), (&fifth, 1, true), (&second, 5, false)] {
-        assert!(matches!(Verifier::follows(record, known, gapless), Err(RecordError::Version { .. })));
+    Verifier::follows(&first, 0).unwrap();
+    Verifier::follows(&second, 1).unwrap();
+    Verifier::follows(&fifth, 1).unwrap();
+    for (record, known) in [(&first, 1), (&second, 5)] {
+        assert!(matches!(Verifier::follows(record, known), Err(RecordError::Version { .. })));
     }
     let (cluster, authority) = (cluster(), authority());
     let body = Body {

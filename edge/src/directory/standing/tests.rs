@@ -205,24 +205,21 @@ fn a_reader_that_meets_a_change_before_it_was_judged_makes_no_version_forgotten(
 }
 
 #[test]
-fn after_a_return_the_next_version_may_leave_some_out_and_later_ones_may_not() {
-    let (mut world, certs) = served();
-    let key = certs[0].key();
-    let old = raw(&world, &key);
-    let newest = world.store.put(certs[0].clone());
-    let directory = world.store.directory(None);
-    for record in [old, newest] {
-        world.store.put_raw(&key.to_bytes(), record);
-    }
-    directory.catch_up();
-    usable(&directory, "a.example").unwrap();
-    // As written by an authority that does not know the returned record.
-    let index = world.store.index();
-    for (previous, is_used) in [(index, true), (index + 1, true), (index + 9, false)] {
-        let next = world.store.sign_as(certs[0].clone(), previous);
-        world.store.put_raw(&key.to_bytes(), next);
-        directory.catch_up();
-        assert_eq!(usable(&directory, "a.example").is_ok(), is_used, "after version {previous}");
+fn a_node_that_first_read_an_old_record_accepts_its_repair() {
+    let (mut world, keys) = one_of_each();
+    for key in &keys {
+        let old = raw(&world, key);
+        sign_again(&mut world, key);
+        world.store.put_raw(&key.to_bytes(), old.clone());
+        // This node never sees the version in between.
+        let directory = world.store.directory(None);
+        sign_again(&mut world, key);
+        let repaired = raw(&world, key);
+        for (record, refused) in [(old, 0), (repaired, 1)] {
+            directory.catch_up();
+            assert_eq!(directory.refused(), refused, "{key}");
+            world.store.put_raw(&key.to_bytes(), record);
+        }
     }
 }
 
