@@ -19,7 +19,6 @@ pub mod acts;
 mod ends;
 mod read;
 
-use std::fmt;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -225,7 +224,8 @@ fn fitting(text: &str, mut room: usize) -> usize {
 
 /// A position in the log: number and hash of a line. If it is kept elsewhere, it reveals changes to the log before it.
 /// `Display` writes `seq:hash`, and parsing accepts only that form.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{}:{}", self.seq, hex::encode(self.hash))]
 pub struct AuditHead {
     /// Number of the line, from 1; 0 before the first.
     pub seq: u64,
@@ -235,12 +235,6 @@ pub struct AuditHead {
 
 impl AuditHead {
     const NONE: Self = Self { seq: 0, hash: [0; HASH_BYTES] };
-}
-
-impl fmt::Display for AuditHead {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.seq, hex::encode(self.hash))
-    }
 }
 
 impl FromStr for AuditHead {
@@ -329,6 +323,8 @@ impl Line {
 // === Audit ===
 
 /// The log, open for appending. Only one process can open it; its threads take turns.
+#[derive(derive_more::Debug)]
+#[debug("Audit {{ path: {path:?}, head: {:?}, .. }}", self.head())]
 pub struct Audit {
     path: PathBuf,
     cluster: ClusterId,
@@ -545,12 +541,6 @@ impl Audit {
         inner.file.sync_all()?;
         let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
         File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
-    }
-}
-
-impl fmt::Debug for Audit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Audit").field("path", &self.path).field("head", &self.head()).finish_non_exhaustive()
     }
 }
 

@@ -21,7 +21,6 @@ pub mod passphrase;
 mod records;
 mod window;
 
-use std::fmt;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -140,25 +139,18 @@ pub enum CustodyError {
 }
 
 /// One of the authority's secrets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// `Display` writes the purpose for which the secret is sealed; unique for each secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum Secret {
     /// The private key of the cluster's CA.
+    #[display("cluster CA key")]
     Ca,
     /// The key that signs records.
+    #[display("record signing key")]
     Records,
     /// The system secret key of a generation.
+    #[display("system secret key {_0}")]
     System(Generation),
-}
-
-/// Purpose for which the secret is sealed; unique for each secret.
-impl fmt::Display for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ca => f.write_str("cluster CA key"),
-            Self::Records => f.write_str("record signing key"),
-            Self::System(generation) => write!(f, "system secret key {generation}"),
-        }
-    }
 }
 
 /// Passphrase or key that opens a sealed file.
@@ -197,6 +189,8 @@ pub struct NewSystem<'a> {
 }
 
 /// Result of [`Custody::init`], with its keys open, so that the first records can be signed without another passphrase.
+#[derive(derive_more::Debug)]
+#[debug("NewCustody {{ custody: {custody:?}, .. }}")]
 pub struct NewCustody {
     /// The folder.
     pub custody: Custody,
@@ -210,6 +204,8 @@ pub struct NewCustody {
 
 /// The folder with the sealed secrets. Methods that open a file with a passphrase need Argon2's time and memory: call
 /// them where blocking is allowed.
+#[derive(derive_more::Debug)]
+#[debug("Custody {{ cluster: {:?}, .. }}", public.cluster)]
 pub struct Custody {
     folder: Folder,
     /// `public.json` as read at the start. Only its cluster and mode are used, which never change.
@@ -648,18 +644,6 @@ impl Custody {
         let public = self.folder.read_system_key(generation, &self.current.load())?.to_bytes();
         let recipients = file.recipients().collect();
         Ok(OpenKey { generation, secret: opened, public, recipients, passphrases: Vec::new() })
-    }
-}
-
-impl fmt::Debug for Custody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Custody").field("cluster", &self.public.cluster).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for NewCustody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NewCustody").field("custody", &self.custody).finish_non_exhaustive()
     }
 }
 

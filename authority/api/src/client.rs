@@ -63,7 +63,8 @@ pub struct MachineKey {
 }
 
 /// Client for a machine's requests to the authority. Clones share the connection.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("MachineClient {{ .. }}")]
 pub struct MachineClient {
     channel: Channel,
 }
@@ -138,12 +139,6 @@ fn refusal(status: &Status) -> ClientError {
         (code, _) => {
             ClientError::Refused { code: code.unwrap_or_default().to_owned(), message: status.message().to_owned() }
         }
-    }
-}
-
-impl fmt::Debug for MachineClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MachineClient").finish_non_exhaustive()
     }
 }
 

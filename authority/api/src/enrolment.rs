@@ -8,8 +8,6 @@
 //! DER certificate 32 | record-verifying key 32 | secret (text) | CRC-32C of all before it (4)`. Layout:
 //! `docs/formats.md#tokens`.
 
-use std::fmt;
-
 use base64ct::{Base64UrlUnpadded, Encoding};
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_daemon::codec;
@@ -30,6 +28,8 @@ const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
 
 /// A one-time token that enrols one machine. `Debug` does not show the secret; it is wiped when dropped.
+#[derive(derive_more::Debug)]
+#[debug("EnrolmentToken({} in {})", self.machine, self.cluster)]
 pub struct EnrolmentToken {
     /// The cluster.
     pub cluster: ClusterId,
@@ -115,12 +115,6 @@ impl EnrolmentToken {
             secret,
         };
         if read.to_text().as_str() == text { Ok(read) } else { Err(refused("not canonically encoded")) }
-    }
-}
-
-impl fmt::Debug for EnrolmentToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "EnrolmentToken({} in {})", self.machine, self.cluster)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Names and numbers of the records: correct from the moment they exist, one spelling each.
 
-use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -97,6 +96,8 @@ macro_rules! names {
     ($($(#[$doc:meta])* $name:ident, $what:literal, $check:ident;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+        #[derive(derive_more::Debug, derive_more::Display)]
+        #[debug("{_0}")]
         #[serde(try_from = "String", into = "String")]
         pub struct $name(Arc<str>);
 
@@ -127,18 +128,6 @@ macro_rules! names {
         impl From<$name> for String {
             fn from(name: $name) -> Self {
                 name.0.as_ref().to_owned()
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{self}")
             }
         }
     )*};
@@ -178,15 +167,15 @@ impl Hostname {
 }
 
 /// Generation of the system key pair, from 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub struct Generation(pub NonZeroU32);
 
 /// Version of a policy's key, from 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub struct PolicyKeyVersion(pub NonZeroU32);
 
 /// Version of the attribute schema, from 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub struct SchemaVersion(pub NonZeroU32);
 
 macro_rules! numbers {
@@ -203,12 +192,6 @@ macro_rules! numbers {
             /// The number.
             pub fn get(self) -> u32 {
                 self.0.get()
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
             }
         }
     )*};

@@ -226,7 +226,7 @@ impl<'de> Deserialize<'de> for PolicyIdField {
 
 /// A compiled policy inside a record, as [`Policy`] prints it. A customer's text is a `String`: neither passes for
 /// the other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub struct CompiledPolicy(String);
 
 impl CompiledPolicy {
@@ -247,12 +247,6 @@ impl CompiledPolicy {
 impl From<&Policy> for CompiledPolicy {
     fn from(policy: &Policy) -> Self {
         Self(policy.to_string())
-    }
-}
-
-impl fmt::Display for CompiledPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -36,6 +36,8 @@ impl Credential {
 }
 
 /// A passphrase or a private key in a message; wiped when it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("EncodedSecret(redacted)")]
 pub struct EncodedSecret(Zeroizing<String>);
 
 impl Serialize for EncodedSecret {
@@ -66,11 +68,5 @@ impl EncodedSecret {
     /// Takes ownership of a text.
     pub fn new(text: String) -> Self {
         Self(Zeroizing::new(text))
-    }
-}
-
-impl std::fmt::Debug for EncodedSecret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("EncodedSecret(redacted)")
     }
 }

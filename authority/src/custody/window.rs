@@ -4,7 +4,6 @@
 //! memory even if nobody asks for a key. Passphrases do not stay in memory. The keys that Argon2 made from them do, to
 //! seal the next generation, and are wiped with the system secret key.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +19,13 @@ use tokio_util::task::AbortOnDropHandle;
 use super::CustodyError;
 
 /// State of the system secret keys.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum Status {
     /// On disk only, sealed.
+    #[display("sealed")]
     Sealed,
     /// In memory.
+    #[display("unsealed for another {} s", remaining.as_secs())]
     Unsealed {
         /// Remaining time of the key that is open the longest.
         remaining: Duration,
@@ -34,15 +35,6 @@ pub enum Status {
         /// The open generations, ascending.
         generations: Vec<Generation>,
     },
-}
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Sealed => f.write_str("sealed"),
-            Self::Unsealed { remaining, .. } => write!(f, "unsealed for another {} s", remaining.as_secs()),
-        }
-    }
 }
 
 /// The secret key of a generation, with data from its file.

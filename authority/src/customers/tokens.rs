@@ -13,7 +13,6 @@
 //! with certainty; it protects nothing.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
@@ -189,7 +188,8 @@ pub fn lost_its_maker_for_good(directory: &Directory, token: &Token, now_ms: u64
 }
 
 /// A token that somebody sent: its id and digest, without its secret.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Presented({})", self.id)]
 pub struct PresentedToken {
     id: CertId,
     digest: [u8; 32],
@@ -281,12 +281,6 @@ impl PresentedToken {
             TokenScope::Zone(_) => Err(Problem::new(Code::Forbidden, "This token is a zone's.")),
             TokenScope::Operator => Err(Problem::new(Code::Forbidden, "This token is an operator's.")),
         }
-    }
-}
-
-impl fmt::Debug for PresentedToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Presented({})", self.id)
     }
 }
 

@@ -15,6 +15,8 @@ use crate::limits::JSON_FIELDS_MAX;
 use crate::problem::{Code, Problem, echo, pointer};
 
 /// A text that must not be shown. It is wiped when it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("SecretText(redacted)")]
 pub struct SecretText(pub(crate) Zeroizing<String>);
 
 impl SecretText {
@@ -33,12 +35,6 @@ impl SecretText {
     /// Writes the text into the one answer that shows it.
     pub(crate) fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.expose())
-    }
-}
-
-impl fmt::Debug for SecretText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretText(redacted)")
     }
 }
 

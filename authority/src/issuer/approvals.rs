@@ -7,9 +7,9 @@
 //! number from a file in the folder.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fmt, io};
 
 use cinnabar_abe::seal::{Fingerprint, RecipientInfo};
 use cinnabar_authority_api::Generation;
@@ -31,20 +31,26 @@ use crate::problem::{Code, Problem, internal};
 const RULE_DIGITS_MAX: usize = 3;
 
 /// Act that operators approve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Approval {
     /// The secret key of a destroyed generation is destroyed.
+    #[display("Destroying the secret key of generation {_0}")]
     Destroy(Generation),
     /// The authority continues with a store that was restored from a backup.
+    #[display("Continuing with the restored store {_0}")]
     RestoredStore(StoreId),
     /// The issuer works with keys that were restored from a backup.
+    #[display("Using keys that were restored from a backup")]
     RestoredKeys,
     /// The system secret keys are unsealed outside the usual hours, once.
+    #[display("Unsealing outside the usual hours")]
     Unseal,
     /// The system secret keys are sealed to other recipients, once. Operators who can open them can also approve.
+    #[display("Sealing the system secret keys to others")]
     Recipients,
     /// The cluster's CA is replaced, once.
+    #[display("Replacing the cluster's CA")]
     Ca,
 }
 
@@ -58,19 +64,6 @@ impl Approval {
             Self::Unseal => "--unseal".to_owned(),
             Self::Recipients => "--recipients".to_owned(),
             Self::Ca => "--ca".to_owned(),
-        }
-    }
-}
-
-impl fmt::Display for Approval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Destroy(generation) => write!(f, "Destroying the secret key of generation {generation}"),
-            Self::RestoredStore(store) => write!(f, "Continuing with the restored store {store}"),
-            Self::RestoredKeys => f.write_str("Using keys that were restored from a backup"),
-            Self::Unseal => f.write_str("Unsealing outside the usual hours"),
-            Self::Recipients => f.write_str("Sealing the system secret keys to others"),
-            Self::Ca => f.write_str("Replacing the cluster's CA"),
         }
     }
 }

@@ -183,17 +183,13 @@ impl Https {
 }
 
 /// The process's clock, for rustls.
+#[derive(derive_more::Debug)]
+#[debug("WallTime")]
 struct WallTime(Arc<dyn Clock>);
 
 impl TimeProvider for WallTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.unix_ms())))
-    }
-}
-
-impl std::fmt::Debug for WallTime {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("WallTime")
     }
 }
 

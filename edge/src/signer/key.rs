@@ -3,8 +3,6 @@
 //! Invariant: a key signs only with the schemes of its kind, and `Debug` shows only its kind. aws-lc wipes the key when
 //! it is freed.
 
-use std::fmt;
-
 use aws_lc_rs::digest::{self, Digest};
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::rand::SystemRandom;
@@ -31,12 +29,16 @@ pub enum KeyError {
 }
 
 /// A customer's private key.
+#[derive(derive_more::Debug)]
 pub enum SigningKey {
     /// RSA of 2048 to 8192 bits.
+    #[debug("SigningKey(RSA)")]
     Rsa(rsa::KeyPair),
     /// ECDSA on P-256.
+    #[debug("SigningKey(P-256)")]
     P256(EcdsaKeyPair),
     /// ECDSA on P-384.
+    #[debug("SigningKey(P-384)")]
     P384(EcdsaKeyPair),
 }
 
@@ -142,14 +144,4 @@ fn rsa_encoding(scheme: Scheme) -> Option<&'static dyn RsaEncoding> {
         Scheme::RsaPssRsaeSha512 => &signature::RSA_PSS_SHA512,
         _ => return None,
     })
-}
-
-impl fmt::Debug for SigningKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rsa(_) => "SigningKey(RSA)",
-            Self::P256(_) => "SigningKey(P-256)",
-            Self::P384(_) => "SigningKey(P-384)",
-        })
-    }
 }

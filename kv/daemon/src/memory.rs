@@ -4,8 +4,6 @@
 //! reported, never ignored: [`MemoryReport`] has a line for each. Memory is locked only if no limit on locked memory
 //! applies: under a limit that is sufficient today, a later allocation would end the process.
 
-use std::fmt;
-
 use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpable_behavior, setrlimit};
@@ -26,13 +24,18 @@ pub struct MemoryReport {
 }
 
 /// Result of one protection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum Outcome {
     /// It holds.
+    #[display("yes")]
     Done,
     /// The kernel refused.
+    #[display("NO ({_0})")]
     Refused(Errno),
     /// The limit on locked memory, in bytes, would end the process later, so nothing was locked.
+    #[display(
+        "NO (the limit on locked memory is {_0} bytes; give CAP_IPC_LOCK or LimitMEMLOCK=infinity, or encrypt the swap)"
+    )]
     Limited(u64),
 }
 
@@ -48,20 +51,6 @@ impl MemoryReport {
             tracing::info!(protected = %self, "memory");
         } else {
             tracing::warn!(protected = %self, "memory is only partly protected");
-        }
-    }
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Done => f.write_str("yes"),
-            Self::Refused(errno) => write!(f, "NO ({errno})"),
-            Self::Limited(bytes) => write!(
-                f,
-                "NO (the limit on locked memory is {bytes} bytes; give CAP_IPC_LOCK or LimitMEMLOCK=infinity, \
-                 or encrypt the swap)"
-            ),
         }
     }
 }

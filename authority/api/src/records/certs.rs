@@ -1,7 +1,6 @@
 //! Certificates, other secrets, and which certificate serves a name.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, Kind as SecretKind, WrappedSecret};
@@ -18,13 +17,16 @@ use crate::limits::{
 use crate::names::{CertId, Hostname, PolicyKeyVersion, SecretName, ZoneId};
 
 /// The kind of a certificate's key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum KeyType {
     /// RSA, with its bits.
+    #[display("RSA-{_0}")]
     Rsa(u16),
     /// ECDSA on P-256.
+    #[display("P-256")]
     P256,
     /// ECDSA on P-384.
+    #[display("P-384")]
     P384,
 }
 
@@ -34,16 +36,6 @@ impl KeyType {
         match self {
             Self::Rsa(_) => KeyKind::Rsa,
             Self::P256 | Self::P384 => KeyKind::Ecdsa,
-        }
-    }
-}
-
-impl fmt::Display for KeyType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rsa(bits) => write!(f, "RSA-{bits}"),
-            Self::P256 => f.write_str("P-256"),
-            Self::P384 => f.write_str("P-384"),
         }
     }
 }
@@ -58,7 +50,8 @@ pub struct PolicyRef {
 }
 
 /// A certificate, and its private key under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Cert({}, {:?}, {})", self.key(), self.hostnames, self.key_type)]
 pub struct Cert {
     /// The zone that owns its names.
     pub zone: ZoneId,
@@ -111,12 +104,6 @@ pub enum BundleMethod {
     Optimal,
     /// The chain as it was sent. The authority always does this, whatever the request says.
     Force,
-}
-
-impl fmt::Debug for Cert {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Cert({}, {:?}, {})", self.key(), self.hostnames, self.key_type)
-    }
 }
 
 /// The policy keys that a secret was wrapped to before `now`; `earlier` are those before `last`. Of each policy the
@@ -220,7 +207,8 @@ impl First<Cert> for FirstCert {
 }
 
 /// A key pair that waits for its certificate: the signing request, and the private key under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("CertRequest({}, {:?}, {})", self.key(), self.hostnames, self.key_type)]
 pub struct CertRequest {
     /// The zone that owns its names.
     pub zone: ZoneId,
@@ -246,12 +234,6 @@ pub struct CertRequest {
     pub created_ms: u64,
     /// Policy keys that the private key was wrapped to before.
     pub earlier: Vec<PolicyRef>,
-}
-
-impl fmt::Debug for CertRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CertRequest({}, {:?}, {})", self.key(), self.hostnames, self.key_type)
-    }
 }
 
 impl CertRequest {
@@ -329,7 +311,8 @@ fn check_key(
 }
 
 /// A secret other than a TLS key, under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Secret({}, {} bytes)", self.key(), self.wrapped.len())]
 pub struct Secret {
     /// The zone that owns it.
     pub zone: ZoneId,
@@ -345,12 +328,6 @@ pub struct Secret {
     pub created_ms: u64,
     /// Policy keys that it was wrapped to before.
     pub earlier: Vec<PolicyRef>,
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret({}, {} bytes)", self.key(), self.wrapped.len())
-    }
 }
 
 impl Secret {

@@ -1,7 +1,5 @@
 //! Zones, their tokens, and the policies that their keys are under.
 
-use std::fmt;
-
 use bytes::Bytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, X25519_BYTES};
 use cinnabar_abe::limits::CIPHERTEXT_BYTES_MAX;
@@ -134,7 +132,8 @@ impl Content for PolicyRecord {
 }
 
 /// The private half of a policy's key, for all who satisfy the policy in one generation.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("PolicyCiphertext({}, {} bytes)", self.key(), self.ciphertext.len())]
 pub struct PolicyCiphertext {
     /// The policy.
     pub id: PolicyIdField,
@@ -144,12 +143,6 @@ pub struct PolicyCiphertext {
     pub generation: Generation,
     /// ABE ciphertext of the private half.
     pub ciphertext: Bytes,
-}
-
-impl fmt::Debug for PolicyCiphertext {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PolicyCiphertext({}, {} bytes)", self.key(), self.ciphertext.len())
-    }
 }
 
 impl Content for PolicyCiphertext {

@@ -12,7 +12,8 @@ use crate::limits::{
 use crate::problem::{Code, Problem, pointer};
 
 /// A field of the upload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("`{}`", self.as_str())]
 pub enum Field {
     /// The chain.
     Certificate,
@@ -28,12 +29,6 @@ impl Field {
             Self::Certificate => "certificate",
             Self::PrivateKey => "private_key",
         }
-    }
-}
-
-impl std::fmt::Display for Field {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "`{}`", self.as_str())
     }
 }
 
