@@ -20,9 +20,9 @@ pub const CONTENT_TYPE: &str = "application/problem+json";
 /// First part of `type`, relative to the authority's own address; the code follows.
 const TYPE_PREFIX: &str = "/errors/";
 
-/// Declares the codes in one table: name, code, status, title.
+/// Declares the codes in one table: name, code, status, number in the facade, title.
 macro_rules! codes {
-    ($($name:ident $code:literal $status:literal $title:literal,)*) => {
+    ($($name:ident $code:literal $status:literal $number:literal $title:literal,)*) => {
         /// The reason why a request is refused. `docs/errors.md` explains each code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
@@ -46,6 +46,15 @@ macro_rules! codes {
                 match self { $(Code::$name => $status,)* }
             }
 
+            /// The number in the facade: that of the imitated API if it has one for this, otherwise one of ours, from
+            /// 80,001. Numbers never change.
+            ///
+            /// That API's 2005, a quota for one kind of certificate, is not used here: a zone has one quota, 1212.
+            #[must_use]
+            pub fn number(self) -> u32 {
+                match self { $(Code::$name => $number,)* }
+            }
+
             /// One line that is the same for every problem of this code.
             #[must_use]
             pub fn title(self) -> &'static str {
@@ -57,73 +66,74 @@ macro_rules! codes {
 
 codes! {
     // The form of the request.
-    MalformedJson "malformed-json" 400 "The body is not one JSON object",
-    UnknownField "unknown-field" 400 "The body has a field that this call does not know",
-    MissingField "missing-field" 400 "A field is missing",
-    InvalidField "invalid-field" 400 "A field or parameter has an invalid value",
-    ExclusiveFields "exclusive-fields" 400 "Fields that exclude each other were sent together",
-    RequestTooLarge "request-too-large" 413 "The request or a field of it is too large",
-    RequestTimeout "request-timeout" 408 "The body did not arrive in time",
-    UnsupportedMediaType "unsupported-media-type" 415 "The body is not marked as JSON",
-    Unauthenticated "unauthenticated" 401 "The request carries no valid credentials",
-    Forbidden "forbidden" 403 "The credentials do not allow this",
-    NotFound "not-found" 404 "Not found, or not yours",
-    MethodNotAllowed "method-not-allowed" 405 "This path does not allow this method",
-    Conflict "conflict" 409 "Conflict with a concurrent change",
-    RateLimited "rate-limited" 429 "Too many requests",
-    Quota "quota" 403 "The zone has reached a limit",
+    MalformedJson "malformed-json" 400 80_001 "The body is not one JSON object",
+    UnknownField "unknown-field" 400 80_002 "The body has a field that this call does not know",
+    MissingField "missing-field" 400 80_003 "A field is missing",
+    InvalidField "invalid-field" 400 80_004 "A field or parameter has an invalid value",
+    ExclusiveFields "exclusive-fields" 400 80_005 "Fields that exclude each other were sent together",
+    RequestTooLarge "request-too-large" 413 80_006 "The request or a field of it is too large",
+    RequestTimeout "request-timeout" 408 80_014 "The body did not arrive in time",
+    UnsupportedMediaType "unsupported-media-type" 415 80_007 "The body is not marked as JSON",
+    Unauthenticated "unauthenticated" 401 80_008 "The request carries no valid credentials",
+    Forbidden "forbidden" 403 80_009 "The credentials do not allow this",
+    NotFound "not-found" 404 80_010 "Not found, or not yours",
+    MethodNotAllowed "method-not-allowed" 405 80_011 "This path does not allow this method",
+    Conflict "conflict" 409 80_012 "Conflict with a concurrent change",
+    RateLimited "rate-limited" 429 80_013 "Too many requests",
+    Quota "quota" 403 1212 "The zone has reached a limit",
     // The certificate.
-    CertificateMalformed "certificate-malformed" 422 "The certificate cannot be read",
-    CertificateExpired "certificate-expired" 422 "A certificate of the chain has expired",
-    CertificateNotYetValid "certificate-not-yet-valid" 422 "A certificate of the chain is not valid yet",
-    CertificateIsCa "certificate-is-ca" 422 "The first certificate is a CA certificate",
-    CertificatePurpose "certificate-purpose" 422 "The certificate is not for a TLS server",
-    CertificateStored "certificate-stored" 409 "This certificate is stored already",
-    ChainTooLong "chain-too-long" 422 "The chain is too long",
-    ChainOrder "chain-order" 422 "The certificates of the chain are out of order",
-    ChainSignature "chain-signature" 422 "A certificate is not signed by the next one",
-    UnsupportedSignature "unsupported-signature" 422 "A certificate is signed in a way that clients refuse",
-    NoHostnames "no-hostnames" 422 "The certificate names no hostname",
-    TooManyHostnames "too-many-hostnames" 422 "The certificate names too many hostnames",
-    HostnameMalformed "hostname-malformed" 422 "A hostname cannot be used",
-    HostnameOutsideZone "hostname-outside-zone" 422 "A hostname does not belong to the zone",
+    CertificateMalformed "certificate-malformed" 422 1002 "The certificate cannot be read",
+    CertificateExpired "certificate-expired" 422 1002 "A certificate of the chain has expired",
+    CertificateNotYetValid "certificate-not-yet-valid" 422 1002 "A certificate of the chain is not valid yet",
+    CertificateIsCa "certificate-is-ca" 422 2101 "The first certificate is a CA certificate",
+    CertificatePurpose "certificate-purpose" 422 1002 "The certificate is not for a TLS server",
+    CertificateStored "certificate-stored" 409 1220 "This certificate is stored already",
+    ChainTooLong "chain-too-long" 422 2100 "The chain is too long",
+    ChainOrder "chain-order" 422 2100 "The certificates of the chain are out of order",
+    ChainSignature "chain-signature" 422 2100 "A certificate is not signed by the next one",
+    UnsupportedSignature "unsupported-signature" 422 1002 "A certificate is signed in a way that clients refuse",
+    NoHostnames "no-hostnames" 422 2103 "The certificate names no hostname",
+    TooManyHostnames "too-many-hostnames" 422 80_020 "The certificate names too many hostnames",
+    HostnameMalformed "hostname-malformed" 422 80_021 "A hostname cannot be used",
+    HostnameOutsideZone "hostname-outside-zone" 422 2103 "A hostname does not belong to the zone",
     // The key.
-    KeyMalformed "key-malformed" 422 "The private key cannot be read",
-    KeyEncrypted "key-encrypted" 422 "The private key is encrypted",
-    KeyMismatch "key-mismatch" 422 "The private key does not belong to the certificate",
-    KeyTooSmall "key-too-small" 422 "The key is too small",
-    UnsupportedKey "unsupported-key" 422 "Keys of this kind are not supported",
-    KeyRequired "key-required" 422 "This change needs the private key again",
+    KeyMalformed "key-malformed" 422 2106 "The private key cannot be read",
+    KeyEncrypted "key-encrypted" 422 2106 "The private key is encrypted",
+    KeyMismatch "key-mismatch" 422 2106 "The private key does not belong to the certificate",
+    KeyTooSmall "key-too-small" 422 2106 "The key is too small",
+    UnsupportedKey "unsupported-key" 422 2106 "Keys of this kind are not supported",
+    KeyRequired "key-required" 422 80_022 "This change needs the private key again",
     // Policies.
-    PolicySyntax "policy-syntax" 422 "The policy cannot be read",
-    UnknownLabel "unknown-label" 422 "The policy names a label that no machine has",
-    UnknownValue "unknown-value" 422 "The policy names a value that its label cannot have",
-    ReservedLabel "reserved-label" 422 "The policy names a label that is not for policies",
-    NotIssuedYet "not-issued-yet" 422 "Not every machine holds what the policy names yet",
-    NoDataCentre "no-data-centre" 422 "No data centre satisfies this policy",
-    FewHolders "few-holders" 422 "Fewer data centres than advised would hold this key",
+    PolicySyntax "policy-syntax" 422 80_030 "The policy cannot be read",
+    UnknownLabel "unknown-label" 422 80_031 "The policy names a label that no machine has",
+    UnknownValue "unknown-value" 422 80_032 "The policy names a value that its label cannot have",
+    ReservedLabel "reserved-label" 422 80_035 "The policy names a label that is not for policies",
+    NotIssuedYet "not-issued-yet" 422 80_036 "Not every machine holds what the policy names yet",
+    NoDataCentre "no-data-centre" 422 80_033 "No data centre satisfies this policy",
+    FewHolders "few-holders" 422 80_034 "Fewer data centres than advised would hold this key",
     // Zones.
-    ZoneOverlap "zone-overlap" 409 "The domain overlaps with another zone's",
-    DomainMalformed "domain-malformed" 422 "A zone cannot own this domain",
-    ZoneInUse "zone-in-use" 409 "Keys of the zone prevent this change",
+    ZoneOverlap "zone-overlap" 409 80_040 "The domain overlaps with another zone's",
+    DomainMalformed "domain-malformed" 422 80_041 "A zone cannot own this domain",
+    ZoneInUse "zone-in-use" 409 80_042 "Keys of the zone prevent this change",
     // Machines.
-    RequestUnusable "certificate-request" 422 "The certificate signing request cannot be used",
-    MachineUnknown "machine-unknown" 404 "The inventory has no such machine, or it is not enrolled",
-    MachineRevoked "machine-revoked" 403 "The machine was revoked",
-    RotationNeeded "rotation-needed" 409 "The machine's keys have other attributes, which only a rotation changes",
-    TooMany "too-many" 422 "Too many items for one change",
-    LastHolders "last-holders" 409 "A key would be held by no data centre",
-    Sealed "sealed" 503 "The system secret keys are sealed",
+    RequestUnusable "certificate-request" 422 80_050 "The certificate signing request cannot be used",
+    MachineUnknown "machine-unknown" 404 80_051 "The inventory has no such machine, or it is not enrolled",
+    MachineRevoked "machine-revoked" 403 80_052 "The machine was revoked",
+    RotationNeeded "rotation-needed" 409 80_053
+        "The machine's keys have other attributes, which only a rotation changes",
+    TooMany "too-many" 422 80_054 "Too many items for one change",
+    LastHolders "last-holders" 409 80_055 "A key would be held by no data centre",
+    Sealed "sealed" 503 80_056 "The system secret keys are sealed",
     // Rotations.
-    RotationUnderWay "rotation-under-way" 409 "A rotation has not ended yet",
-    RotationWaits "rotation-waits" 409 "The rotation waits for something",
-    StillTrusted "still-trusted" 409 "The machine would get the same keys again",
-    RotationSwitched "rotation-switched" 409 "The new generation is in use already",
+    RotationUnderWay "rotation-under-way" 409 80_060 "A rotation has not ended yet",
+    RotationWaits "rotation-waits" 409 80_061 "The rotation waits for something",
+    StillTrusted "still-trusted" 409 80_062 "The machine would get the same keys again",
+    RotationSwitched "rotation-switched" 409 80_063 "The new generation is in use already",
     // Operators.
-    ApprovalNeeded "approval-needed" 403 "Other operators must approve this first",
+    ApprovalNeeded "approval-needed" 403 80_070 "Other operators must approve this first",
     // The authority itself.
-    Unavailable "unavailable" 503 "The authority cannot do this at the moment",
-    Internal "internal" 500 "The authority failed",
+    Unavailable "unavailable" 503 80_090 "The authority cannot do this at the moment",
+    Internal "internal" 500 80_091 "The authority failed",
 }
 
 /// A refused request; boxed to keep every `Result` small.
@@ -359,7 +369,7 @@ mod tests {
         let expected: Vec<String> = Code::ALL
             .iter()
             .map(|code| {
-                let (name, status, number) = (code.as_str(), code.status(), crate::server::shapes::number(*code));
+                let (name, status, number) = (code.as_str(), code.status(), code.number());
                 format!("| `{name}` | {status} | {number} | {} |", code.title())
             })
             .collect();

@@ -316,7 +316,7 @@ impl Envelope<()> {
                 message.push_str(&format!(" ({name}: {value})"));
             }
         }
-        let error = Message { code: number(problem.code()), message };
+        let error = Message { code: problem.code().number(), message };
         Self { success: false, errors: vec![error], messages: Vec::new(), result: None, result_info: None }
     }
 }
@@ -388,68 +388,6 @@ impl GeoRestrictions {
 pub struct DeleteResult {
     /// The id of the deleted certificate.
     pub id: String,
-}
-
-/// The number of a code: the original's if it has one for this, otherwise one of ours, from 80,001. Numbers never
-/// change.
-///
-/// The original's 2005, a quota for one kind of certificate, is not used here: a zone has one quota, 1212.
-#[must_use]
-pub fn number(code: Code) -> u32 {
-    match code {
-        Code::CertificateMalformed
-        | Code::CertificateExpired
-        | Code::CertificateNotYetValid
-        | Code::CertificatePurpose
-        | Code::UnsupportedSignature => 1002,
-        Code::Quota => 1212,
-        Code::CertificateStored => 1220,
-        Code::ChainTooLong | Code::ChainOrder | Code::ChainSignature => 2100,
-        Code::CertificateIsCa => 2101,
-        Code::NoHostnames | Code::HostnameOutsideZone => 2103,
-        Code::KeyMalformed | Code::KeyEncrypted | Code::KeyMismatch | Code::KeyTooSmall | Code::UnsupportedKey => 2106,
-        Code::MalformedJson => 80_001,
-        Code::UnknownField => 80_002,
-        Code::MissingField => 80_003,
-        Code::InvalidField => 80_004,
-        Code::ExclusiveFields => 80_005,
-        Code::RequestTooLarge => 80_006,
-        Code::UnsupportedMediaType => 80_007,
-        Code::Unauthenticated => 80_008,
-        Code::Forbidden => 80_009,
-        Code::NotFound => 80_010,
-        Code::MethodNotAllowed => 80_011,
-        Code::Conflict => 80_012,
-        Code::RateLimited => 80_013,
-        Code::RequestTimeout => 80_014,
-        Code::TooManyHostnames => 80_020,
-        Code::HostnameMalformed => 80_021,
-        Code::KeyRequired => 80_022,
-        Code::PolicySyntax => 80_030,
-        Code::UnknownLabel => 80_031,
-        Code::UnknownValue => 80_032,
-        Code::NoDataCentre => 80_033,
-        Code::FewHolders => 80_034,
-        Code::ReservedLabel => 80_035,
-        Code::NotIssuedYet => 80_036,
-        Code::ZoneOverlap => 80_040,
-        Code::DomainMalformed => 80_041,
-        Code::ZoneInUse => 80_042,
-        Code::RequestUnusable => 80_050,
-        Code::MachineUnknown => 80_051,
-        Code::MachineRevoked => 80_052,
-        Code::RotationNeeded => 80_053,
-        Code::TooMany => 80_054,
-        Code::LastHolders => 80_055,
-        Code::Sealed => 80_056,
-        Code::RotationUnderWay => 80_060,
-        Code::RotationWaits => 80_061,
-        Code::StillTrusted => 80_062,
-        Code::RotationSwitched => 80_063,
-        Code::ApprovalNeeded => 80_070,
-        Code::Unavailable => 80_090,
-        Code::Internal => 80_091,
-    }
 }
 
 #[cfg(test)]

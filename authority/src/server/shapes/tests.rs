@@ -183,9 +183,9 @@ fn an_error_carries_number_code_field_and_hint() {
 
 #[test]
 fn no_two_codes_share_one_of_our_own_numbers() {
-    let own: Vec<u32> = Code::ALL.iter().map(|code| number(*code)).filter(|number| *number >= 80_000).collect();
+    let own: Vec<u32> = Code::ALL.iter().map(|code| code.number()).filter(|number| *number >= 80_000).collect();
     assert_eq!(own.iter().collect::<HashSet<_>>().len(), own.len());
-    let theirs: HashSet<u32> = Code::ALL.iter().map(|code| number(*code)).filter(|number| *number < 80_000).collect();
+    let theirs: HashSet<u32> = Code::ALL.iter().map(|code| code.number()).filter(|number| *number < 80_000).collect();
     assert_eq!(theirs, HashSet::from([1002, 1212, 1220, 2100, 2101, 2103, 2106]));
 }
 
