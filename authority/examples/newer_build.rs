@@ -15,9 +15,10 @@ use cinnabar_daemon::config::{ENV_PREFIX, load};
 use cinnabar_daemon::{Env, ProcessError};
 
 fn serve(config: &Path, passphrase: &Path) -> Result<(), ProcessError> {
-    let conf: AuthorityConfig = load(Some(config), ENV_PREFIX, &[]).map_err(ProcessError::config)?;
-    let secret = Source::File(passphrase.to_owned()).read("").map_err(ProcessError::failed)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(ProcessError::failed)?;
+    let conf: AuthorityConfig = load(Some(config), ENV_PREFIX, &[]).map_err(cinnabar_daemon::process::config)?;
+    let secret = Source::File(passphrase.to_owned()).read("").map_err(cinnabar_daemon::process::failed)?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(cinnabar_daemon::process::failed)?;
     runtime.block_on(process::serve(Env::system(), conf, secret, Build { version: "newer", record_format: FORMAT + 1 }))
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{Mode, SchemaRecord, State, System};
 use cinnabar_authority_api::{Generation, Schema, SchemaVersion};
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::{Env, ProcessError, Tls};
 
 use crate::audit::Audit;
@@ -20,14 +21,6 @@ use crate::fleet::preview::RoundTrips;
 use crate::issuer::Issuer;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::rotation::wrapping::Wrapping;
-
-pub(crate) fn config(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::config(error)
-}
-
-pub(crate) fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// The running build of the authority.
 #[derive(Debug, Clone, Copy)]

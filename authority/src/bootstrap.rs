@@ -17,6 +17,7 @@ use cinnabar_abe::seal::OperatorPublicKey;
 use cinnabar_authority_api::records::Mode;
 use cinnabar_daemon::file::{PRIVATE, PUBLIC};
 use cinnabar_daemon::pki::Issued;
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::{Env, NodeName, ProcessError, Role, file};
 use clap::Args;
 use serde_json::{Value, json};
@@ -59,10 +60,6 @@ pub struct Bootstrap {
     operator_key: Vec<OperatorPublicKey>,
 }
 
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
-
 /// Carries out a plan. Returns a summary of the new system, and the remaining steps.
 ///
 /// # Errors
@@ -72,11 +69,11 @@ pub fn run(command: &Bootstrap) -> Result<Value, ProcessError> {
         return Err(ProcessError { message: "name the plan, and the new folder with --out".to_owned(), code: 2 });
     };
     let env = Env::system();
-    let plan = Plan::read(path).map_err(ProcessError::config)?;
+    let plan = Plan::read(path).map_err(config)?;
     let web = match plan.authority.files(path) {
         Some((cert, key)) => {
             let read = WebCertificate::read(plan.authority.name(), (&cert, &key), &env);
-            read.map_err(|problem| ProcessError::config(format!("{}: {problem}", path.display())))?
+            read.map_err(|problem| config(format!("{}: {problem}", path.display())))?
         }
         None => WebCertificate::make(plan.authority.name(), &env).map_err(failed)?,
     };

@@ -32,6 +32,7 @@ use cinnabar_authority_api::{DataCenterId, Generation};
 use cinnabar_daemon::config::{DurationMs, ENV_PREFIX, load};
 use cinnabar_daemon::id::data_center_name;
 use cinnabar_daemon::pki::CertificateAuthority;
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, file, memory, telemetry};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde::de::DeserializeOwned;
@@ -313,10 +314,6 @@ enum Command {
     ManPages { out: PathBuf },
 }
 
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
-
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -448,7 +445,7 @@ fn configuration<T: DeserializeOwned>(path: &Path, set: &[String]) -> Result<T, 
             pair.ok_or_else(|| ProcessError { message: format!("--set {set}: write KEY=VALUE"), code: 2 })?;
         overrides.push((key.to_owned(), value.to_owned()));
     }
-    load(Some(path), ENV_PREFIX, &overrides).map_err(ProcessError::config)
+    load(Some(path), ENV_PREFIX, &overrides).map_err(config)
 }
 
 #[allow(clippy::too_many_arguments, reason = "the options of one command")]

@@ -16,6 +16,7 @@ use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
 use cinnabar_daemon::env::BoxListener;
 use cinnabar_daemon::health::{self, Health};
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::shutdown::Drained;
 use cinnabar_daemon::{
     Acceptor, Admin, Env, Hangup, ProcessError, Role, Shutdown, Tls, descriptors, memory, scrape, systemd, telemetry,
@@ -29,7 +30,7 @@ use tower::util::MapRequest;
 
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
-use crate::app::{App, Build, config, failed, put_what_is_missing};
+use crate::app::{App, Build, put_what_is_missing};
 use crate::audit::{Audit, acts};
 use crate::config::{AuthorityConfig, VOTERS_MAX};
 use crate::custody::{Custody, Opener, Secret};

@@ -14,6 +14,7 @@ use cinnabar_authority_api::{DataCenterId, MachineId, Verifier};
 use cinnabar_daemon::env::BoxListener;
 use cinnabar_daemon::health::Health;
 use cinnabar_daemon::local::{LocalListener, bind};
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::threads::{self, blocking};
 use cinnabar_daemon::{AcceptorLimits, Env, ProcessError, Role, Shutdown, Tls, descriptors, memory};
 use cinnabar_kv::node::Node;
@@ -37,14 +38,6 @@ use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
 use crate::server::{peer_limits, serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer};
-
-fn config(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::config(error)
-}
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// Running parts of an edge node, for code in the same process.
 #[derive(Clone)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use cinnabar_daemon::env::BoxListener;
 use cinnabar_daemon::health::{self, Health};
 use cinnabar_daemon::local::{self, LocalListener, bind_unix};
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::shutdown::Drained;
 use cinnabar_daemon::threads::{blocking, exit};
 use cinnabar_daemon::{
@@ -35,14 +36,6 @@ use crate::upgrade::{self, Build};
 
 /// Longest wait for another voter to take over during a shutdown.
 const HANDOVER_WAIT: Duration = Duration::from_secs(5);
-
-fn config(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::config(error)
-}
-
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
 
 /// The parts that both processes have before they have a copy.
 struct Started {

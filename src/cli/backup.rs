@@ -14,13 +14,9 @@ use cinnabar_kv_api::{COPY_ROLES, StoreId};
 use serde_json::{Value, json};
 
 use super::connect::{Connect, block_on};
-use super::error::CliError;
+use super::error::{CliError, failed};
 use super::report::{Format, print};
 use super::store::{Process, load};
-
-fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(error.to_string())
-}
 
 fn report(header: &Header, signed_by: Option<String>) -> Value {
     let (cluster, store_id) =

@@ -156,7 +156,7 @@ fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
         Some(new) => new.write(None)?,
         None => store::load(&Process::new(command.config.unwrap_or_default(), command.set))?,
     };
-    conf.check().map_err(|error| store::process_error(cinnabar_daemon::ProcessError::config(error)))?;
+    conf.check().map_err(|error| store::process_error(cinnabar_daemon::process::config(error)))?;
     let enrolment = Enrolment::begin(token, &conf, command.again).map_err(|error| failed(&error))?;
     let env = Env::system();
     let sealing = match &conf.machine.sealing_key {

@@ -38,6 +38,11 @@ pub enum CliError {
     Process { message: String, code: u8 },
 }
 
+/// A failure with the text of this error.
+pub fn failed(error: impl std::fmt::Display) -> CliError {
+    CliError::Failed(error.to_string())
+}
+
 impl CliError {
     /// Ties a file's problem to its path.
     pub fn file(path: &Path, problem: impl std::fmt::Display) -> Self {

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::authority::{AuthorityArgs, ca, show};
 use super::connect::block_on;
-use super::error::CliError;
+use super::error::{CliError, failed};
 use super::report::{Format, print, print_error};
 
 /// Default validity of an authority in days.
@@ -86,10 +86,6 @@ pub enum Command {
         #[command(flatten)]
         at: Box<AuthorityArgs>,
     },
-}
-
-fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(error.to_string())
 }
 
 fn with_ending(prefix: &Path, ending: &str) -> PathBuf {

@@ -179,7 +179,8 @@ fn follow_ca(
     shutdown: &Shutdown,
 ) -> Result<(), ProcessError> {
     if !authorities.is_empty() {
-        let follower = CaFollower::new(tls.clone(), data_dir.join(TRUST_FILE)).map_err(ProcessError::config)?;
+        let follower =
+            CaFollower::new(tls.clone(), data_dir.join(TRUST_FILE)).map_err(cinnabar_daemon::process::config)?;
         shutdown.spawn(follower.run(authorities, Env::system(), shutdown.clone()));
     }
     Ok(())

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cinnabar_authority_api::Schema;
+use cinnabar_daemon::process::config;
 use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::{ClusterId, ProcessError, file};
 use schemars::JsonSchema;
@@ -64,11 +65,9 @@ impl Files {
     /// Reads the files that the configuration names.
     ///
     /// # Errors
-    /// [`ProcessError::config`] with the file and the fault.
+    /// [`config`] with the file and the fault.
     pub fn read(conf: &AuthorityConfig) -> Result<Self, ProcessError> {
-        let wrong = |path: &Path, problem: &dyn std::fmt::Display| {
-            ProcessError::config(format!("{}: {problem}", path.display()))
-        };
+        let wrong = |path: &Path, problem: &dyn std::fmt::Display| config(format!("{}: {problem}", path.display()));
         let text = |path: &Path, most| {
             let bytes = file::read_bounded(path, most).map_err(|error| wrong(path, &error))?;
             String::from_utf8(bytes).map_err(|_| wrong(path, &"not UTF-8"))
@@ -91,7 +90,7 @@ impl Files {
         let path = conf.data_dir.join(TAKEN_FILE);
         let wrong = |problem: &dyn std::fmt::Display| {
             let advice = "remove it to accept the current inventory and schema";
-            ProcessError::config(format!("{}: {problem}; {advice}", path.display()))
+            config(format!("{}: {problem}; {advice}", path.display()))
         };
         match Texts::kept(&conf.data_dir).map_err(|error| wrong(&error))? {
             Some(texts) if texts != files.texts => Self::parse(texts, &conf.cluster, |_, error| wrong(error)),

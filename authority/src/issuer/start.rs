@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::{Env, ProcessError, threads};
 use tokio::sync::Semaphore;
 
@@ -19,9 +20,8 @@ pub(crate) fn cores() -> Arc<Semaphore> {
 
 /// Opens the folder of keys, which stay sealed, and the audit log.
 pub(crate) fn open_folder(folder: &Path, env: &Env) -> Result<(Arc<Custody>, Arc<Audit>), ProcessError> {
-    let custody = Arc::new(Custody::open(folder, env.clock.clone()).map_err(ProcessError::config)?);
-    let audit =
-        Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(ProcessError::failed)?;
+    let custody = Arc::new(Custody::open(folder, env.clock.clone()).map_err(config)?);
+    let audit = Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(failed)?;
     let audit = Arc::new(audit.ending(|error| {
         tracing::error!(%error, "the state of the disk is unknown: exiting");
         threads::exit(EXIT_DISK);

@@ -19,13 +19,12 @@ use cinnabar_daemon::env::BoxIo;
 use cinnabar_daemon::health::{self, Health};
 use cinnabar_daemon::local::{self, LocalListener, LocalPeer};
 use cinnabar_daemon::pki::CertificateAuthority;
-use cinnabar_daemon::shutdown::Drained;
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::{Admin, Admission, Clock, Env, ProcessError, Shutdown, memory, systemd, telemetry};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unattended::Unattended;
-use crate::app::failed;
 use crate::audit::Audit;
 use crate::audit::acts::{resume, tell};
 use crate::config::{IssuerConfig, IssuerLimits};
@@ -63,7 +62,7 @@ pub async fn run(
     passphrase: SecretBytes,
     version: &'static str,
 ) -> Result<(), ProcessError> {
-    telemetry::init_log(conf.log.format, &conf.log.filter).map_err(ProcessError::config)?;
+    telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
     memory::protect().log();
     memory::use_small_pages();
     let asked = Shutdown::from_signals().map_err(failed)?;
@@ -74,7 +73,7 @@ pub async fn run(
     let (custody, audit) = open_folder(&conf.data_dir, &env)?;
     if custody.has(Sealed::Records) {
         let problem = "the key that signs records is here too: run `cinnabar-authority split`";
-        return Err(ProcessError::config(format!("data_dir: {}: {problem}", conf.data_dir.display())));
+        return Err(config(format!("data_dir: {}: {problem}", conf.data_dir.display())));
     }
     let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
@@ -94,7 +93,7 @@ pub async fn run(
     let health = server.health(&asked);
     if let Some(address) = conf.admin_listen {
         let pages = health::router(health.clone(), prometheus);
-        let admin = Admin::bind(address, &*server.keys.env.net).map_err(ProcessError::config)?;
+        let admin = Admin::bind(address, &*server.keys.env.net).map_err(config)?;
         tokio::spawn(admin.serve(pages));
     }
     let stop = shutdown.clone();
@@ -110,17 +109,14 @@ pub async fn run(
     tracing::info!(version, socket = %conf.socket.display(), "the issuer is serving");
     asked.wait().await;
     let _ = std::fs::remove_file(&conf.socket);
-    match shutdown.drain().await {
-        Drained::Complete => Ok(()),
-        Drained::TimedOut { left } => Err(failed(format!("{left} tasks did not end in time"))),
-    }
+    super::finish(shutdown).await
 }
 
 /// The approvals of operators; at a start there are none.
 fn approvals(conf: &IssuerConfig, nobody: Option<Fingerprint>) -> Result<Arc<Approvals>, ProcessError> {
     if conf.approvals == 0 && !conf.unseal_hours.is_always() {
         let problem = "unseal_hours: set `approvals`, too: that many operators must approve unsealing at other times";
-        return Err(ProcessError::config(problem));
+        return Err(config(problem));
     }
     let approvals = Approvals::new(conf.approvals).but_for(nobody).unsealing_in(conf.unseal_hours.clone());
     Ok(Arc::new(approvals.over(&conf.data_dir).map_err(failed)?))
@@ -142,7 +138,7 @@ fn bind(path: &Path, users: &[u32]) -> Result<LocalListener, ProcessError> {
     // Other users must be able to connect, too. The kernel reports who they are, and only the listed ones are answered.
     let is_ours = users.iter().all(|user| *user == rustix::process::geteuid().as_raw());
     let mode = if is_ours { 0o600 } else { 0o666 };
-    local::bind(path, Some(mode)).map_err(|error| ProcessError::config(format!("socket: {}: {error}", path.display())))
+    local::bind(path, Some(mode)).map_err(|error| config(format!("socket: {}: {error}", path.display())))
 }
 
 /// Executes and answers calls.

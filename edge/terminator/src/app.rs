@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use cinnabar_daemon::env::listen_shared;
 use cinnabar_daemon::health::{self, Health};
+use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::shutdown::Drained;
 use cinnabar_daemon::{Admin, Env, ProcessError, Shutdown, descriptors, memory, systemd, telemetry};
 use cinnabar_edge_api::client::EdgeClient;
@@ -21,10 +22,6 @@ use crate::metrics::Metrics;
 use crate::user::become_user;
 use crate::visitors::Visitors;
 
-fn failed(error: impl std::fmt::Display) -> ProcessError {
-    ProcessError::failed(error)
-}
-
 /// Runs a terminator until the shutdown, in its own runtime with this many threads. If started by root, it first
 /// listens, then changes to the configured user, and only then starts more threads. Call it before any other thread is
 /// started.
@@ -32,7 +29,7 @@ fn failed(error: impl std::fmt::Display) -> ProcessError {
 /// # Errors
 /// [`ProcessError`] with its exit code.
 pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) -> Result<(), ProcessError> {
-    conf.check().map_err(ProcessError::config)?;
+    conf.check().map_err(config)?;
     let env = Env::system();
     let mut listeners = Vec::new();
     {
@@ -45,7 +42,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
     }
     let user = conf.user.take();
     let changed = match &user {
-        Some(user) => become_user(user).map_err(ProcessError::config)?,
+        Some(user) => become_user(user).map_err(config)?,
         None => false,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -64,9 +61,8 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
 }
 
 fn listen(conf: &TerminatorConfig) -> Result<Vec<TcpListener>, ProcessError> {
-    let one = |address: &SocketAddr| {
-        listen_shared(*address).map_err(|error| ProcessError::config(format!("listen: {address}: {error}")))
-    };
+    let one =
+        |address: &SocketAddr| listen_shared(*address).map_err(|error| config(format!("listen: {address}: {error}")));
     conf.listen.iter().map(one).collect()
 }
 
@@ -82,7 +78,7 @@ struct Terminator {
 
 impl Terminator {
     fn start(conf: TerminatorConfig, env: Env, listeners: Vec<TcpListener>) -> Result<Self, ProcessError> {
-        telemetry::init_log(conf.log.format, &conf.log.filter).map_err(ProcessError::config)?;
+        telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
         // This is done after the change of the user: the limit on locked memory of the earlier user would apply only
         // until then.
         memory::protect().log();
@@ -103,7 +99,7 @@ impl Terminator {
         let of_check = edge.clone();
         health.check_ready("edge", move || of_check.check());
         if let Some(address) = conf.admin_listen {
-            let admin = Admin::bind(address, &*env.net).map_err(ProcessError::config)?;
+            let admin = Admin::bind(address, &*env.net).map_err(config)?;
             tokio::spawn(admin.serve(health::router(health.clone(), prometheus)));
         }
         // The ports are open already: visitors' connections wait there until they are accepted.

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cinnabar_daemon::ProcessError;
+use cinnabar_daemon::process::config;
 use cinnabar_edge_api::client::{CALL_MAX, EdgeClient};
 use cinnabar_edge_api::proto::{StatusRequest, StatusResponse};
 use tokio::sync::watch;
@@ -58,9 +59,7 @@ pub async fn watch_edge_node(edge: &EdgeStatus, client: EdgeClient, demo_respond
         }
         if let Some(status) = status {
             if demo_responder && !status.demo {
-                return ProcessError::config(
-                    "demo_responder: the edge node's system is not in mode demo; set `upstream`",
-                );
+                return config("demo_responder: the edge node's system is not in mode demo; set `upstream`");
             }
             edge.status.send_replace(Some(status));
         }

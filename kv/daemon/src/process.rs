@@ -14,14 +14,12 @@ pub struct ProcessError {
     pub code: u8,
 }
 
-impl ProcessError {
-    /// A wrong configuration: the operator has to correct it.
-    pub fn config(error: impl Display) -> Self {
-        Self { message: error.to_string(), code: EXIT_CONFIG }
-    }
+/// Error for a wrong configuration: the operator has to correct it.
+pub fn config(error: impl Display) -> ProcessError {
+    ProcessError { message: error.to_string(), code: EXIT_CONFIG }
+}
 
-    /// Anything else.
-    pub fn failed(error: impl Display) -> Self {
-        Self { message: error.to_string(), code: 1 }
-    }
+/// Error for anything else.
+pub fn failed(error: impl Display) -> ProcessError {
+    ProcessError { message: error.to_string(), code: 1 }
 }

@@ -18,7 +18,7 @@ use tower::{Service, ServiceExt};
 
 use crate::cli::connect::block_on;
 use crate::cli::context::{self, Fields};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, failed};
 
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -102,10 +102,6 @@ impl Call<'_> {
     pub fn send(method: Method, path: impl Into<String>, body: Value) -> Self {
         Self { method, path: path.into(), body: Some(body), secrets: &[] }
     }
-}
-
-fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(error.to_string())
 }
 
 impl AuthorityArgs {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_daemon::config::{self, ENV_PREFIX};
-use cinnabar_daemon::{ClusterId, ProcessError, file, users};
+use cinnabar_daemon::{ClusterId, file, users};
 use cinnabar_edge::config::EdgeConfig;
 use cinnabar_terminator::TerminatorConfig;
 use serde::Serialize;
@@ -76,7 +76,7 @@ impl NewMachine {
         let (edge, edge_text) = self.edge(answer)?;
         let (terminator, terminator_text) = self.terminator(&edge)?;
         let checked = edge.check().and_then(|()| terminator.check());
-        checked.map_err(|error| store::process_error(ProcessError::config(error)))?;
+        checked.map_err(|error| store::process_error(cinnabar_daemon::process::config(error)))?;
         make_folders(&edge)?;
         for (path, text) in self.files.iter().zip([edge_text, terminator_text]) {
             let wrong = |error| CliError::file(path, error);

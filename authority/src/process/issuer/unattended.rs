@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
+use cinnabar_daemon::process::config;
 use cinnabar_daemon::{Clock, ProcessError};
 
 use super::Hourly;
@@ -39,7 +40,7 @@ impl Unattended {
         if conf.credential.as_os_str().is_empty() {
             return Ok(None);
         }
-        let wrong = |error: String| ProcessError::config(format!("unattended.credential: {error}"));
+        let wrong = |error: String| config(format!("unattended.credential: {error}"));
         let folder = std::env::var_os(CREDENTIALS).map(PathBuf::from);
         let path = place(&conf.credential, folder.as_deref()).map_err(wrong)?;
         let text = Source::File(path).read("the credential").map_err(|error| wrong(error.to_string()))?;
