@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use cinnabar_daemon::memory;
 use clap::{CommandFactory, Parser, Subcommand};
 
+use authority::{cert, inventory, policy, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -56,6 +57,16 @@ enum Output {
     Csv,
 }
 
+/// A subcommand with the options that name its server: the authority, or a node of the store.
+#[derive(clap::Args)]
+#[group(skip)]
+struct Remote<C: Subcommand, A: clap::Args = authority::AuthorityArgs> {
+    #[command(flatten)]
+    at: A,
+    #[command(subcommand)]
+    command: C,
+}
+
 #[derive(Subcommand)]
 enum Command {
     /// Attribute-based encryption on files: keys, ciphertexts, audit, benchmark.
@@ -74,104 +85,44 @@ enum Command {
     /// Request one signature from this machine's edge node, as a terminator does.
     Sign(sign::Sign),
     /// Create a cluster and change its members.
-    Cluster {
-        #[command(flatten)]
-        connect: connect::Connect,
-        #[command(subcommand)]
-        command: store::Cluster,
-    },
+    Cluster(Remote<store::Cluster, connect::Connect>),
     /// Show nodes: role, health, upstream, and how far behind they are.
     Status {
         #[command(flatten)]
         connect: connect::Connect,
     },
     /// Read and write records.
-    Kv {
-        #[command(flatten)]
-        connect: connect::Connect,
-        #[command(subcommand)]
-        command: kv::Command,
-    },
+    Kv(Remote<kv::Command, connect::Connect>),
     /// Create a cluster's certificate authority and certificates.
     #[command(subcommand)]
     Pki(pki::Command),
     /// Check and explain policies.
-    Policy {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Policy,
-    },
+    Policy(Remote<policy::Policy>),
     /// Store, replace and delete certificates with their keys.
-    Cert {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Cert,
-    },
+    Cert(Remote<cert::Cert>),
     /// Store, replace and delete other secrets.
-    Secret {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Secret,
-    },
+    Secret(Remote<cert::Secret>),
     /// Manage zones: customers' domains and limits.
-    Zone {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Zone,
-    },
+    Zone(Remote<zone::Zone>),
     /// Create, list and revoke tokens of customers and operators.
-    Token {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Token,
-    },
+    Token(Remote<zone::Token>),
     /// Create enrolment tokens for machines, list machines, and revoke them.
-    Machine {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Machine,
-    },
+    Machine(Remote<inventory::Machine>),
     /// Drain data centres, and end a drain.
-    Dc {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::DataCenter,
-    },
+    Dc(Remote<inventory::DataCenter>),
     /// Show and check the attribute schema.
-    Schema {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Schema,
-    },
+    Schema(Remote<inventory::Schema>),
     /// Replace keys without downtime: as a routine, or after the loss of a machine or of the system secret key.
-    Rotate {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Rotate,
-    },
+    Rotate(Remote<rotate::Rotate>),
     /// Add a condition to all customers' policies for a limited time.
     Restrict {
         #[command(flatten)]
         at: authority::AuthorityArgs,
         #[command(flatten)]
-        command: authority::Restrict,
+        command: restrict::Restrict,
     },
     /// Reload the authority's inventory and schema.
-    Inventory {
-        #[command(flatten)]
-        at: authority::AuthorityArgs,
-        #[command(subcommand)]
-        command: authority::Inventory,
-    },
+    Inventory(Remote<inventory::Inventory>),
     /// Save a system's addresses and credentials under a name, so that commands need no options.
     #[command(subcommand)]
     Context(context::Context),
@@ -206,7 +157,7 @@ pub fn usage(error: &clap::Error) -> ExitCode {
 pub fn run(cli: Cli) -> ExitCode {
     let format = if cli.output == Output::Json { Format::Json } else { Format::Text };
     let is_csv = cli.output == Output::Csv;
-    if is_csv && !matches!(cli.command, Command::Rotate { command: authority::Rotate::Report { .. }, .. }) {
+    if is_csv && !matches!(cli.command, Command::Rotate(Remote { command: rotate::Rotate::Report { .. }, .. })) {
         let error = CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned());
         error.print(format);
         return error.exit_code();
@@ -226,25 +177,23 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Replica(process) => store::replica(&process),
         Command::Edge(edge) => edge::run(edge, format),
         Command::Explain(command) => edge::explain(&command, format),
-        Command::Cluster { connect, command } => {
-            connect.filled(command.names_voters()).and_then(|connect| store::cluster(command, &connect, format))
+        Command::Cluster(Remote { at, command }) => {
+            at.filled(command.names_voters()).and_then(|connect| store::cluster(command, &connect, format))
         }
         Command::Status { connect } => connect.filled(false).and_then(|connect| status::status(&connect, format)),
-        Command::Kv { connect, command } => {
-            connect.filled(false).and_then(|connect| kv::run(command, &connect, format))
-        }
+        Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
         Command::Pki(command) => pki::run(command, format),
-        Command::Policy { at, command } => authority::run(authority::Command::Policy(command), &at, format),
-        Command::Cert { at, command } => authority::run(authority::Command::Cert(command), &at, format),
-        Command::Secret { at, command } => authority::run(authority::Command::Secret(command), &at, format),
-        Command::Zone { at, command } => authority::run(authority::Command::Zone(command), &at, format),
-        Command::Token { at, command } => authority::run(authority::Command::Token(command), &at, format),
-        Command::Machine { at, command } => authority::run(authority::Command::Machine(command), &at, format),
-        Command::Dc { at, command } => authority::run(authority::Command::DataCenter(command), &at, format),
-        Command::Schema { at, command } => authority::run(authority::Command::Schema(command), &at, format),
-        Command::Inventory { at, command } => authority::run(authority::Command::Inventory(command), &at, format),
-        Command::Rotate { at, command } => authority::rotate::run(command, &at, format, is_csv),
-        Command::Restrict { at, command } => authority::restrict::run(command, &at, format),
+        Command::Policy(Remote { at, command }) => policy::run(command, &at, format),
+        Command::Cert(Remote { at, command }) => cert::run(command, &at, format),
+        Command::Secret(Remote { at, command }) => cert::run_secret(command, &at, format),
+        Command::Zone(Remote { at, command }) => zone::run(command, &at, format),
+        Command::Token(Remote { at, command }) => zone::run_token(command, &at, format),
+        Command::Machine(Remote { at, command }) => inventory::run_machine(command, &at, format),
+        Command::Dc(Remote { at, command }) => inventory::run_data_center(command, &at, format),
+        Command::Schema(Remote { at, command }) => inventory::run_schema(command, &at, format),
+        Command::Inventory(Remote { at, command }) => inventory::run_inventory(command, &at, format),
+        Command::Rotate(Remote { at, command }) => rotate::run(command, &at, format, is_csv),
+        Command::Restrict { at, command } => restrict::run(command, &at, format),
         Command::Context(command) => context::run(command, format),
         Command::Terminate(process) => terminate::terminate(&process),
         Command::Sign(command) => sign::sign(&command, format),

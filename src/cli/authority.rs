@@ -2,25 +2,19 @@
 //! and other secrets. Each command is one call of its HTTP interface; `--curl` prints that call instead.
 
 pub mod ca;
-mod cert;
+pub mod cert;
 mod csv;
 mod deploy;
 mod history;
-mod inventory;
-mod policy;
+pub mod inventory;
+pub mod policy;
 mod rest;
 pub mod restrict;
 pub mod rotate;
-mod zone;
+pub mod zone;
 
-pub use cert::{Cert, Secret};
 pub use history::take_restored_store;
-pub use inventory::{DataCenter, Inventory, Machine, Schema};
-pub use policy::Policy;
 pub use rest::{AuthorityArgs, Refusal};
-pub use restrict::Restrict;
-pub use rotate::Rotate;
-pub use zone::{Token, Zone};
 
 use std::time::Duration;
 
@@ -34,21 +28,6 @@ use super::report::{Format, print, print_error, print_text};
 const ENROL_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two of them: half a minute in all.
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
-
-/// Runs `policy`, `cert`, `secret`, `zone`, `token`, `machine`, `dc`, `schema`, `inventory`.
-pub fn run(command: Command, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    match command {
-        Command::Policy(command) => policy::run(command, at, format),
-        Command::Cert(command) => cert::run(command, at, format),
-        Command::Secret(command) => cert::run_secret(command, at, format),
-        Command::Zone(command) => zone::run(command, at, format),
-        Command::Token(command) => zone::run_token(command, at, format),
-        Command::Machine(command) => inventory::run_machine(command, at, format),
-        Command::DataCenter(command) => inventory::run_data_center(command, at, format),
-        Command::Schema(command) => inventory::run_schema(command, at, format),
-        Command::Inventory(command) => inventory::run_inventory(command, at, format),
-    }
-}
 
 /// The authority's alarms for operators, one sentence each.
 pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>, CliError> {
@@ -100,28 +79,6 @@ fn used_up(error: CliError) -> CliError {
         }
         other => other,
     }
-}
-
-/// Commands that call the authority.
-pub enum Command {
-    /// `policy`
-    Policy(Policy),
-    /// `cert`
-    Cert(Cert),
-    /// `secret`
-    Secret(Secret),
-    /// `zone`
-    Zone(Zone),
-    /// `token`
-    Token(Token),
-    /// `machine`
-    Machine(Machine),
-    /// `dc`
-    DataCenter(DataCenter),
-    /// `schema`
-    Schema(Schema),
-    /// `inventory`
-    Inventory(Inventory),
 }
 
 /// Prints an answer: JSON as it came, or lines; an answer that holds one list as a table of some columns. A column is a
