@@ -38,7 +38,7 @@ pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>,
 /// Sends a machine's token and request for a certificate, and returns the answer. Repeats the call while the authority
 /// is busy, and prints a notice.
 pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: Format) -> Result<Value, CliError> {
-    let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::send(hyper::Method::POST, "/v1/enrol", body));
+    let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::post("/v1/enrol", body));
     let again = |refusal: &Refusal, attempt| {
         // Programs read one object from standard error.
         if format == Format::Text {

@@ -13,7 +13,6 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
-use super::show_as;
 use crate::cli::error::CliError;
 use crate::cli::people;
 use crate::cli::report::{Format, LiveOutput};
@@ -63,9 +62,7 @@ pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliErr
     let call = match command {
         Ca::Status { watch: true } => return watch(at, format),
         Ca::Status { watch: false } => Call::get(CA),
-        Ca::Start { hurry, stolen } => {
-            Call::send(Method::POST, format!("{CA}:start"), json!({ "hurried": hurry, "stolen": stolen }))
-        }
+        Ca::Start { hurry, stolen } => Call::post(format!("{CA}:start"), json!({ "hurried": hurry, "stolen": stolen })),
         Ca::Issue => end(Some("trust")),
         Ca::Cancel => Call { method: Method::POST, ..Call::get(format!("{CA}:cancel")) },
         Ca::Finish { force } => {
@@ -75,14 +72,13 @@ pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliErr
             end(force.then_some("issue"))
         }
     };
-    let answer = at.call(&call)?;
-    answer.map_or(Ok(()), |answer| show_as(format, &answer, text))
+    at.show(&call, format, text)
 }
 
 /// The call that ends the present step. `forced` names a step that ends without waiting for any process.
 fn end(forced: Option<&str>) -> Call<'static> {
     let body = forced.map_or_else(|| json!({}), |step| json!({ "force": step }));
-    Call::send(Method::POST, format!("{CA}:finish"), body)
+    Call::post(format!("{CA}:finish"), body)
 }
 
 /// Prevents operators from locking themselves out: their own certificate may be of the old CA.

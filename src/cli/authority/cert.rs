@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::policy::preview;
 use super::rest::{AuthorityArgs, Call};
-use super::{deploy, len, names, show, show_as};
+use super::{deploy, len, names, show};
 use crate::cli::edge::{self, Local};
 use crate::cli::error::CliError;
 use crate::cli::files::{Destination, Source};
@@ -228,8 +228,8 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
     match command {
         Cert::Add { zone, upload } => {
             let path = path(&zone) + upload.query();
-            let call = Call { secrets: SECRETS, ..Call::send(Method::POST, path, upload.body()?) };
-            at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, |answer| stored(answer, upload.dry_run)))
+            let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
+            at.show(&call, format, |answer| stored(answer, upload.dry_run))
         }
         Cert::Replace { zone, id, upload, compromised } => {
             let path = format!("{}/{id}{}", path(&zone), upload.query());
@@ -238,11 +238,11 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
                 body["compromised"] = true.into();
             }
             let call = Call { secrets: SECRETS, ..Call::send(Method::PUT, path, body) };
-            at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, |answer| stored(answer, upload.dry_run)))
+            at.show(&call, format, |answer| stored(answer, upload.dry_run))
         }
         Cert::Undo { zone, id } => {
             let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo", path(&zone))) };
-            at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, brought_back))
+            at.show(&call, format, brought_back)
         }
         Cert::Deploy { zone, upload } => deploy::run(&zone, upload, at, format),
         Cert::List { zone, expiring } => list(at, format, zone.map(|zone| path(&zone)), expiring),
@@ -296,7 +296,7 @@ fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Opti
 fn deleted(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
     let text =
         |answer: &Value| format!("deleted {}, entry {}\n{}", text_in(answer, "id"), answer["index"], before(answer));
-    at.call(&Call::delete(path))?.map_or(Ok(()), |answer| show_as(format, &answer, text))
+    at.show(&Call::delete(path), format, text)
 }
 
 /// Runs `secret`.
@@ -317,7 +317,7 @@ pub fn run_secret(command: Secret, at: &AuthorityArgs, format: Format) -> Result
                 body["compromised"] = true.into();
             }
             let call = Call { secrets: &["secret"], ..Call::send(Method::PUT, path(&zone, &name), body) };
-            at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, |answer| stored(answer, false)))
+            at.show(&call, format, |answer| stored(answer, false))
         }
         Secret::Get { zone, name, out, local } => edge::secret(zone, name, &local, &out),
         Secret::Show { zone, name } => {

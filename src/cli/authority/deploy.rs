@@ -8,7 +8,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hyper::Method;
 use serde_json::Value;
 
 use super::cert::{SECRETS, Upload, serves, text_in, way_back};
@@ -55,7 +54,7 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
         _ => return Err(CliError::Usage("--certificate and --key-file go together".to_owned())),
     }
     let path = format!("/v1/zones/{zone}/certificates:deploy{}", upload.query());
-    let call = Call { secrets: SECRETS, ..Call::send(Method::POST, path, upload.body()?) };
+    let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
     let wait = |error: &CliError| {
         if format == Format::Text {
             print_error(&format!("{error}; retrying in {} s\n", PAUSE.as_secs()));

@@ -4,14 +4,13 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
 use super::{len, names, show, show_as, table};
 use crate::cli::error::CliError;
 use crate::cli::people;
-use crate::cli::report::{Format, print_text};
+use crate::cli::report::Format;
 
 /// Most machines that are named in a suggested command.
 const TYPED_MAX: usize = 5;
@@ -99,14 +98,7 @@ pub enum Inventory {
 /// Runs `machine`.
 pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
-        Machine::Token { id } => {
-            let call = Call::send(Method::POST, "/v1/machine_tokens", json!({ "machine": id }));
-            let Some(answer) = at.call(&call)? else { return Ok(()) };
-            match (format, answer["token"].as_str()) {
-                (Format::Text, Some(token)) => print_text(&format!("{token}\n")),
-                _ => show(format, &answer, None),
-            }
-        }
+        Machine::Token { id } => at.show_token(&Call::post("/v1/machine_tokens", json!({ "machine": id })), format),
         Machine::List => {
             let columns: &[&str] = &[
                 "id",
@@ -127,8 +119,7 @@ pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Resu
                 (Some(id), _) => body["machines"] = json!([id]),
                 (None, filter) => body["policy"] = filter.into(),
             }
-            let answer = at.call(&Call::send(Method::POST, "/v1/machines:revoke", body))?;
-            answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| revoked(answer, dry_run)))
+            at.show(&Call::post("/v1/machines:revoke", body), format, |answer| revoked(answer, dry_run))
         }
     }
 }
@@ -197,14 +188,14 @@ pub fn run_data_center(command: DataCenter, at: &AuthorityArgs, format: Format) 
         DataCenter::Drain { id, force, dry_run } => {
             let body = json!({ "data_center": id, "force": force, "dry_run": dry_run });
             let done = if dry_run { "would get no new requests" } else { "gets no new requests" };
-            (Call::send(Method::POST, "/v1/data_centers:drain", body), id, done)
+            (Call::post("/v1/data_centers:drain", body), id, done)
         }
         DataCenter::Undrain { id } => {
-            let call = Call::send(Method::POST, "/v1/data_centers:undrain", json!({ "data_center": id }));
+            let call = Call::post("/v1/data_centers:undrain", json!({ "data_center": id }));
             (call, id, "gets requests again")
         }
     };
-    at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, |answer| drained(answer, &id, done)))
+    at.show(&call, format, |answer| drained(answer, &id, done))
 }
 
 fn drained(answer: &Value, data_center: &str, done: &str) -> String {
@@ -230,7 +221,7 @@ pub fn run_inventory(command: Inventory, at: &AuthorityArgs, format: Format) -> 
     if let Some(confirm) = confirm {
         body["confirm"] = confirm.into();
     }
-    let Some(answer) = at.call(&Call::send(Method::POST, "/v1/inventory:reload", body))? else { return Ok(()) };
+    let Some(answer) = at.call(&Call::post("/v1/inventory:reload", body))? else { return Ok(()) };
     show_as(format, &answer, reloaded)?;
     match answer["confirm"].as_str() {
         Some(word) if answer["taken"] == false && !dry_run => Err(CliError::Conflict(format!(
@@ -281,10 +272,10 @@ pub fn run_schema(command: Schema, at: &AuthorityArgs, format: Format) -> Result
         Schema::Show => Call::get("/v1/schema"),
         Schema::Check { file } => {
             let text = std::fs::read_to_string(&file).map_err(|error| CliError::file(&file, error))?;
-            Call::send(Method::POST, "/v1/schema:check", json!({ "schema": text }))
+            Call::post("/v1/schema:check", json!({ "schema": text }))
         }
     };
-    at.call(&call)?.map_or(Ok(()), |answer| show_as(format, &answer, schema))
+    at.show(&call, format, schema)
 }
 
 fn schema(answer: &Value) -> String {

@@ -1,7 +1,6 @@
 //! `cinnabar policy`: the effect of a policy today, before anything is stored.
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
@@ -31,7 +30,7 @@ pub fn run(command: Policy, at: &AuthorityArgs, format: Format) -> Result<(), Cl
         Policy::Check { policy } => (policy, false),
         Policy::Explain { policy } => (policy, true),
     };
-    let call = Call::send(Method::POST, "/v1/policies:check", json!({ "policy": policy }));
+    let call = Call::post("/v1/policies:check", json!({ "policy": policy }));
     let Some(answer) = at.call(&call)? else { return Ok(()) };
     match format {
         Format::Json => show(format, &answer, None),

@@ -19,6 +19,7 @@ use tower::{Service, ServiceExt};
 use crate::cli::connect::block_on;
 use crate::cli::context::{self, Fields};
 use crate::cli::error::{CliError, failed};
+use crate::cli::report::{Format, print_text};
 
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -98,6 +99,11 @@ impl Call<'_> {
         Self { method: Method::DELETE, ..Self::get(path) }
     }
 
+    /// A `POST` with a body.
+    pub fn post(path: impl Into<String>, body: Value) -> Self {
+        Self::send(Method::POST, path, body)
+    }
+
     /// A call with a body.
     pub fn send(method: Method, path: impl Into<String>, body: Value) -> Self {
         Self { method, path: path.into(), body: Some(body), secrets: &[] }
@@ -109,10 +115,24 @@ impl AuthorityArgs {
     pub fn call(&self, call: &Call<'_>) -> Result<Option<Value>, CliError> {
         let place = self.clone().filled()?;
         if self.curl {
-            crate::cli::report::print_text(&place.as_curl(call))?;
+            print_text(&place.as_curl(call))?;
             return Ok(None);
         }
         place.answer(call).map(Some)
+    }
+
+    /// Makes the call and prints its answer: JSON as it came, or the text that `text` makes of it.
+    pub fn show(&self, call: &Call<'_>, format: Format, text: impl FnOnce(&Value) -> String) -> Result<(), CliError> {
+        self.call(call)?.map_or(Ok(()), |answer| super::show_as(format, &answer, text))
+    }
+
+    /// Makes a call that creates a token. As text, only the token is printed, so that it can go into a file.
+    pub fn show_token(&self, call: &Call<'_>, format: Format) -> Result<(), CliError> {
+        let Some(answer) = self.call(call)? else { return Ok(()) };
+        match (format, answer["token"].as_str()) {
+            (Format::Text, Some(token)) => print_text(&format!("{token}\n")),
+            _ => super::show(format, &answer, None),
+        }
     }
 
     /// Requests a list with all its pages, and returns only their rows; none when the call was only printed. Rows that
@@ -120,7 +140,7 @@ impl AuthorityArgs {
     pub fn list(&self, path: &str, rows: &str) -> Result<Option<Value>, CliError> {
         let place = self.clone().filled()?;
         if self.curl {
-            crate::cli::report::print_text(&place.as_curl(&Call::get(path)))?;
+            print_text(&place.as_curl(&Call::get(path)))?;
             return Ok(None);
         }
         let (mut all, mut query) = (Vec::new(), String::new());

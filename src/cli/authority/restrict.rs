@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::inventory::{EFFECTS, entry};
 use super::rest::{AuthorityArgs, Call};
-use super::{len, show_as, table};
+use super::{len, table};
 use crate::cli::error::CliError;
 use crate::cli::people;
 use crate::cli::report::Format;
@@ -40,12 +40,10 @@ pub fn run(command: Restrict, at: &AuthorityArgs, format: Format) -> Result<(), 
         }
         (None, true) => Call::delete(format!("{RESTRICTION}{}", if dry_run { "?dry_run=true" } else { "" })),
         (None, false) => {
-            let answer = at.call(&Call::get(RESTRICTION))?;
-            return answer.map_or(Ok(()), |answer| show_as(format, &answer, shown));
+            return at.show(&Call::get(RESTRICTION), format, shown);
         }
     };
-    let answer = at.call(&call)?;
-    answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| changed(answer, dry_run)))
+    at.show(&call, format, |answer| changed(answer, dry_run))
 }
 
 /// The restriction as a line; empty where there is none.

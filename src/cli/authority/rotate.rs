@@ -5,7 +5,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
@@ -92,13 +91,11 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
         }
         Rotate::Status { watch: true } => return watch(at, format),
         Rotate::Status { watch: false } => {
-            let answer = at.call(&Call::get(ROTATION))?;
-            return answer.map_or(Ok(()), |answer| show_as(format, &answer, text));
+            return at.show(&Call::get(ROTATION), format, text);
         }
         Rotate::RecordKey { at_once } => {
             let body = json!({ "at_once": at_once });
-            let answer = at.call(&Call::send(Method::POST, format!("{ROTATION}:record_key"), body))?;
-            return answer.map_or(Ok(()), |answer| show_as(format, &answer, text));
+            return at.show(&Call::post(format!("{ROTATION}:record_key"), body), format, text);
         }
         Rotate::Ca(command) => return super::ca::run(command, at, format),
         Rotate::Report { machines, all } => return report(&machines, all, at, format, is_csv),
@@ -108,8 +105,7 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
         Rotate::Cancel => change("cancel"),
         Rotate::Finish { force } => json!({ "change": "finish", "force": force }),
     };
-    let answer = at.call(&Call::send(Method::POST, format!("{ROTATION}:change"), body))?;
-    answer.map_or(Ok(()), |answer| show_as(format, &answer, text))
+    at.show(&Call::post(format!("{ROTATION}:change"), body), format, text)
 }
 
 fn start(
@@ -128,7 +124,7 @@ fn start(
     if !dry_run && !at.curl && format == Format::Text && std::io::stderr().is_terminal() {
         print_error("the authority is creating the keys of the new generation; this can take a minute\n");
     }
-    let Some(answer) = at.call(&Call::send(Method::POST, format!("{ROTATION}:start"), body))? else { return Ok(()) };
+    let Some(answer) = at.call(&Call::post(format!("{ROTATION}:start"), body))? else { return Ok(()) };
     show_as(format, &answer, |answer| {
         if !dry_run {
             return text(answer);

@@ -5,10 +5,10 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::rest::{AuthorityArgs, Call};
-use super::{show, show_as};
+use super::show;
 use crate::cli::error::CliError;
 use crate::cli::people;
-use crate::cli::report::{Format, print_text};
+use crate::cli::report::Format;
 
 /// Seconds of a day.
 const DAY_S: u64 = 24 * 3600;
@@ -139,7 +139,7 @@ pub fn run(command: Zone, at: &AuthorityArgs, format: Format) -> Result<(), CliE
         Zone::Add { id, domain, limits } => {
             let mut body = limits.body(domain);
             body.insert("id".to_owned(), id.into());
-            Call::send(Method::POST, "/v1/zones", body.into())
+            Call::post("/v1/zones", body.into())
         }
         Zone::Set { id, domain, limits } => Call::send(Method::PATCH, path(&id), limits.body(domain).into()),
         Zone::List => {
@@ -160,13 +160,7 @@ pub fn run_token(command: Token, at: &AuthorityArgs, format: Format) -> Result<(
             if let Some(days) = days {
                 body["expires_in_s"] = days.saturating_mul(DAY_S).into();
             }
-            let call = Call::send(Method::POST, owner.path(), body);
-            let Some(answer) = at.call(&call)? else { return Ok(()) };
-            match (format, answer["token"].as_str()) {
-                // Alone on its line, so that it can go into a file.
-                (Format::Text, Some(token)) => print_text(&format!("{token}\n")),
-                _ => show(format, &answer, None),
-            }
+            at.show_token(&Call::post(owner.path(), body), format)
         }
         Token::List { owner } => {
             let columns: &[&str] = &["id", "name", "made_by", "expires_on"];
@@ -179,5 +173,5 @@ pub fn run_token(command: Token, at: &AuthorityArgs, format: Format) -> Result<(
 
 fn removed(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
     let text = |answer: &Value| format!("deleted {}\n", people::value("id", &answer["id"]));
-    at.call(&Call::delete(path))?.map_or(Ok(()), |answer| show_as(format, &answer, text))
+    at.show(&Call::delete(path), format, text)
 }
