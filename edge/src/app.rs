@@ -352,11 +352,9 @@ impl SigningSetup {
                     return Ok(Some(data_center));
                 }
             }
-            tokio::select! {
-                biased;
-                () = self.shutdown.wait() => return Ok(None),
-                () = tokio::time::sleep(PLACE_LOOK_EVERY) => {}
-            }
+            let Some(()) = self.shutdown.run_or_stop(tokio::time::sleep(PLACE_LOOK_EVERY)).await else {
+                return Ok(None);
+            };
         }
     }
 

@@ -263,11 +263,7 @@ impl Router {
             }
             let share = f64::from(u32::try_from(self.draw() >> 32).unwrap_or(0)) / f64::from(u32::MAX);
             let pause = self.config.probe_every.mul_f64(0.75 + 0.5 * share);
-            tokio::select! {
-                biased;
-                () = shutdown.wait() => return,
-                () = tokio::time::sleep(pause) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(pause)).await else { return };
         }
     }
 

@@ -361,10 +361,8 @@ impl Replica {
             self.learn_voters();
             let (chosen, address) = self.upstreams.choose();
             let reached = self.local.applied_index();
-            let end = tokio::select! {
-                biased;
-                () = shutdown.wait() => return Ok(()),
-                end = self.follow(chosen, &address, newer.is_some()) => end,
+            let Some(end) = shutdown.run_or_stop(self.follow(chosen, &address, newer.is_some())).await else {
+                return Ok(());
             };
             if let TailEnd::Newer(problem) = &end {
                 newer = Some(problem.clone());

@@ -108,11 +108,7 @@ impl CaFollower {
             let (mut pause, mut problem) = (REPORT_EVERY, String::new());
             // Each of them counts who reports.
             for (authority, channel) in &channels {
-                let asked = tokio::select! {
-                    biased;
-                    () = shutdown.wait() => return,
-                    asked = follower.ask(channel.clone()) => asked,
-                };
+                let Some(asked) = shutdown.run_or_stop(follower.ask(channel.clone())).await else { return };
                 match asked {
                     Ok(true) => pause = REPORT_EVERY_IN_CHANGE,
                     Ok(false) => {}
@@ -123,11 +119,7 @@ impl CaFollower {
                 tracing::warn!(%problem, "cannot follow changes of the cluster's CA");
             }
             last_problem = problem;
-            tokio::select! {
-                biased;
-                () = shutdown.wait() => return,
-                () = tokio::time::sleep(pause) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(pause)).await else { return };
         }
     }
 

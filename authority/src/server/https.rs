@@ -151,12 +151,7 @@ impl Https {
     /// that do not load are tried again every time, since certificate and key are replaced one after the other.
     pub async fn watch(self: Arc<Self>, shutdown: Shutdown) {
         let mut last_fault = String::new();
-        loop {
-            tokio::select! {
-                biased;
-                () = shutdown.wait() => return,
-                () = sleep(WATCH_INTERVAL) => {}
-            }
+        while shutdown.run_or_stop(sleep(WATCH_INTERVAL)).await.is_some() {
             self.clone().look(&mut last_fault).await;
         }
     }
@@ -230,12 +225,7 @@ pub async fn serve_customers(
     router: Router,
     shutdown: Shutdown,
 ) {
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = shutdown.wait() => return,
-            accepted = listener.accept() => accepted,
-        };
+    while let Some(accepted) = shutdown.run_or_stop(listener.accept()).await {
         match accepted {
             Ok((socket, address)) => {
                 let (config, router, ends) = (tls.current.load().config.clone(), router.clone(), shutdown.clone());
@@ -304,13 +294,7 @@ pub async fn serve_members(
     life: Duration,
     shutdown: Shutdown,
 ) {
-    loop {
-        let next = tokio::select! {
-            biased;
-            () = shutdown.wait() => return,
-            next = incoming.next() => next,
-        };
-        let Some(next) = next else { return };
+    while let Some(Some(next)) = shutdown.run_or_stop(incoming.next()).await {
         let Ok(stream) = next else { continue };
         let (peer, router, ends) = (stream.peer().clone(), router.clone(), shutdown.clone());
         shutdown.spawn(async move { serve(stream, peer, router, true, (None, life), ends).await });

@@ -87,12 +87,7 @@ impl Visitors {
 
     /// Accepts connections until `stop`, and then those that the kernel has already completed.
     pub async fn accept(self: Arc<Self>, listener: TcpListener, local: SocketAddr, stop: Shutdown) {
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = stop.wait() => break,
-                accepted = listener.accept() => accepted,
-            };
+        while let Some(accepted) = stop.run_or_stop(listener.accept()).await {
             match accepted {
                 Ok((socket, peer)) => self.admit(socket, peer, local),
                 Err(error) if is_of_the_peer(&error) => {}

@@ -316,11 +316,7 @@ impl Tls {
                 tracing::error!(%error, "this process has no valid certificate: others refuse it");
             }
             was_valid = untimely.is_none();
-            tokio::select! {
-                biased;
-                () = shutdown.wait() => return,
-                () = tokio::time::sleep(WATCH_INTERVAL) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(WATCH_INTERVAL)).await else { return };
             let tls = Arc::clone(&self);
             let Ok(outcome) = blocking(move || tls.reload()).await else { continue };
             match outcome {

@@ -73,6 +73,15 @@ impl Shutdown {
         self.token.cancelled().await;
     }
 
+    /// Runs `work` to its end; drops it and returns `None` as soon as a shutdown has begun.
+    pub async fn run_or_stop<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.wait() => None,
+            done = work => Some(done),
+        }
+    }
+
     /// Has a shutdown begun?
     #[must_use]
     pub fn is_triggered(&self) -> bool {

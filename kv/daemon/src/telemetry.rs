@@ -136,12 +136,7 @@ pub fn install_metrics(shutdown: &Shutdown) -> Result<PrometheusHandle, Telemetr
     descriptors::measure();
     let (upkeep, shutdown_of_task) = (handle.clone(), shutdown.clone());
     shutdown.spawn(async move {
-        loop {
-            tokio::select! {
-                biased;
-                () = shutdown_of_task.wait() => return,
-                () = tokio::time::sleep(UPKEEP_INTERVAL) => {}
-            }
+        while shutdown_of_task.run_or_stop(tokio::time::sleep(UPKEEP_INTERVAL)).await.is_some() {
             upkeep.run_upkeep();
             let _ = blocking(descriptors::measure).await;
         }

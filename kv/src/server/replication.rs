@@ -79,11 +79,7 @@ struct Tailing {
 
 impl Tailing {
     async fn next(&mut self) -> Result<Option<TailResponse>, Status> {
-        let frame = tokio::select! {
-            biased;
-            () = self.node.shutdown.wait() => return Ok(None),
-            frame = self.downstream.next() => frame,
-        };
+        let Some(frame) = self.node.shutdown.run_or_stop(self.downstream.next()).await else { return Ok(None) };
         check_votes(&self.core)?;
         if let Err(FeedError::Purged { .. }) = &frame {
             self.node.metrics.cut.increment(1);

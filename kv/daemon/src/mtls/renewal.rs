@@ -145,11 +145,7 @@ impl Tls {
                 for address in &authorities {
                     // An authority renews the connection's original certificate, which may have expired since.
                     let channel = self.channel(address, &[Role::Authority], None, env.net.clone());
-                    let renewed = tokio::select! {
-                        biased;
-                        () = shutdown.wait() => return,
-                        renewed = self.renew(channel) => renewed,
-                    };
+                    let Some(renewed) = shutdown.run_or_stop(self.renew(channel)).await else { return };
                     match renewed {
                         Ok(()) => {
                             tracing::info!(authority = %address, not_after_s = self.not_after_s(), "certificate renewed");
