@@ -1,31 +1,26 @@
 //! The edge node's metrics, by name. No label contains a customer's name.
 
 use cinnabar_authority_api::{Kind, RecordError};
-use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
+use metrics::{Counter, counter, gauge};
 
-/// Refused records of the store.
-pub const REJECTED: &str = "cinnabar_record_rejected_total";
-
-/// Policies that this machine opened, or could not open although it satisfies them.
-pub const POLICIES_OPENED: &str = "cinnabar_policies_opened_total";
+cinnabar_daemon::metric_names! {
+    fn describe_names;
+    REJECTED = "cinnabar_record_rejected_total", describe_counter("Records of the store that are not used");
+    POLICIES_OPENED = "cinnabar_policies_opened_total",
+        describe_counter("Policies whose keys were opened here, or could not be");
+    HEAD_AGE = "cinnabar_signed_head_age_seconds", describe_gauge(Seconds, "Age of the newest signed head");
+    TRUSTED = "cinnabar_edge_records_trusted",
+        describe_gauge("1 while a signed head covers the copy of the store and none contradicts it");
+    REFUSED = "cinnabar_edge_records_refused", describe_gauge("Keys whose records are refused now");
+    POLICIES_OPEN = "cinnabar_edge_policies_open", describe_gauge("Policies whose keys are open");
+    INSECURE = "cinnabar_edge_insecure_machine_key", describe_gauge("1 while the attribute keys are in a plain file");
+    REPORTS = "cinnabar_edge_reports_total", describe_counter("Reports to the authority");
+}
 
 /// Counts a decryption of a policy's key.
 pub fn policy_opened(ok: bool) {
     counter!(POLICIES_OPENED, "result" => if ok { "opened" } else { "refused" }).increment(1);
 }
-
-/// Age of the newest signed head, in seconds.
-pub const HEAD_AGE: &str = "cinnabar_signed_head_age_seconds";
-/// 1 while the authority's signed head covers the copy and none contradicts it.
-pub const TRUSTED: &str = "cinnabar_edge_records_trusted";
-/// Keys whose records are refused now.
-pub const REFUSED: &str = "cinnabar_edge_records_refused";
-/// Policies whose keys are in memory.
-pub const POLICIES_OPEN: &str = "cinnabar_edge_policies_open";
-/// 1 while the attribute keys are in an unencrypted file.
-pub const INSECURE: &str = "cinnabar_edge_insecure_machine_key";
-/// Reports to the authority.
-pub const REPORTS: &str = "cinnabar_edge_reports_total";
 
 /// Sets whether the attribute keys are stored unencrypted.
 pub fn insecure_machine_key(plain: bool) {
@@ -57,14 +52,7 @@ pub fn rejected(kind: &'static str, reason: &'static str) -> Counter {
 
 /// Describes all metrics, and starts every counter at zero.
 pub fn describe() {
-    describe_counter!(REJECTED, "Records of the store that are not used");
-    describe_counter!(POLICIES_OPENED, "Policies whose keys were opened here, or could not be");
-    describe_gauge!(HEAD_AGE, metrics::Unit::Seconds, "Age of the newest signed head");
-    describe_gauge!(TRUSTED, "1 while a signed head covers the copy of the store and none contradicts it");
-    describe_gauge!(REFUSED, "Keys whose records are refused now");
-    describe_gauge!(POLICIES_OPEN, "Policies whose keys are open");
-    describe_gauge!(INSECURE, "1 while the attribute keys are in a plain file");
-    describe_counter!(REPORTS, "Reports to the authority");
+    describe_names();
     for result in ["sent", "failed"] {
         counter!(REPORTS, "result" => result).increment(0);
     }

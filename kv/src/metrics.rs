@@ -45,88 +45,45 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_replica_alarm", &[], "1 from a frame or state that did not verify until a verified snapshot"),
 ];
 
-/// Handles of all metrics.
-#[derive(Clone)]
-#[allow(missing_docs)]
-pub struct Metrics {
-    pub is_leader: Gauge,
-    pub has_leader: Gauge,
-    pub leader_changes: Counter,
-    pub proposals_failed: Counter,
-    pub applied_index: Gauge,
-    pub behind_entries: Gauge,
-    pub behind_seconds: Gauge,
-    pub records: Gauge,
-    pub reads_grpc: Counter,
-    pub reads_resp: Counter,
-    pub read_seconds_grpc: Histogram,
-    pub read_seconds_resp: Histogram,
-    pub written: Counter,
-    pub unmet: Counter,
-    pub refused: Counter,
-    pub write_failed: Counter,
-    pub write_seconds: Histogram,
-    pub watchers: Gauge,
-    pub resyncs_gone: Counter,
-    pub resyncs_slow: Counter,
-    pub cache_misses: Counter,
-    pub store_bytes: Gauge,
-    pub live_bytes: Gauge,
-    pub pending_bytes: Gauge,
-    pub log_bytes: Gauge,
-    pub fsync_seconds: Histogram,
-    pub disk_full: Gauge,
-    pub downstreams: Gauge,
-    pub frames: Counter,
-    pub cut: Counter,
-    pub upstream_changes: Counter,
-    pub snapshots_installed: Counter,
-    pub snapshots_failed: Counter,
-    pub alarm: Gauge,
+cinnabar_daemon::metric_handles! {
+    METRICS.iter().for_each(register);
+    is_leader: Gauge = gauge!("cinnabar_raft_is_leader"),
+    has_leader: Gauge = gauge!("cinnabar_raft_has_leader"),
+    leader_changes: Counter = counter!("cinnabar_raft_leader_changes_total"),
+    proposals_failed: Counter = counter!("cinnabar_raft_proposals_failed_total"),
+    applied_index: Gauge = gauge!("cinnabar_kv_applied_index"),
+    behind_entries: Gauge = gauge!("cinnabar_kv_behind_entries"),
+    behind_seconds: Gauge = gauge!("cinnabar_kv_behind_seconds"),
+    records: Gauge = gauge!("cinnabar_kv_records"),
+    reads_grpc: Counter = counter!("cinnabar_kv_reads_total", "api" => "grpc"),
+    reads_resp: Counter = counter!("cinnabar_kv_reads_total", "api" => "resp"),
+    read_seconds_grpc: Histogram = histogram!("cinnabar_kv_read_duration_seconds", "api" => "grpc"),
+    read_seconds_resp: Histogram = histogram!("cinnabar_kv_read_duration_seconds", "api" => "resp"),
+    written: Counter = counter!("cinnabar_kv_writes_total", "result" => "written"),
+    unmet: Counter = counter!("cinnabar_kv_writes_total", "result" => "unmet"),
+    refused: Counter = counter!("cinnabar_kv_writes_total", "result" => "refused"),
+    write_failed: Counter = counter!("cinnabar_kv_writes_total", "result" => "failed"),
+    write_seconds: Histogram = histogram!("cinnabar_kv_write_duration_seconds"),
+    watchers: Gauge = gauge!("cinnabar_kv_watchers"),
+    resyncs_gone: Counter = counter!("cinnabar_kv_watch_resyncs_total", "reason" => "gone"),
+    resyncs_slow: Counter = counter!("cinnabar_kv_watch_resyncs_total", "reason" => "slow"),
+    cache_misses: Counter = counter!("cinnabar_kv_cache_misses_total"),
+    store_bytes: Gauge = gauge!("cinnabar_store_size_bytes"),
+    live_bytes: Gauge = gauge!("cinnabar_store_live_bytes"),
+    pending_bytes: Gauge = gauge!("cinnabar_store_pending_bytes"),
+    log_bytes: Gauge = gauge!("cinnabar_log_size_bytes"),
+    fsync_seconds: Histogram = histogram!("cinnabar_log_fsync_duration_seconds"),
+    disk_full: Gauge = gauge!("cinnabar_disk_full"),
+    downstreams: Gauge = gauge!("cinnabar_feed_downstreams"),
+    frames: Counter = counter!("cinnabar_feed_frames_total"),
+    cut: Counter = counter!("cinnabar_feed_cut_total"),
+    upstream_changes: Counter = counter!("cinnabar_replica_upstream_changes_total"),
+    snapshots_installed: Counter = counter!("cinnabar_replica_snapshots_total", "result" => "installed"),
+    snapshots_failed: Counter = counter!("cinnabar_replica_snapshots_total", "result" => "failed"),
+    alarm: Gauge = gauge!("cinnabar_replica_alarm"),
 }
 
 impl Metrics {
-    /// Creates every handle, describes every metric, and starts every label value at zero.
-    pub fn new() -> Self {
-        METRICS.iter().for_each(register);
-        Self {
-            is_leader: gauge!("cinnabar_raft_is_leader"),
-            has_leader: gauge!("cinnabar_raft_has_leader"),
-            leader_changes: counter!("cinnabar_raft_leader_changes_total"),
-            proposals_failed: counter!("cinnabar_raft_proposals_failed_total"),
-            applied_index: gauge!("cinnabar_kv_applied_index"),
-            behind_entries: gauge!("cinnabar_kv_behind_entries"),
-            behind_seconds: gauge!("cinnabar_kv_behind_seconds"),
-            records: gauge!("cinnabar_kv_records"),
-            reads_grpc: counter!("cinnabar_kv_reads_total", "api" => "grpc"),
-            reads_resp: counter!("cinnabar_kv_reads_total", "api" => "resp"),
-            read_seconds_grpc: histogram!("cinnabar_kv_read_duration_seconds", "api" => "grpc"),
-            read_seconds_resp: histogram!("cinnabar_kv_read_duration_seconds", "api" => "resp"),
-            written: counter!("cinnabar_kv_writes_total", "result" => "written"),
-            unmet: counter!("cinnabar_kv_writes_total", "result" => "unmet"),
-            refused: counter!("cinnabar_kv_writes_total", "result" => "refused"),
-            write_failed: counter!("cinnabar_kv_writes_total", "result" => "failed"),
-            write_seconds: histogram!("cinnabar_kv_write_duration_seconds"),
-            watchers: gauge!("cinnabar_kv_watchers"),
-            resyncs_gone: counter!("cinnabar_kv_watch_resyncs_total", "reason" => "gone"),
-            resyncs_slow: counter!("cinnabar_kv_watch_resyncs_total", "reason" => "slow"),
-            cache_misses: counter!("cinnabar_kv_cache_misses_total"),
-            store_bytes: gauge!("cinnabar_store_size_bytes"),
-            live_bytes: gauge!("cinnabar_store_live_bytes"),
-            pending_bytes: gauge!("cinnabar_store_pending_bytes"),
-            log_bytes: gauge!("cinnabar_log_size_bytes"),
-            fsync_seconds: histogram!("cinnabar_log_fsync_duration_seconds"),
-            disk_full: gauge!("cinnabar_disk_full"),
-            downstreams: gauge!("cinnabar_feed_downstreams"),
-            frames: counter!("cinnabar_feed_frames_total"),
-            cut: counter!("cinnabar_feed_cut_total"),
-            upstream_changes: counter!("cinnabar_replica_upstream_changes_total"),
-            snapshots_installed: counter!("cinnabar_replica_snapshots_total", "result" => "installed"),
-            snapshots_failed: counter!("cinnabar_replica_snapshots_total", "result" => "failed"),
-            alarm: gauge!("cinnabar_replica_alarm"),
-        }
-    }
-
     /// Counts a received frame by its result.
     pub fn frame(&self, result: &'static str) {
         counter!("cinnabar_replica_frames_total", "result" => result).increment(1);
@@ -135,11 +92,5 @@ impl Metrics {
     /// Counts a call that the access table refused.
     pub fn denied(&self, role: &'static str) {
         counter!("cinnabar_kv_denied_total", "role" => role).increment(1);
-    }
-}
-
-impl Default for Metrics {
-    fn default() -> Self {
-        Self::new()
     }
 }

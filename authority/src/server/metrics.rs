@@ -2,23 +2,28 @@
 
 use std::time::Duration;
 
-use ::metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
+use ::metrics::{counter, gauge, histogram};
 
-/// Requests by `route` (the address in the table, or `none`), `method` (or `other`) and `status` class.
-pub const REQUESTS: &str = "cinnabar_authority_requests_total";
-/// Duration of a certificate upload, native or not, from its headers to its answer.
-pub const UPLOAD_DURATION: &str = "cinnabar_authority_upload_duration_seconds";
-/// Requests with invalid credentials.
-pub const FAILURES: &str = "cinnabar_authority_failed_authentications_total";
-/// Requests refused because of a rate limit, by `limit`: see [`LIMITS`].
-pub const LIMITED: &str = "cinnabar_authority_rate_limited_total";
-/// Open connections of customers.
-pub const CONNECTIONS_OPEN: &str = "cinnabar_authority_connections_open";
-/// Customers' TLS handshakes by `result`: see [`RESULTS`].
-pub const HANDSHAKES: &str = "cinnabar_authority_handshakes_total";
-
-/// Unfinished bodies and old connections that were ended to make room for newer ones, by `what`: [`EVICTED`].
-pub const EVICTIONS: &str = "cinnabar_authority_evictions_total";
+cinnabar_daemon::metric_names! {
+    fn describe_names;
+    /// Requests by `route` (the address in the table, or `none`), `method` (or `other`) and `status` class.
+    REQUESTS = "cinnabar_authority_requests_total",
+        describe_counter(Count, "Requests by route, method and class of status");
+    /// Duration of a certificate upload, native or not, from its headers to its answer.
+    UPLOAD_DURATION = "cinnabar_authority_upload_duration_seconds",
+        describe_histogram(Seconds, "Duration of certificate uploads");
+    FAILURES = "cinnabar_authority_failed_authentications_total",
+        describe_counter(Count, "Requests with credentials that are not valid");
+    /// Requests refused because of a rate limit, by `limit`: see [`LIMITS`].
+    LIMITED = "cinnabar_authority_rate_limited_total", describe_counter(Count, "Rate-limited requests, by limit");
+    CONNECTIONS_OPEN = "cinnabar_authority_connections_open",
+        describe_gauge(Count, "Customers' connections that are open");
+    /// Customers' TLS handshakes by `result`: see [`RESULTS`].
+    HANDSHAKES = "cinnabar_authority_handshakes_total", describe_counter(Count, "Customers' TLS handshakes by result");
+    /// Unfinished bodies and old connections that were ended to make room for newer ones, by `what`: [`EVICTED`].
+    EVICTIONS = "cinnabar_authority_evictions_total",
+        describe_counter(Count, "Unfinished bodies and old connections that made room for newer ones");
+}
 
 /// Every value of the label `status` of [`REQUESTS`].
 pub const STATUSES: &[&str] = &["2xx", "4xx", "5xx"];
@@ -32,13 +37,7 @@ pub const EVICTED: &[&str] = &["body", "connection"];
 
 /// Describes every metric and starts every label value at zero. `routes`: address and method of every call.
 pub fn describe(routes: impl Iterator<Item = (&'static str, &'static str)>) {
-    describe_counter!(REQUESTS, Unit::Count, "Requests by route, method and class of status");
-    describe_histogram!(UPLOAD_DURATION, Unit::Seconds, "Duration of certificate uploads");
-    describe_counter!(FAILURES, Unit::Count, "Requests with credentials that are not valid");
-    describe_counter!(LIMITED, Unit::Count, "Rate-limited requests, by limit");
-    describe_gauge!(CONNECTIONS_OPEN, Unit::Count, "Customers' connections that are open");
-    describe_counter!(HANDSHAKES, Unit::Count, "Customers' TLS handshakes by result");
-    describe_counter!(EVICTIONS, Unit::Count, "Unfinished bodies and old connections that made room for newer ones");
+    describe_names();
     for what in EVICTED {
         counter!(EVICTIONS, "what" => *what).increment(0);
     }

@@ -3,28 +3,27 @@
 
 use cinnabar_edge_api::Scheme;
 use cinnabar_edge_api::refusal::{CODES, RefusalCode, word};
-use metrics::{Counter, Histogram, Unit, counter, histogram};
+use metrics::{Counter, Histogram, counter, histogram};
 
-/// Requests for signatures, by the machine that signs, scheme and result.
-pub const SIGN: &str = "cinnabar_sign_total";
-/// Duration of a request for a signature, at the node that received it.
-pub const SIGN_SECONDS: &str = "cinnabar_sign_duration_seconds";
-/// Time for which a signature waited for a worker.
-pub const QUEUE_SECONDS: &str = "cinnabar_sign_queue_seconds";
-/// Duration of an attempt to get a signature from another machine, by its data centre.
-pub const FORWARD_SECONDS: &str = "cinnabar_forward_rtt_seconds";
-/// Ejections of machines after several failed attempts in a row.
-pub const EJECTIONS: &str = "cinnabar_forward_ejections_total";
-/// Probes of other machines by result.
-pub const PROBES: &str = "cinnabar_forward_probes_total";
-/// Attempts to get a signature from another machine, by result.
-pub const ATTEMPTS: &str = "cinnabar_forward_attempts_total";
-/// Second and third attempts that were not made because the retry budget was used up.
-pub const RETRIES_WITHHELD: &str = "cinnabar_forward_retries_withheld_total";
-/// Calls that the access table refused, by the caller's role.
-pub const DENIED: &str = "cinnabar_edge_denied_total";
-/// Connections of peers that were closed because newer ones replaced them.
-pub const CLOSED: &str = "cinnabar_edge_peer_connections_closed_total";
+cinnabar_daemon::metric_names! {
+    fn describe;
+    SIGN = "cinnabar_sign_total", describe_counter(Count, "Signature requests by signer, scheme and result");
+    SIGN_SECONDS = "cinnabar_sign_duration_seconds",
+        describe_histogram(Seconds, "Signature request latency at the receiving node");
+    QUEUE_SECONDS = "cinnabar_sign_queue_seconds",
+        describe_histogram(Seconds, "Time that a signature waited for a worker");
+    FORWARD_SECONDS = "cinnabar_forward_rtt_seconds",
+        describe_histogram(Seconds, "Latency of a forwarded signing attempt, by the peer's data centre");
+    EJECTIONS = "cinnabar_forward_ejections_total", describe_counter(Count, "Peers ejected after consecutive failures");
+    PROBES = "cinnabar_forward_probes_total", describe_counter(Count, "Probes of other machines by result");
+    ATTEMPTS = "cinnabar_forward_attempts_total", describe_counter(Count, "Forwarded signing attempts by result");
+    RETRIES_WITHHELD = "cinnabar_forward_retries_withheld_total",
+        describe_counter(Count, "Retries denied by the retry budget");
+    DENIED = "cinnabar_edge_denied_total",
+        describe_counter(Count, "Calls refused by the access table, by the caller's role");
+    CLOSED = "cinnabar_edge_peer_connections_closed_total",
+        describe_counter(Count, "Peer connections evicted by newer ones");
+}
 
 /// Origin of a request, and place of the signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,18 +142,4 @@ impl Default for SignMetrics {
 fn started(counter: Counter) -> Counter {
     counter.increment(0);
     counter
-}
-
-fn describe() {
-    use metrics::{describe_counter as count, describe_histogram as time};
-    count!(SIGN, Unit::Count, "Signature requests by signer, scheme and result");
-    time!(SIGN_SECONDS, Unit::Seconds, "Signature request latency at the receiving node");
-    time!(QUEUE_SECONDS, Unit::Seconds, "Time that a signature waited for a worker");
-    time!(FORWARD_SECONDS, Unit::Seconds, "Latency of a forwarded signing attempt, by the peer's data centre");
-    count!(EJECTIONS, Unit::Count, "Peers ejected after consecutive failures");
-    count!(PROBES, Unit::Count, "Probes of other machines by result");
-    count!(ATTEMPTS, Unit::Count, "Forwarded signing attempts by result");
-    count!(RETRIES_WITHHELD, Unit::Count, "Retries denied by the retry budget");
-    count!(DENIED, Unit::Count, "Calls refused by the access table, by the caller's role");
-    count!(CLOSED, Unit::Count, "Peer connections evicted by newer ones");
 }

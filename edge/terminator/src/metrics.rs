@@ -47,53 +47,35 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_terminator_names_kept", &[], "Names, wildcards among them, whose configuration is kept"),
 ];
 
-/// Handles of the metrics.
-#[derive(Clone)]
-#[allow(missing_docs)]
-pub struct Metrics {
-    pub handshake_seconds: Histogram,
-    pub handshakes_open: Gauge,
-    pub greetings_open: Gauge,
-    pub connections_open: Gauge,
-    pub connections_evicted: Counter,
-    pub sign_wait_seconds: Histogram,
-    pub unknown_names: Counter,
-    pub blinded_open: Gauge,
-    pub blinded_waited: Counter,
-    pub blinded_cut: Counter,
-    pub decrypt_refused: Counter,
-    pub upstream_failures: Counter,
-    pub names_kept: Gauge,
+fn register_all() {
+    METRICS.iter().for_each(register);
+    for result in &RESULTS[1..] {
+        count(result, "none", false, 0);
+    }
+    for version in ["1.2", "1.3"] {
+        count("done", version, false, 0);
+        count("done", version, true, 0);
+    }
+}
+
+cinnabar_daemon::metric_handles! {
+    register_all();
+    handshake_seconds: Histogram = histogram!("cinnabar_terminator_handshake_duration_seconds"),
+    handshakes_open: Gauge = gauge!("cinnabar_terminator_handshakes_open"),
+    greetings_open: Gauge = gauge!("cinnabar_terminator_greetings_open"),
+    connections_open: Gauge = gauge!("cinnabar_terminator_connections_open"),
+    connections_evicted: Counter = counter!("cinnabar_terminator_connections_evicted_total"),
+    sign_wait_seconds: Histogram = histogram!("cinnabar_terminator_sign_wait_duration_seconds"),
+    unknown_names: Counter = counter!("cinnabar_terminator_unknown_names_total"),
+    blinded_open: Gauge = gauge!("cinnabar_terminator_blinded_open"),
+    blinded_waited: Counter = counter!("cinnabar_terminator_blinded_total", "result" => "waited"),
+    blinded_cut: Counter = counter!("cinnabar_terminator_blinded_total", "result" => "cut"),
+    decrypt_refused: Counter = counter!("cinnabar_terminator_decrypt_refused_total"),
+    upstream_failures: Counter = counter!("cinnabar_terminator_upstream_failures_total"),
+    names_kept: Gauge = gauge!("cinnabar_terminator_names_kept"),
 }
 
 impl Metrics {
-    /// Creates every handle, describes every metric, and starts every possible label value at zero.
-    pub fn new() -> Self {
-        METRICS.iter().for_each(register);
-        for result in &RESULTS[1..] {
-            count(result, "none", false, 0);
-        }
-        for version in ["1.2", "1.3"] {
-            count("done", version, false, 0);
-            count("done", version, true, 0);
-        }
-        Self {
-            handshake_seconds: histogram!("cinnabar_terminator_handshake_duration_seconds"),
-            handshakes_open: gauge!("cinnabar_terminator_handshakes_open"),
-            greetings_open: gauge!("cinnabar_terminator_greetings_open"),
-            connections_open: gauge!("cinnabar_terminator_connections_open"),
-            connections_evicted: counter!("cinnabar_terminator_connections_evicted_total"),
-            sign_wait_seconds: histogram!("cinnabar_terminator_sign_wait_duration_seconds"),
-            unknown_names: counter!("cinnabar_terminator_unknown_names_total"),
-            blinded_open: gauge!("cinnabar_terminator_blinded_open"),
-            blinded_waited: counter!("cinnabar_terminator_blinded_total", "result" => "waited"),
-            blinded_cut: counter!("cinnabar_terminator_blinded_total", "result" => "cut"),
-            decrypt_refused: counter!("cinnabar_terminator_decrypt_refused_total"),
-            upstream_failures: counter!("cinnabar_terminator_upstream_failures_total"),
-            names_kept: gauge!("cinnabar_terminator_names_kept"),
-        }
-    }
-
     /// Counts a completed handshake.
     pub fn done(&self, version: &'static str, resumed: bool) {
         count("done", version, resumed, 1);
@@ -102,12 +84,6 @@ impl Metrics {
     /// Counts a failed handshake, by one of [`RESULTS`].
     pub fn failed(&self, result: &'static str) {
         count(result, "none", false, 1);
-    }
-}
-
-impl Default for Metrics {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

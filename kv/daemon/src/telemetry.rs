@@ -167,6 +167,48 @@ pub fn register(&(name, labels, text): &MetricSpec) {
     }
 }
 
+/// Declares a constant for the name of each metric, and a function that describes them all. A row has the constant, the
+/// name, and the `describe_*` macro with its unit and description. The description also documents the constant.
+#[macro_export]
+macro_rules! metric_names {
+    ($vis:vis fn $all:ident;
+     $($(#[$doc:meta])* $id:ident = $name:literal, $describe:ident($($unit:ident,)? $text:literal);)*) => {
+        $(#[doc = $text] #[doc = ""] $(#[$doc])* pub const $id: &str = $name;)*
+
+        /// Describes the metrics of one table.
+        $vis fn $all() {
+            $(::metrics::$describe!($id, $(::metrics::Unit::$unit,)? $text);)*
+        }
+    };
+}
+
+/// Declares `Metrics`, with one field for each handle. `Metrics::new` first runs `$start`, which registers them.
+#[macro_export]
+macro_rules! metric_handles {
+    ($start:expr; $($field:ident: $kind:ty = $handle:expr,)*) => {
+        /// Handles of the metrics.
+        #[derive(Clone)]
+        #[allow(missing_docs)]
+        pub struct Metrics {
+            $(pub $field: $kind,)*
+        }
+
+        impl Metrics {
+            /// Creates every handle, describes every metric, and starts every possible label value at zero.
+            pub fn new() -> Self {
+                $start;
+                Self { $($field: $handle,)* }
+            }
+        }
+
+        impl Default for Metrics {
+            fn default() -> Self {
+                Self::new()
+            }
+        }
+    };
+}
+
 fn prometheus() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
 }
