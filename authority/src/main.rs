@@ -19,7 +19,7 @@ use cinnabar_authority::bootstrap::{self, Bootstrap};
 use cinnabar_authority::config::{AuthorityConfig, IssuerConfig};
 use cinnabar_authority::custody::issue::{self, CertificateSpec};
 use cinnabar_authority::custody::opening::{Credential, EncodedSecret};
-use cinnabar_authority::custody::operator_keys::{self, Shares, with_ending};
+use cinnabar_authority::custody::operator_keys::{self, Shares};
 use cinnabar_authority::custody::passphrase::{PassphraseArgs, Source};
 use cinnabar_authority::custody::{CaSource, Custody, Opener, UNSEAL_USUAL, folders};
 use cinnabar_authority::issuer::approvals::Approval;
@@ -509,8 +509,8 @@ fn issue(
             (issued.certificate_pem.clone(), key, ca.certificate_pem().to_owned())
         }
     };
-    let with = |ending: &str| with_ending(out, ending);
-    let folder = out.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let with = |ending: &str| file::with_ending(out, ending);
+    let folder = file::folder(out);
     let wrong = |path: &Path, error: std::io::Error| failed(format!("{}: {error}", path.display()));
     std::fs::create_dir_all(folder).map_err(|error| wrong(folder, error))?;
     let write = |path: PathBuf, text: &str, mode, force| {

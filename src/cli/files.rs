@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use cinnabar_daemon::file::folder;
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
@@ -122,7 +123,7 @@ impl Destination {
     pub fn is_same_file(&self, other: &Self) -> bool {
         let place = |destination: &Self| {
             let path = destination.0.as_deref()?;
-            Some((folder_of(path).canonicalize().ok()?, path.file_name()?.to_owned()))
+            Some((folder(path).canonicalize().ok()?, path.file_name()?.to_owned()))
         };
         place(self).is_some_and(|own| Some(own) == place(other))
     }
@@ -139,7 +140,7 @@ impl Destination {
             Ok(metadata) if !metadata.is_file() => refuse("not a regular file; use `-` for standard output"),
             Ok(_) if !force => Err(self.taken()),
             Ok(_) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => match folder_of(path).metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => match folder(path).metadata() {
                 Ok(folder) if folder.is_dir() => Ok(()),
                 _ => refuse("its folder does not exist: create it first"),
             },
@@ -163,7 +164,7 @@ impl Destination {
         let mut builder = tempfile::Builder::new();
         builder.prefix(TEMPORARY_PREFIX).permissions(Permissions::from_mode(mode));
         // The library's own message names the temporary file, which nobody asked for.
-        let file = builder.tempfile_in(folder_of(path)).map_err(|error| self.fail(&error.kind().into()));
+        let file = builder.tempfile_in(folder(path)).map_err(|error| self.fail(&error.kind().into()));
         let mut file = file?;
         if secrecy == Secrecy::Secret {
             // Exactly this mode, whatever the umask takes away.
@@ -182,10 +183,6 @@ impl Destination {
         let problem = "the file already exists; choose another name, or --force to overwrite it".to_owned();
         CliError::File { path: self.to_string(), problem }
     }
-}
-
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A complete file that has not appeared under its name yet.

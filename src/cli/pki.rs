@@ -88,12 +88,6 @@ pub enum Command {
     },
 }
 
-fn with_ending(prefix: &Path, ending: &str) -> PathBuf {
-    let mut name = prefix.as_os_str().to_owned();
-    name.push(ending);
-    name.into()
-}
-
 /// Runs it.
 pub fn run(command: Command, format: Format) -> Result<(), CliError> {
     let env = Env::system();
@@ -115,7 +109,7 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
             let sans: Vec<San> = dns.into_iter().map(San::Dns).chain(ip.into_iter().map(San::Ip)).collect();
             let validity = hours.map_or_else(|| Validity::days(days, now), |hours| Validity::hours(hours, now));
             let issued = authority.issue(&identity, &sans, validity, &*env.rng).map_err(failed)?;
-            let (certificate, key) = (with_ending(&out, ".pem"), with_ending(&out, ".key"));
+            let (certificate, key) = (file::with_ending(&out, ".pem"), file::with_ending(&out, ".key"));
             if let Some(dir) = out.parent() {
                 std::fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
             }
@@ -161,7 +155,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, for
         return Err(CliError::Usage("specify the certificates: --issuer has no default".to_owned()));
     }
     let named = |path: &PathBuf| {
-        let cert = if path.is_file() { path.clone() } else { with_ending(path, ".pem") };
+        let cert = if path.is_file() { path.clone() } else { file::with_ending(path, ".pem") };
         TlsFiles { key: cert.with_extension("key"), cert, ca: own.ca.clone() }
     };
     let files = if paths.is_empty() { vec![own.clone()] } else { paths.iter().map(named).collect() };

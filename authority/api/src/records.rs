@@ -35,7 +35,9 @@ pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Re
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
 pub use self::signers::{End, SignerKey, Signers};
 pub use self::system::{Head, History, Mode, SchemaRecord, State, System};
-pub use self::zones::{Accepted, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits};
+pub use self::zones::{
+    Accepted, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits, overlap,
+};
 use crate::keyspace::{Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 

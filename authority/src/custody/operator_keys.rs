@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_daemon::Rng;
-use cinnabar_daemon::file::{PRIVATE, PUBLIC, write_synced};
+use cinnabar_daemon::file::{PRIVATE, PUBLIC, with_ending, write_synced};
 use cinnabar_daemon::random::generator;
 
 /// Number of shares that are needed for a key, and number of all its shares: `3/5`.
@@ -59,11 +59,4 @@ pub fn make(
     }
     write(&with_ending(out, ".pub"), format!("{public}\n").as_bytes(), PUBLIC)?;
     Ok((public, secrets.into_iter().map(|(path, _)| path).collect()))
-}
-
-/// Appends an ending to a path, also if its name has a dot.
-pub fn with_ending(out: &Path, ending: &str) -> PathBuf {
-    let mut path = out.as_os_str().to_owned();
-    path.push(ending);
-    PathBuf::from(path)
 }

@@ -11,7 +11,7 @@ mod tokens;
 use std::sync::Arc;
 
 use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
-use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits};
+use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits, overlap};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use cinnabar_daemon::{Env, NodeName};
 use schemars::JsonSchema;
@@ -284,10 +284,6 @@ fn read_domains(texts: &[String]) -> Result<Vec<Hostname>, Problem> {
         domains.push(domain);
     }
     Ok(domains)
-}
-
-fn overlap(a: &Hostname, b: &Hostname) -> bool {
-    a.is_inside(b) || b.is_inside(a)
 }
 
 /// Writes the signed head again, unchanged, together with a change of the owners of names. Two zones have no record in

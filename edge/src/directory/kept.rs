@@ -100,10 +100,7 @@ impl Kept {
 /// # Errors
 /// An I/O error.
 pub(crate) fn forget_signers(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(SIGNERS_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    cinnabar_daemon::file::remove_if_there(&dir.join(SIGNERS_FILE))
 }
 
 /// The file; without a folder, nothing is stored.

@@ -141,11 +141,23 @@ fn temporary_sibling(path: &Path) -> io::Result<PathBuf> {
     Ok(folder(path).join(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id())))
 }
 
-fn folder(path: &Path) -> &Path {
+/// The folder that contains a file; `.` for a bare name.
+pub fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+/// Appends an ending to a path, also if its name has a dot.
+pub fn with_ending(out: &Path, ending: &str) -> PathBuf {
+    let mut path = out.as_os_str().to_owned();
+    path.push(ending);
+    PathBuf::from(path)
+}
+
+/// Removes a file. A missing one is no error.
+///
+/// # Errors
+/// The operating system's error.
+pub fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -419,15 +419,6 @@ impl PeerVerifier {
         self.accept.check(&identity)?;
         Ok(self.revocations.check(&identity, leaf)?)
     }
-
-    fn signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, self.roots.algorithms())
-    }
 }
 
 /// TLS 1.2 is never offered, so rustls never asks; if it did, the answer is no.
@@ -463,7 +454,7 @@ impl ServerCertVerifier for PeerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -503,7 +494,7 @@ impl ClientCertVerifier for PeerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
