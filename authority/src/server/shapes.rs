@@ -39,46 +39,9 @@ pub struct PolicyText {
     pub pointer: &'static str,
 }
 
-/// The policies of the older field `geo_restrictions`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GeoLabel {
-    /// Data centres in the United States.
-    Us,
-    /// Data centres in the European Union.
-    Eu,
-    /// Data centres of the highest tier.
-    HighestSecurity,
-}
-
-impl GeoLabel {
-    const ALL: [Self; 3] = [Self::Us, Self::Eu, Self::HighestSecurity];
-
-    /// The value of the field.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Us => "us",
-            Self::Eu => "eu",
-            Self::HighestSecurity => "highest_security",
-        }
-    }
-
-    /// The policy that it stands for.
-    #[must_use]
-    pub fn policy(self) -> &'static str {
-        match self {
-            Self::Us => "country: US",
-            Self::Eu => "region: EU",
-            Self::HighestSecurity => "tier: highest",
-        }
-    }
-
-    /// The label whose policy has exactly this text.
-    #[must_use]
-    pub fn of_policy(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|label| label.policy() == text)
-    }
-}
+/// The labels of the older field `geo_restrictions`, each with the policy that it stands for.
+const GEO_LABELS: [(&str, &str); 3] =
+    [("us", "country: US"), ("eu", "region: EU"), ("highest_security", "tier: highest")];
 
 /// The body of `POST`.
 #[derive(Debug)]
@@ -187,21 +150,21 @@ fn policy(fields: &mut Fields) -> Result<Option<PolicyText>, Problem> {
         return Err(Problem::new(Code::ExclusiveFields, detail).at(old.pointer).hint("send only `policy`"));
     }
     let policy = new.or(old);
-    let Some(label) = geo_label(fields)? else { return Ok(policy) };
+    let Some((label, text)) = geo_label(fields)? else { return Ok(policy) };
     if let Some(policy) = policy {
         let detail = format!("`{}` and `geo_restrictions` exclude each other.", &policy.pointer[1..]);
-        let hint = format!("send only `policy`; the label `{}` is the policy `{}`", label.as_str(), label.policy());
+        let hint = format!("send only `policy`; the label `{label}` is the policy `{text}`");
         return Err(Problem::new(Code::ExclusiveFields, detail).at("/geo_restrictions").hint(hint));
     }
-    Ok(Some(PolicyText { text: label.policy().to_owned(), pointer: LABEL_POINTER }))
+    Ok(Some(PolicyText { text: text.to_owned(), pointer: LABEL_POINTER }))
 }
 
-fn geo_label(fields: &mut Fields) -> Result<Option<GeoLabel>, Problem> {
+fn geo_label(fields: &mut Fields) -> Result<Option<(&'static str, &'static str)>, Problem> {
     let Some(mut geo) = fields.object("geo_restrictions")? else { return Ok(None) };
     let text = geo.required_text("label")?;
     geo.finish()?;
-    let label = GeoLabel::ALL.into_iter().find(|label| label.as_str() == text);
-    let words = GeoLabel::ALL.map(GeoLabel::as_str).into_iter();
+    let label = GEO_LABELS.into_iter().find(|(label, _)| *label == text);
+    let words = GEO_LABELS.map(|(label, _)| label).into_iter();
     label.map(Some).ok_or_else(|| unknown_word(LABEL_POINTER, "label", &text, words))
 }
 
@@ -379,7 +342,7 @@ impl GeoRestrictions {
     /// The label whose policy has exactly this text.
     #[must_use]
     pub fn of_policy(text: &str) -> Option<Self> {
-        GeoLabel::of_policy(text).map(|label| Self { label: label.as_str() })
+        GEO_LABELS.into_iter().find(|(_, policy)| *policy == text).map(|(label, _)| Self { label })
     }
 }
 
