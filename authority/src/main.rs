@@ -160,71 +160,77 @@ struct RecipientsArgs {
     with: OpeningArgs,
 }
 
+#[derive(Args)]
+struct InitArgs {
+    /// Name of the cluster: 1 to 63 of a-z, 0-9 and '-'. It is part of every key and record and cannot be changed.
+    #[arg(long)]
+    cluster: ClusterId,
+    /// Folder that will contain the folders `issuer` and `serve` with the sealed keys; new or empty.
+    #[arg(long)]
+    dir: PathBuf,
+    /// Mark the system as a demonstration; this cannot be changed.
+    #[arg(long)]
+    demo: bool,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
+    /// File with a separate passphrase for the CA key, which the issuer's process reads; by default the first
+    /// passphrase.
+    #[arg(long, value_name = "FILE")]
+    ca_passphrase_file: Option<PathBuf>,
+    /// File with a separate passphrase for the system secret keys; by default that of the CA key.
+    #[arg(long, value_name = "FILE")]
+    system_passphrase_file: Option<PathBuf>,
+    /// Public key of an operator who can open all sealed keys, too; may be repeated.
+    #[arg(long, value_name = "KEY")]
+    operator_key: Vec<OperatorPublicKey>,
+    /// Folder with ca.pem and ca.key, if the cluster has a CA already; remove ca.key afterwards.
+    #[arg(long, value_name = "DIR")]
+    ca: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct IssueArgs {
+    /// Folder with the sealed keys.
+    #[arg(long)]
+    dir: PathBuf,
+    /// Role of the holder: voter, replica, authority, operator, scraper or provisioner. Edge machines enrol
+    /// instead.
+    #[arg(long)]
+    role: Role,
+    /// The holder's name in the cluster.
+    #[arg(long)]
+    name: NodeName,
+    /// A host name for the certificate; may be repeated.
+    #[arg(long)]
+    dns: Vec<String>,
+    /// An address for the certificate; may be repeated.
+    #[arg(long)]
+    ip: Vec<IpAddr>,
+    /// A data centre whose new machines a provisioner may enrol; may be repeated.
+    #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
+    data_center: Vec<DataCenterId>,
+    /// Validity in days.
+    #[arg(long, default_value_t = CERTIFICATE_DAYS)]
+    days: u32,
+    /// Path of the files, without the extension.
+    #[arg(long)]
+    out: PathBuf,
+    /// Overwrite existing files.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
+}
+
 #[derive(Subcommand)]
 enum Command {
     /// Create a production system from one plan: its sealed keys, and a folder for each host with all of its files.
     Bootstrap(Bootstrap),
     /// Create a system: its CA, record-signing key and system key pair, sealed separately, in one folder for each
     /// process.
-    Init {
-        /// Name of the cluster: 1 to 63 of a-z, 0-9 and '-'. It is part of every key and record and cannot be changed.
-        #[arg(long)]
-        cluster: ClusterId,
-        /// Folder that will contain the folders `issuer` and `serve` with the sealed keys; new or empty.
-        #[arg(long)]
-        dir: PathBuf,
-        /// Mark the system as a demonstration; this cannot be changed.
-        #[arg(long)]
-        demo: bool,
-        #[command(flatten)]
-        passphrase: PassphraseArgs,
-        /// File with a separate passphrase for the CA key, which the issuer's process reads; by default the first
-        /// passphrase.
-        #[arg(long, value_name = "FILE")]
-        ca_passphrase_file: Option<PathBuf>,
-        /// File with a separate passphrase for the system secret keys; by default that of the CA key.
-        #[arg(long, value_name = "FILE")]
-        system_passphrase_file: Option<PathBuf>,
-        /// Public key of an operator who can open all sealed keys, too; may be repeated.
-        #[arg(long, value_name = "KEY")]
-        operator_key: Vec<OperatorPublicKey>,
-        /// Folder with ca.pem and ca.key, if the cluster has a CA already; remove ca.key afterwards.
-        #[arg(long, value_name = "DIR")]
-        ca: Option<PathBuf>,
-    },
+    Init(InitArgs),
     /// Issue a certificate of the cluster: OUT.pem, OUT.key, and ca.pem in the same folder.
-    Issue {
-        /// Folder with the sealed keys.
-        #[arg(long)]
-        dir: PathBuf,
-        /// Role of the holder: voter, replica, authority, operator, scraper or provisioner. Edge machines enrol
-        /// instead.
-        #[arg(long)]
-        role: Role,
-        /// The holder's name in the cluster.
-        #[arg(long)]
-        name: NodeName,
-        /// A host name for the certificate; may be repeated.
-        #[arg(long)]
-        dns: Vec<String>,
-        /// An address for the certificate; may be repeated.
-        #[arg(long)]
-        ip: Vec<IpAddr>,
-        /// A data centre whose new machines a provisioner may enrol; may be repeated.
-        #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
-        data_center: Vec<DataCenterId>,
-        /// Validity in days.
-        #[arg(long, default_value_t = CERTIFICATE_DAYS)]
-        days: u32,
-        /// Path of the files, without the extension.
-        #[arg(long)]
-        out: PathBuf,
-        /// Overwrite existing files.
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        passphrase: PassphraseArgs,
-    },
+    Issue(IssueArgs),
     /// Run the issuer: it has the system secret keys and the CA key, and uses them for `serve`.
     Issuer(ProcessArgs),
     /// Split the folder of an authority that ran as one process into `issuer` and `serve`, each for its own user.
@@ -315,13 +321,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
-        Err(error) => {
-            let _ = error.print();
-            return if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
-        }
-    };
+    let cli = Cli::parse();
     let as_json = cli.output == "json";
     match run(cli.command) {
         Ok(report) => {
@@ -365,24 +365,8 @@ fn run(command: Command) -> Result<Value, ProcessError> {
             Ok(Value::Null)
         }
         Command::Bootstrap(command) => bootstrap::run(&command),
-        Command::Init {
-            cluster,
-            dir,
-            demo,
-            passphrase,
-            ca_passphrase_file,
-            system_passphrase_file,
-            operator_key,
-            ca,
-        } => {
-            let mode = if demo { Mode::Demo } else { Mode::Production };
-            let others = [ca_passphrase_file, system_passphrase_file];
-            init(&cluster, &dir, mode, &passphrase, others, &operator_key, ca.as_deref())
-        }
-        Command::Issue { dir, role, name, mut dns, ip, data_center, days, out, force, passphrase } => {
-            dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
-            issue(&folders::issuer(&dir), &CertificateSpec { role, name, dns, ip, days }, &out, force, &passphrase)
-        }
+        Command::Init(args) => init(args),
+        Command::Issue(args) => issue(args),
         Command::Issuer(args) => issuer(&args),
         Command::Split { dir } => split(&dir),
         Command::Serve(args) => serve(&args),
@@ -448,22 +432,15 @@ fn configuration<T: DeserializeOwned>(path: &Path, set: &[String]) -> Result<T, 
     load(Some(path), ENV_PREFIX, &overrides).map_err(config)
 }
 
-#[allow(clippy::too_many_arguments, reason = "the options of one command")]
-fn init(
-    cluster: &ClusterId,
-    dir: &Path,
-    mode: Mode,
-    passphrase: &PassphraseArgs,
-    [ca_passphrase, system_passphrase]: [Option<PathBuf>; 2],
-    operators: &[OperatorPublicKey],
-    ca: Option<&Path>,
-) -> Result<Value, ProcessError> {
+fn init(args: InitArgs) -> Result<Value, ProcessError> {
+    let (cluster, dir, operators) = (&args.cluster, &args.dir, &args.operator_key);
+    let mode = if args.demo { Mode::Demo } else { Mode::Production };
     let env = Env::system();
-    let first = passphrase.source().read_new("the new system").map_err(failed)?;
+    let first = args.passphrase.source().read_new("the new system").map_err(failed)?;
     let other = |path: Option<PathBuf>, what| path.map(|path| Source::File(path).read(what)).transpose();
-    let second = other(ca_passphrase, "the CA's key").map_err(failed)?;
-    let third = other(system_passphrase, "the system secret keys").map_err(failed)?;
-    let existing = ca.map(|ca| CertificateAuthority::load(&ca.join("ca.pem"), &ca.join("ca.key"))).transpose();
+    let second = other(args.ca_passphrase_file, "the CA's key").map_err(failed)?;
+    let third = other(args.system_passphrase_file, "the system secret keys").map_err(failed)?;
+    let existing = args.ca.map(|ca| CertificateAuthority::load(&ca.join("ca.pem"), &ca.join("ca.key"))).transpose();
     let existing = existing.map_err(failed)?;
     let ca = second.as_ref().unwrap_or(&first);
     let openers = Openers { records: &first, ca, system: third.as_ref().unwrap_or(ca), operators };
@@ -478,23 +455,15 @@ fn init(
     }))
 }
 
-fn opened(dir: &Path, passphrase: &PassphraseArgs, env: &Env) -> Result<(Custody, SecretBytes), ProcessError> {
-    let custody = Custody::open(dir, env.clock.clone()).map_err(failed)?;
-    let secret = passphrase.source().read(&format!("the authority of {}", custody.cluster())).map_err(failed)?;
-    Ok((custody, secret))
-}
-
 /// Requests the certificate from the authority that is running in the folder, or opens the sealed key itself if none
 /// is.
-fn issue(
-    dir: &Path,
-    wanted: &CertificateSpec,
-    out: &Path,
-    force: bool,
-    passphrase: &PassphraseArgs,
-) -> Result<Value, ProcessError> {
+fn issue(args: IssueArgs) -> Result<Value, ProcessError> {
+    let IssueArgs { dir, role, name, mut dns, ip, data_center, days, out, force, passphrase } = args;
+    dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
+    let (dir, wanted) = (&folders::issuer(&dir), &CertificateSpec { role, name, dns, ip, days });
     let env = Env::system();
-    let (custody, secret) = opened(dir, passphrase, &env)?;
+    let custody = Custody::open(dir, env.clock.clone()).map_err(failed)?;
+    let secret = passphrase.source().read(&format!("the authority of {}", custody.cluster())).map_err(failed)?;
     let identity = Identity { cluster: custody.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
     let text = EncodedSecret::new(text_of(&secret)?);
     let (certificate, key, ca) = match ask_process(dir, &Request::Issue { passphrase: text, wanted: wanted.clone() }) {
@@ -509,8 +478,8 @@ fn issue(
             (issued.certificate_pem.clone(), key, ca.certificate_pem().to_owned())
         }
     };
-    let with = |ending: &str| file::with_ending(out, ending);
-    let folder = file::folder(out);
+    let with = |ending: &str| file::with_ending(&out, ending);
+    let folder = file::folder(&out);
     let wrong = |path: &Path, error: std::io::Error| failed(format!("{}: {error}", path.display()));
     std::fs::create_dir_all(folder).map_err(|error| wrong(folder, error))?;
     let write = |path: PathBuf, text: &str, mode, force| {
