@@ -154,7 +154,7 @@ fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
     };
     let conf: EdgeConfig = match &mut new {
         Some(new) => new.write(None)?,
-        None => store::load(&Process::new(command.config.unwrap_or_default(), command.set))?,
+        None => store::load(&Process { config: command.config.unwrap_or_default(), set: command.set })?,
     };
     conf.check().map_err(|error| store::process_error(cinnabar_daemon::process::config(error)))?;
     let enrolment = Enrolment::begin(token, &conf, command.again).map_err(|error| failed(&error))?;

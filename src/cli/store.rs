@@ -34,17 +34,10 @@ use super::status;
 pub struct Process {
     /// Configuration file (TOML); docs/configuration.md lists its keys.
     #[arg(long, value_name = "FILE", env = "CINNABAR_CONFIG")]
-    config: PathBuf,
+    pub config: PathBuf,
     /// Set one key, overriding the file and the environment: --set cache_bytes=1GiB. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-}
-
-impl Process {
-    /// A process with this file, and these keys over it.
-    pub fn new(config: PathBuf, set: Vec<String>) -> Self {
-        Self { config, set }
-    }
+    pub set: Vec<String>,
 }
 
 /// `cinnabar cluster ...`

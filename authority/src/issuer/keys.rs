@@ -113,7 +113,7 @@ impl Keys {
         pairs: &[(String, String)],
     ) -> Result<SecretBytes, Problem> {
         match self {
-            Self::Here(local) => local.machine_key(generation, pairs.to_vec()).await,
+            Self::Here(local) => local.machine_key_by(None, generation, pairs.to_vec()).await,
             Self::Elsewhere(remote) => remote.machine_key(machine, (generation, public_key), pairs).await,
         }
     }
@@ -217,16 +217,7 @@ impl LocalKeys {
         on_core(&self.cores, open).await?.map_err(|error| of_custody(&error))
     }
 
-    /// As [`Keys::machine_key`].
-    pub async fn machine_key(
-        &self,
-        generation: Generation,
-        pairs: Vec<(String, String)>,
-    ) -> Result<SecretBytes, Problem> {
-        self.machine_key_by(None, generation, pairs).await
-    }
-
-    /// As [`Keys::machine_key`], with a system secret key that `by` opens only for this call.
+    /// As [`Keys::machine_key`]. With `by`, that key opens the system secret key only for this call.
     pub async fn machine_key_by(
         &self,
         by: Option<Arc<OperatorSecretKey>>,

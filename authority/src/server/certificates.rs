@@ -138,19 +138,14 @@ async fn answer(mut request: Request, zone: Option<&ZoneId>) -> Reply<Certificat
     let days = request.query.number("expiring_days", 0, EXPIRING_DAYS_MAX)?;
     request.query.finish()?;
     let expiring_s = days.map(|days| request.api.env.clock.unix_ms() / 1000 + days * DAY_S);
-    let (certificates, total) = page_of(&request.api.uploads, zone, expiring_s, paging).await?;
+    let (certificates, total) = page(&request.api.uploads, zone, expiring_s, paging).await?;
     let certificates = CertificateAnswer::of(&request.api, certificates).await?;
     Answer::ok(&CertificatePage { certificates, paging, total })
 }
 
-/// One page of a zone's certificates in the order of their ids, and the total number.
-pub(super) async fn page(uploads: &Uploads, zone: &ZoneId, paging: Paging) -> Result<(Vec<CertView>, usize), Problem> {
-    page_of(uploads, Some(zone), None, paging).await
-}
-
-/// One page of the certificates of one zone or, without a zone, of all. With `expiring_s`: only those that expire by
-/// then and are needed.
-async fn page_of(
+/// One page of the certificates of one zone or, without a zone, of all, in the order of their ids, and the total
+/// number. With `expiring_s`: only those that expire by then and are needed.
+pub(super) async fn page(
     uploads: &Uploads,
     zone: Option<&ZoneId>,
     expiring_s: Option<u64>,

@@ -103,7 +103,7 @@ pub(super) async fn list(mut request: Request) -> Reply<Envelope<Vec<Certificate
     let (zone, now_s) = (request.zone()?, now_s(&request));
     let paging = request.query.paging()?;
     request.query.finish()?;
-    let (views, total) = page(&request.api.uploads, &zone, paging).await?;
+    let (views, total) = page(&request.api.uploads, Some(&zone), None, paging).await?;
     let results = views.into_iter().map(|view| shown(view, now_s)).collect();
     Answer::ok(&Envelope::page(results, paging, total))
 }
