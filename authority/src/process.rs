@@ -155,15 +155,10 @@ pub async fn serve_seen(
     check_health(&app, &health, progress.clone());
     // From here on it may wait for the store without a time limit.
     systemd::serving(health);
-    tokio::select! {
-        done = bootstrap(&app, &schema, progress.clone()) => done?,
-        () = asked.wait() => return finish(shutdown).await,
-    }
+    let done = asked.run_or_stop(bootstrap(&app, &schema, progress.clone())).await;
+    let Some(()) = done.transpose()? else { return finish(shutdown).await };
     spawn_watchers(&app, progress.clone(), &shutdown);
-    tokio::select! {
-        () = prepare(&app) => {},
-        () = asked.wait() => return finish(shutdown).await,
-    }
+    let Some(()) = asked.run_or_stop(prepare(&app)).await else { return finish(shutdown).await };
     serve_callers(&app, (ca, renewals), ports, progress, &shutdown)?;
     let _ = serving.send_replace(Ok(String::new()));
     tracing::info!(version = build.version, cluster = %app.conf.cluster, "the authority is serving");
@@ -239,15 +234,10 @@ fn serve_pages(conf: &AuthorityConfig, env: &Env, tls: &Arc<Tls>, pages: axum::R
 
 /// Runs until it is asked to stop; a SIGHUP reloads the files.
 async fn until_asked(app: &Arc<App>, asked: &Shutdown, hangup: &mut Hangup, https: Option<Arc<Https>>) {
-    loop {
-        tokio::select! {
-            () = asked.wait() => return,
-            () = hangup.recv() => {
-                reload_and_log(app).await;
-                if let Some(https) = https.clone() {
-                    https.look(&mut String::new()).await;
-                }
-            }
+    while asked.run_or_stop(hangup.recv()).await.is_some() {
+        reload_and_log(app).await;
+        if let Some(https) = https.clone() {
+            https.look(&mut String::new()).await;
         }
     }
 }
@@ -272,8 +262,7 @@ fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, s
     let looked = gauges::run(app.clone());
     let resumed = acts::resume(app.audit.clone());
     let issuer = app.issuer.clone();
-    let stop = shutdown.clone();
-    shutdown.spawn(async move {
+    until_shutdown(shutdown, async move {
         tokio::select! {
             () = signed => {}
             () = retired => {}
@@ -281,7 +270,6 @@ fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, s
             () = looked => {}
             () = resumed => {}
             () = issuer.keys.watch() => {}
-            () = stop.wait() => {}
         }
     });
 }
@@ -485,9 +473,7 @@ fn renew_certificates(
 /// Runs a task until the shutdown.
 fn until_shutdown(shutdown: &Shutdown, task: impl Future<Output = ()> + Send + 'static) {
     let stop = shutdown.clone();
-    shutdown.spawn(async move {
-        tokio::select! { () = task => {}, () = stop.wait() => {} }
-    });
+    shutdown.spawn(async move { stop.run_or_stop(task).await });
 }
 
 /// Ends tokens of revoked certificates, as long as this process runs.
@@ -512,9 +498,8 @@ fn follow(app: &Arc<App>, shutdown: &Shutdown) -> watch::Receiver<Option<Progres
     };
     let (client, guard) = (app.publisher.client().clone(), app.publisher.guard().clone());
     let revoked = revoked::follow(client, app.tls.revocations().clone(), guard);
-    let stop = shutdown.clone();
-    shutdown.spawn(async move {
-        tokio::select! { () = follower.run() => {}, () = revoked => {}, () = stop.wait() => {} }
+    until_shutdown(shutdown, async move {
+        tokio::select! { () = follower.run() => {}, () = revoked => {} }
     });
     seen
 }

@@ -264,10 +264,7 @@ async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Ar
             ("alarms", directory.alarms(&limits).join("; ")),
         ];
         node.labels.lock().extend(labels.map(|(name, value)| (name.to_owned(), value)));
-        tokio::select! {
-            () = shutdown.wait() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-        }
+        let Some(()) = shutdown.run_or_stop(tokio::time::sleep(LOOK_EVERY)).await else { return };
     }
 }
 

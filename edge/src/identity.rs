@@ -172,11 +172,7 @@ pub fn pin(trust: &Path, added: &[Vec<u8>], removed: &[Vec<u8>]) -> Result<(), S
 /// Loads the key that another enrolment of this machine writes, until the shutdown. `tls` reads the certificate itself.
 pub async fn follow_enrolment(key: Arc<TlsKey>, tls: Arc<Tls>, shutdown: Shutdown) {
     let mut told = String::new();
-    loop {
-        tokio::select! {
-            () = shutdown.wait() => return,
-            () = tokio::time::sleep(WATCH_INTERVAL) => {}
-        }
+    while shutdown.run_or_stop(tokio::time::sleep(WATCH_INTERVAL)).await.is_some() {
         let (key, tls) = (key.clone(), tls.clone());
         let looked = blocking(move || {
             let is_new = key.refresh().map_err(|error| error.to_string())?;

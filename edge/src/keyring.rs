@@ -292,10 +292,7 @@ impl Keyring {
             changes.mark_unchanged();
             keys.mark_unchanged();
             let could_look = self.could_look();
-            tokio::select! {
-                () = shutdown.wait() => return,
-                () = self.open_all() => {}
-            }
+            let Some(()) = shutdown.run_or_stop(self.open_all()).await else { return };
             self.shared.looked.fetch_or(could_look, Ordering::AcqRel);
             // Many records arrive during a change of generations: they are checked together.
             let pause = if self.has_looked() { LOOKS_APART } else { Duration::ZERO };

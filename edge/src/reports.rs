@@ -68,18 +68,12 @@ impl Reports {
         loop {
             let report = self.report();
             let generations = (report.generation, report.proven_generation);
-            let sent = tokio::select! {
-                () = shutdown.wait() => return,
-                sent = self.authority.report(report) => sent,
-            };
+            let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
             metrics::reported(sent.is_ok());
             if let Some(error) = news(&mut told, sent) {
                 tracing::warn!(%error, "the authority did not accept all of a report");
             }
-            tokio::select! {
-                () = shutdown.wait() => return,
-                () = self.until_next(generations) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(self.until_next(generations)).await else { return };
         }
     }
 

@@ -404,10 +404,7 @@ impl Replica {
                     (false, true) => Duration::from_millis(SNAPSHOT_REFUSED_MS),
                     (false, false) => backoff.next_delay(),
                 };
-                tokio::select! {
-                    () = shutdown.wait() => return Ok(()),
-                    () = tokio::time::sleep(pause) => {}
-                }
+                let Some(()) = shutdown.run_or_stop(tokio::time::sleep(pause)).await else { return Ok(()) };
             }
         }
         Ok(())
@@ -644,10 +641,7 @@ impl Replica {
                     .max_decoding_message_size(MESSAGE_BYTES_MAX);
                 self.upstreams.probe((n, &address), client, &self.env).await;
             }
-            tokio::select! {
-                () = shutdown.wait() => return,
-                () = tokio::time::sleep(upstream::PROBE_EVERY) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_EVERY)).await else { return };
         }
     }
 

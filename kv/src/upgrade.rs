@@ -106,10 +106,7 @@ pub async fn agree(node: Arc<Node>) {
         {
             formats.note_written(formats.newest());
         }
-        tokio::select! {
-            () = node.shutdown.wait() => return,
-            () = tokio::time::sleep(ASK_EVERY) => {}
-        }
+        let Some(()) = node.shutdown.run_or_stop(tokio::time::sleep(ASK_EVERY)).await else { return };
     }
     tracing::info!(format = formats.written(), "every voter reads this format of log entries: it is written");
 }

@@ -157,11 +157,7 @@ impl Control {
 
     /// Answers requests until the shutdown, one connection after the other.
     pub async fn serve(self, shutdown: Shutdown) {
-        loop {
-            let accepted = tokio::select! {
-                () = shutdown.wait() => break,
-                accepted = self.listener.accept() => accepted,
-            };
+        while let Some(accepted) = shutdown.run_or_stop(self.listener.accept()).await {
             let Ok((stream, peer)) = accepted else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;

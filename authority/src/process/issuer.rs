@@ -96,13 +96,11 @@ pub async fn run(
         let admin = Admin::bind(address, &*server.keys.env.net).map_err(config)?;
         tokio::spawn(admin.serve(pages));
     }
-    let stop = shutdown.clone();
-    shutdown.spawn(async move {
+    super::until_shutdown(&shutdown, async move {
         tokio::select! {
             () = server.clone().serve(listener) => {}
             () = server.watch() => {}
             () = resume(audit) => {}
-            () = stop.wait() => {}
         }
     });
     systemd::serving(health);
