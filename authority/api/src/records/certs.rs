@@ -113,18 +113,23 @@ pub fn wrapped_before(earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) ->
     earlier.iter().copied().chain(is_new.then_some(last)).collect()
 }
 
+/// Context that a wrapped secret is bound to. Only a certificate's key has `spki_sha256`.
+fn context<'a>(
+    cluster: &'a ClusterId,
+    zone: &'a ZoneId,
+    name: &'a str,
+    spki_sha256: Option<[u8; 32]>,
+    policy: PolicyRef,
+) -> Context<'a> {
+    let kind = if spki_sha256.is_some() { SecretKind::Certificate } else { SecretKind::Secret };
+    let (cluster, zone) = (cluster.as_str().as_bytes(), zone.as_str());
+    Context { cluster, kind, zone, name, spki_sha256, policy: policy.id.0, policy_key_version: policy.version.0 }
+}
+
 impl Cert {
     /// Context that its private key is bound to.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Certificate,
-            zone: self.zone.as_str(),
-            name: self.id.as_str(),
-            spki_sha256: Some(self.spki_sha256),
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.id.as_str(), Some(self.spki_sha256), self.policy)
     }
 }
 
@@ -239,15 +244,7 @@ pub struct CertRequest {
 impl CertRequest {
     /// Context that its private key is bound to: the same as the certificate's will be.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Certificate,
-            zone: self.zone.as_str(),
-            name: self.id.as_str(),
-            spki_sha256: Some(self.spki_sha256),
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.id.as_str(), Some(self.spki_sha256), self.policy)
     }
 }
 
@@ -333,15 +330,7 @@ pub struct Secret {
 impl Secret {
     /// Context that the secret is bound to.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Secret,
-            zone: self.zone.as_str(),
-            name: self.name.as_str(),
-            spki_sha256: None,
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.name.as_str(), None, self.policy)
     }
 }
 
