@@ -80,32 +80,29 @@ impl Plan {
 
     /// Writes a record.
     pub fn put<T: Content>(&mut self, content: T) -> &mut Self {
-        let key = content.key();
-        let put = key.clone();
-        let sign = move |signer: &Signer<'_>, format, previous, time_ms| {
-            signer.sign_in(format, put.clone(), Some(content.clone()), previous, time_ms)
-        };
-        self.changes.push((key, Box::new(sign)));
-        self
+        self.change(content.key(), Some(content), None)
     }
 
     /// Writes a record that another key signs: the one that the record introduces.
     pub fn put_signed<T: Content>(&mut self, content: T, by: Arc<RecordSigningKey>) -> &mut Self {
-        let key = content.key();
-        let put = key.clone();
-        let sign = move |signer: &Signer<'_>, format, previous, time_ms| {
-            let signer = Signer { cluster: signer.cluster, key: &by };
-            signer.sign_in(format, put.clone(), Some(content.clone()), previous, time_ms)
-        };
-        self.changes.push((key, Box::new(sign)));
-        self
+        self.change(content.key(), Some(content), Some(by))
     }
 
     /// Deletes a record.
     pub fn end<T: Content>(&mut self, key: RecordKey) -> &mut Self {
-        let ended = key.clone();
+        self.change::<T>(key, None, None)
+    }
+
+    fn change<T: Content>(
+        &mut self,
+        key: RecordKey,
+        content: Option<T>,
+        by: Option<Arc<RecordSigningKey>>,
+    ) -> &mut Self {
+        let name = key.clone();
         let sign = move |signer: &Signer<'_>, format, previous, time_ms| {
-            signer.sign_in::<T>(format, ended.clone(), None, previous, time_ms)
+            let signer = Signer { cluster: signer.cluster, key: by.as_deref().unwrap_or(signer.key) };
+            signer.sign_in(format, name.clone(), content.clone(), previous, time_ms)
         };
         self.changes.push((key, Box::new(sign)));
         self
