@@ -361,10 +361,8 @@ impl Replica {
             self.learn_voters();
             let (chosen, address) = self.upstreams.choose();
             let reached = self.local.applied_index();
-            let end = tokio::select! {
-                biased;
-                () = shutdown.wait() => return Ok(()),
-                end = self.follow(chosen, &address, newer.is_some()) => end,
+            let Some(end) = shutdown.run_or_stop(self.follow(chosen, &address, newer.is_some())).await else {
+                return Ok(());
             };
             if let TailEnd::Newer(problem) = &end {
                 newer = Some(problem.clone());
@@ -406,10 +404,7 @@ impl Replica {
                     (false, true) => Duration::from_millis(SNAPSHOT_REFUSED_MS),
                     (false, false) => backoff.next_delay(),
                 };
-                tokio::select! {
-                    () = shutdown.wait() => return Ok(()),
-                    () = tokio::time::sleep(pause) => {}
-                }
+                let Some(()) = shutdown.run_or_stop(tokio::time::sleep(pause)).await else { return Ok(()) };
             }
         }
         Ok(())
@@ -646,10 +641,7 @@ impl Replica {
                     .max_decoding_message_size(MESSAGE_BYTES_MAX);
                 self.upstreams.probe((n, &address), client, &self.env).await;
             }
-            tokio::select! {
-                () = shutdown.wait() => return,
-                () = tokio::time::sleep(upstream::PROBE_EVERY) => {}
-            }
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_EVERY)).await else { return };
         }
     }
 

@@ -2,25 +2,19 @@
 //! and other secrets. Each command is one call of its HTTP interface; `--curl` prints that call instead.
 
 pub mod ca;
-mod cert;
+pub mod cert;
 mod csv;
 mod deploy;
 mod history;
-mod inventory;
-mod policy;
+pub mod inventory;
+pub mod policy;
 mod rest;
 pub mod restrict;
 pub mod rotate;
-mod zone;
+pub mod zone;
 
-pub use cert::{Cert, Secret};
 pub use history::take_restored_store;
-pub use inventory::{DataCenter, Inventory, Machine, Schema};
-pub use policy::Policy;
 pub use rest::{AuthorityArgs, Refusal};
-pub use restrict::Restrict;
-pub use rotate::Rotate;
-pub use zone::{Token, Zone};
 
 use std::time::Duration;
 
@@ -35,21 +29,6 @@ const ENROL_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two of them: half a minute in all.
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
 
-/// Runs `policy`, `cert`, `secret`, `zone`, `token`, `machine`, `dc`, `schema`, `inventory`.
-pub fn run(command: Command, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    match command {
-        Command::Policy(command) => policy::run(command, at, format),
-        Command::Cert(command) => cert::run(command, at, format),
-        Command::Secret(command) => cert::run_secret(command, at, format),
-        Command::Zone(command) => zone::run(command, at, format),
-        Command::Token(command) => zone::run_token(command, at, format),
-        Command::Machine(command) => inventory::run_machine(command, at, format),
-        Command::DataCenter(command) => inventory::run_data_center(command, at, format),
-        Command::Schema(command) => inventory::run_schema(command, at, format),
-        Command::Inventory(command) => inventory::run_inventory(command, at, format),
-    }
-}
-
 /// The authority's alarms for operators, one sentence each.
 pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>, CliError> {
     let answer = at.ask(&rest::Call::get("/v1/alarms"), within).await?;
@@ -59,7 +38,7 @@ pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>,
 /// Sends a machine's token and request for a certificate, and returns the answer. Repeats the call while the authority
 /// is busy, and prints a notice.
 pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: Format) -> Result<Value, CliError> {
-    let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::send(hyper::Method::POST, "/v1/enrol", body));
+    let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::post("/v1/enrol", body));
     let again = |refusal: &Refusal, attempt| {
         // Programs read one object from standard error.
         if format == Format::Text {
@@ -100,28 +79,6 @@ fn used_up(error: CliError) -> CliError {
         }
         other => other,
     }
-}
-
-/// Commands that call the authority.
-pub enum Command {
-    /// `policy`
-    Policy(Policy),
-    /// `cert`
-    Cert(Cert),
-    /// `secret`
-    Secret(Secret),
-    /// `zone`
-    Zone(Zone),
-    /// `token`
-    Token(Token),
-    /// `machine`
-    Machine(Machine),
-    /// `dc`
-    DataCenter(DataCenter),
-    /// `schema`
-    Schema(Schema),
-    /// `inventory`
-    Inventory(Inventory),
 }
 
 /// Prints an answer: JSON as it came, or lines; an answer that holds one list as a table of some columns. A column is a

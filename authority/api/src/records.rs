@@ -35,7 +35,9 @@ pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Re
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
 pub use self::signers::{End, SignerKey, Signers};
 pub use self::system::{Head, History, Mode, SchemaRecord, State, System};
-pub use self::zones::{Accepted, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits};
+pub use self::zones::{
+    Accepted, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits, overlap,
+};
 use crate::keyspace::{Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 
@@ -226,7 +228,7 @@ impl<'de> Deserialize<'de> for PolicyIdField {
 
 /// A compiled policy inside a record, as [`Policy`] prints it. A customer's text is a `String`: neither passes for
 /// the other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub struct CompiledPolicy(String);
 
 impl CompiledPolicy {
@@ -247,12 +249,6 @@ impl CompiledPolicy {
 impl From<&Policy> for CompiledPolicy {
     fn from(policy: &Policy) -> Self {
         Self(policy.to_string())
-    }
-}
-
-impl fmt::Display for CompiledPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

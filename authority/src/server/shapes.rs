@@ -39,46 +39,9 @@ pub struct PolicyText {
     pub pointer: &'static str,
 }
 
-/// The policies of the older field `geo_restrictions`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GeoLabel {
-    /// Data centres in the United States.
-    Us,
-    /// Data centres in the European Union.
-    Eu,
-    /// Data centres of the highest tier.
-    HighestSecurity,
-}
-
-impl GeoLabel {
-    const ALL: [Self; 3] = [Self::Us, Self::Eu, Self::HighestSecurity];
-
-    /// The value of the field.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Us => "us",
-            Self::Eu => "eu",
-            Self::HighestSecurity => "highest_security",
-        }
-    }
-
-    /// The policy that it stands for.
-    #[must_use]
-    pub fn policy(self) -> &'static str {
-        match self {
-            Self::Us => "country: US",
-            Self::Eu => "region: EU",
-            Self::HighestSecurity => "tier: highest",
-        }
-    }
-
-    /// The label whose policy has exactly this text.
-    #[must_use]
-    pub fn of_policy(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|label| label.policy() == text)
-    }
-}
+/// The labels of the older field `geo_restrictions`, each with the policy that it stands for.
+const GEO_LABELS: [(&str, &str); 3] =
+    [("us", "country: US"), ("eu", "region: EU"), ("highest_security", "tier: highest")];
 
 /// The body of `POST`.
 #[derive(Debug)]
@@ -187,21 +150,21 @@ fn policy(fields: &mut Fields) -> Result<Option<PolicyText>, Problem> {
         return Err(Problem::new(Code::ExclusiveFields, detail).at(old.pointer).hint("send only `policy`"));
     }
     let policy = new.or(old);
-    let Some(label) = geo_label(fields)? else { return Ok(policy) };
+    let Some((label, text)) = geo_label(fields)? else { return Ok(policy) };
     if let Some(policy) = policy {
         let detail = format!("`{}` and `geo_restrictions` exclude each other.", &policy.pointer[1..]);
-        let hint = format!("send only `policy`; the label `{}` is the policy `{}`", label.as_str(), label.policy());
+        let hint = format!("send only `policy`; the label `{label}` is the policy `{text}`");
         return Err(Problem::new(Code::ExclusiveFields, detail).at("/geo_restrictions").hint(hint));
     }
-    Ok(Some(PolicyText { text: label.policy().to_owned(), pointer: LABEL_POINTER }))
+    Ok(Some(PolicyText { text: text.to_owned(), pointer: LABEL_POINTER }))
 }
 
-fn geo_label(fields: &mut Fields) -> Result<Option<GeoLabel>, Problem> {
+fn geo_label(fields: &mut Fields) -> Result<Option<(&'static str, &'static str)>, Problem> {
     let Some(mut geo) = fields.object("geo_restrictions")? else { return Ok(None) };
     let text = geo.required_text("label")?;
     geo.finish()?;
-    let label = GeoLabel::ALL.into_iter().find(|label| label.as_str() == text);
-    let words = GeoLabel::ALL.map(GeoLabel::as_str).into_iter();
+    let label = GEO_LABELS.into_iter().find(|(label, _)| *label == text);
+    let words = GEO_LABELS.map(|(label, _)| label).into_iter();
     label.map(Some).ok_or_else(|| unknown_word(LABEL_POINTER, "label", &text, words))
 }
 
@@ -316,7 +279,7 @@ impl Envelope<()> {
                 message.push_str(&format!(" ({name}: {value})"));
             }
         }
-        let error = Message { code: number(problem.code()), message };
+        let error = Message { code: problem.code().number(), message };
         Self { success: false, errors: vec![error], messages: Vec::new(), result: None, result_info: None }
     }
 }
@@ -379,7 +342,7 @@ impl GeoRestrictions {
     /// The label whose policy has exactly this text.
     #[must_use]
     pub fn of_policy(text: &str) -> Option<Self> {
-        GeoLabel::of_policy(text).map(|label| Self { label: label.as_str() })
+        GEO_LABELS.into_iter().find(|(_, policy)| *policy == text).map(|(label, _)| Self { label })
     }
 }
 
@@ -388,68 +351,6 @@ impl GeoRestrictions {
 pub struct DeleteResult {
     /// The id of the deleted certificate.
     pub id: String,
-}
-
-/// The number of a code: the original's if it has one for this, otherwise one of ours, from 80,001. Numbers never
-/// change.
-///
-/// The original's 2005, a quota for one kind of certificate, is not used here: a zone has one quota, 1212.
-#[must_use]
-pub fn number(code: Code) -> u32 {
-    match code {
-        Code::CertificateMalformed
-        | Code::CertificateExpired
-        | Code::CertificateNotYetValid
-        | Code::CertificatePurpose
-        | Code::UnsupportedSignature => 1002,
-        Code::Quota => 1212,
-        Code::CertificateStored => 1220,
-        Code::ChainTooLong | Code::ChainOrder | Code::ChainSignature => 2100,
-        Code::CertificateIsCa => 2101,
-        Code::NoHostnames | Code::HostnameOutsideZone => 2103,
-        Code::KeyMalformed | Code::KeyEncrypted | Code::KeyMismatch | Code::KeyTooSmall | Code::UnsupportedKey => 2106,
-        Code::MalformedJson => 80_001,
-        Code::UnknownField => 80_002,
-        Code::MissingField => 80_003,
-        Code::InvalidField => 80_004,
-        Code::ExclusiveFields => 80_005,
-        Code::RequestTooLarge => 80_006,
-        Code::UnsupportedMediaType => 80_007,
-        Code::Unauthenticated => 80_008,
-        Code::Forbidden => 80_009,
-        Code::NotFound => 80_010,
-        Code::MethodNotAllowed => 80_011,
-        Code::Conflict => 80_012,
-        Code::RateLimited => 80_013,
-        Code::RequestTimeout => 80_014,
-        Code::TooManyHostnames => 80_020,
-        Code::HostnameMalformed => 80_021,
-        Code::KeyRequired => 80_022,
-        Code::PolicySyntax => 80_030,
-        Code::UnknownLabel => 80_031,
-        Code::UnknownValue => 80_032,
-        Code::NoDataCentre => 80_033,
-        Code::FewHolders => 80_034,
-        Code::ReservedLabel => 80_035,
-        Code::NotIssuedYet => 80_036,
-        Code::ZoneOverlap => 80_040,
-        Code::DomainMalformed => 80_041,
-        Code::ZoneInUse => 80_042,
-        Code::RequestUnusable => 80_050,
-        Code::MachineUnknown => 80_051,
-        Code::MachineRevoked => 80_052,
-        Code::RotationNeeded => 80_053,
-        Code::TooMany => 80_054,
-        Code::LastHolders => 80_055,
-        Code::Sealed => 80_056,
-        Code::RotationUnderWay => 80_060,
-        Code::RotationWaits => 80_061,
-        Code::StillTrusted => 80_062,
-        Code::RotationSwitched => 80_063,
-        Code::ApprovalNeeded => 80_070,
-        Code::Unavailable => 80_090,
-        Code::Internal => 80_091,
-    }
 }
 
 #[cfg(test)]

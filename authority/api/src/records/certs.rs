@@ -1,7 +1,6 @@
 //! Certificates, other secrets, and which certificate serves a name.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, Kind as SecretKind, WrappedSecret};
@@ -18,13 +17,16 @@ use crate::limits::{
 use crate::names::{CertId, Hostname, PolicyKeyVersion, SecretName, ZoneId};
 
 /// The kind of a certificate's key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum KeyType {
     /// RSA, with its bits.
+    #[display("RSA-{_0}")]
     Rsa(u16),
     /// ECDSA on P-256.
+    #[display("P-256")]
     P256,
     /// ECDSA on P-384.
+    #[display("P-384")]
     P384,
 }
 
@@ -34,16 +36,6 @@ impl KeyType {
         match self {
             Self::Rsa(_) => KeyKind::Rsa,
             Self::P256 | Self::P384 => KeyKind::Ecdsa,
-        }
-    }
-}
-
-impl fmt::Display for KeyType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rsa(bits) => write!(f, "RSA-{bits}"),
-            Self::P256 => f.write_str("P-256"),
-            Self::P384 => f.write_str("P-384"),
         }
     }
 }
@@ -58,7 +50,8 @@ pub struct PolicyRef {
 }
 
 /// A certificate, and its private key under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Cert({}, {:?}, {})", self.key(), self.hostnames, self.key_type)]
 pub struct Cert {
     /// The zone that owns its names.
     pub zone: ZoneId,
@@ -113,12 +106,6 @@ pub enum BundleMethod {
     Force,
 }
 
-impl fmt::Debug for Cert {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Cert({}, {:?}, {})", self.key(), self.hostnames, self.key_type)
-    }
-}
-
 /// The policy keys that a secret was wrapped to before `now`; `earlier` are those before `last`. Of each policy the
 /// first version is kept: a machine that could open that one may know the secret for as long as it is in use.
 pub fn wrapped_before(earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
@@ -126,18 +113,23 @@ pub fn wrapped_before(earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) ->
     earlier.iter().copied().chain(is_new.then_some(last)).collect()
 }
 
+/// Context that a wrapped secret is bound to. Only a certificate's key has `spki_sha256`.
+fn context<'a>(
+    cluster: &'a ClusterId,
+    zone: &'a ZoneId,
+    name: &'a str,
+    spki_sha256: Option<[u8; 32]>,
+    policy: PolicyRef,
+) -> Context<'a> {
+    let kind = if spki_sha256.is_some() { SecretKind::Certificate } else { SecretKind::Secret };
+    let (cluster, zone) = (cluster.as_str().as_bytes(), zone.as_str());
+    Context { cluster, kind, zone, name, spki_sha256, policy: policy.id.0, policy_key_version: policy.version.0 }
+}
+
 impl Cert {
     /// Context that its private key is bound to.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Certificate,
-            zone: self.zone.as_str(),
-            name: self.id.as_str(),
-            spki_sha256: Some(self.spki_sha256),
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.id.as_str(), Some(self.spki_sha256), self.policy)
     }
 }
 
@@ -220,7 +212,8 @@ impl First<Cert> for FirstCert {
 }
 
 /// A key pair that waits for its certificate: the signing request, and the private key under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("CertRequest({}, {:?}, {})", self.key(), self.hostnames, self.key_type)]
 pub struct CertRequest {
     /// The zone that owns its names.
     pub zone: ZoneId,
@@ -248,24 +241,10 @@ pub struct CertRequest {
     pub earlier: Vec<PolicyRef>,
 }
 
-impl fmt::Debug for CertRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CertRequest({}, {:?}, {})", self.key(), self.hostnames, self.key_type)
-    }
-}
-
 impl CertRequest {
     /// Context that its private key is bound to: the same as the certificate's will be.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Certificate,
-            zone: self.zone.as_str(),
-            name: self.id.as_str(),
-            spki_sha256: Some(self.spki_sha256),
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.id.as_str(), Some(self.spki_sha256), self.policy)
     }
 }
 
@@ -329,7 +308,8 @@ fn check_key(
 }
 
 /// A secret other than a TLS key, under a policy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Secret({}, {} bytes)", self.key(), self.wrapped.len())]
 pub struct Secret {
     /// The zone that owns it.
     pub zone: ZoneId,
@@ -347,24 +327,10 @@ pub struct Secret {
     pub earlier: Vec<PolicyRef>,
 }
 
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret({}, {} bytes)", self.key(), self.wrapped.len())
-    }
-}
-
 impl Secret {
     /// Context that the secret is bound to.
     pub fn context<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        Context {
-            cluster: cluster.as_str().as_bytes(),
-            kind: SecretKind::Secret,
-            zone: self.zone.as_str(),
-            name: self.name.as_str(),
-            spki_sha256: None,
-            policy: self.policy.id.0,
-            policy_key_version: self.policy.version.0,
-        }
+        context(cluster, &self.zone, self.name.as_str(), None, self.policy)
     }
 }
 
