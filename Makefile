@@ -39,7 +39,7 @@ SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim) faults
 
 .PHONY: packages test-packages
-.PHONY: help setup demo demo-down demo-abe test test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
+.PHONY: help setup demo demo-down demo-abe test test-docs test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -72,6 +72,10 @@ packages: ## Debian packages, in target/packages; BIN=FILE as for demo
 test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
 	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
 	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
+
+test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@python3 -B tests/docs/examples $(or $(BIN),target/debug/cinnabar)
 
 test-planted: ## plant each known defect and see that the attack tests turn red
 	@scripts/test-planted
