@@ -281,6 +281,7 @@ fn progress(rotation: &Value) -> String {
 pub fn line(answer: &Value) -> Option<String> {
     let rotation = &answer["rotation"];
     let state = match word(rotation, "state") {
+        "cancelled" if rotation["ended_on"].is_null() => "cancelled, removing the new keys",
         "" | "ended" | "cancelled" => return None,
         "paused" => "paused",
         _ => step(word(rotation, "step")).0,
@@ -386,6 +387,8 @@ mod tests {
         assert!(line(&answer).is_none() && text(&answer).contains("ended 2026-12-22 11:00 UTC"));
         answer["rotation"]["state"] = "cancelled".into();
         assert!(line(&answer).is_none() && text(&answer).ends_with("because of gru-1: cancelled\n"));
+        answer["rotation"]["ended_on"] = Value::Null;
+        assert!(line(&answer).is_some(), "the next rotation cannot start yet");
         assert_eq!(line(&json!({ "generation": 1, "rotation": null })), None);
     }
 
