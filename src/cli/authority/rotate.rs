@@ -54,7 +54,7 @@ pub enum Rotate {
         /// The machine.
         machine: String,
     },
-    /// Destroy the old keys now. Refused while a machine still needs them; the refusal names it.
+    /// Check that the rotation can end. Fails while a machine still needs the old keys, and names it.
     Finish {
         /// Do not wait for proofs. Machines get their new keys first; for one that cannot use them, other machines
         /// sign.

@@ -304,7 +304,7 @@ mod tests {
         for gone in [0, 1, 10] {
             let busy = run_one(&ARGS, Strategy { gone, workers: usize::MAX, ejects: false }, 1).busy;
             let predicted = ARGS.rate() * ARGS.mean_s(gone);
-            assert!((busy / predicted - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {predicted} by the law");
+            assert!((busy / predicted - 1.0).abs() < 0.04, "{gone} gone: {busy} busy, {predicted} by Little's law");
         }
     }
 }
