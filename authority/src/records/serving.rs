@@ -62,7 +62,9 @@ fn name(
     candidates.sort_by_key(|candidate| candidate.order());
     let certs = serving(directory, candidates, now_s);
     let before = directory.sni(hostname).map(|sni| sni.certs.as_slice()).unwrap_or_default();
-    if certs == before {
+    // A changed certificate rewrites even an equal list, so that a concurrent change of this name is planned again.
+    let stored = directory.names().of(hostname).iter().find(|stored| stored.id == *id);
+    if certs == before && (certs.is_empty() || stored.map(Arc::as_ref) == fresh) {
         return;
     }
     if certs.is_empty() {

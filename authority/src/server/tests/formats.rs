@@ -69,7 +69,7 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     revoke.await.unwrap();
     assert_eq!(look(publisher.directory(), &reports, FORMAT), FORMAT);
     renew().await;
-    assert_eq!(refused(), 2, "the certificate's record, and what its zone accepted");
+    assert_eq!(refused(), 3, "the records of the certificate and of its name, and what its zone accepted");
     // Another process has no reports yet, and continues in the format that the store has.
     let restarted = world.rival_uploads();
     let silent = Reports::new(Arc::new(SystemClock), Arc::default());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_authority_api::records::Zone;
+use cinnabar_authority_api::records::{Cert, Zone};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 use cinnabar_kv_api::{ClientId, Condition, Key, Op, Write};
 
@@ -13,6 +13,7 @@ use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 use crate::records::follow::apply;
 use crate::records::publisher::{Plan, PublishError};
+use crate::records::serving;
 
 async fn add(zones: &Zones, id: &str, domain: &str) -> Result<ZoneView, Problem> {
     zones.add("test", id.parse().unwrap(), &[domain.to_owned()], LimitsChange::default()).await
@@ -230,4 +231,22 @@ async fn a_record_that_was_deleted_from_the_store_can_be_written_again() {
         "edges take only what follows the version they have"
     );
     assert_ne!(world.store.0.lock().records.get(&key).cloned().unwrap_or_default().0, Bytes::new());
+}
+
+#[tokio::test]
+async fn an_upload_is_not_ordered_against_a_certificate_that_was_replaced_meanwhile() {
+    let (world, body) = (World::new().await, || upload(&["www.shop.example"]));
+    let stored = world.shop("POST", "certificates", &body()).await.json();
+    let (id, stale) = (stored["id"].as_str().unwrap(), world.rival_publisher());
+    let first = stale.read::<Cert>(&RecordKey::Cert("shop".parse().unwrap(), id.parse().unwrap())).await;
+    let first = first.unwrap().unwrap().into_content().unwrap();
+    // The name lists the same id before and after this.
+    assert_eq!(world.shop("PUT", &format!("certificates/{id}"), &body()).await.status, 200);
+    let second = Cert { id: "0".repeat(32).parse().unwrap(), uploaded_ms: first.uploaded_ms + 1, ..first };
+    let written = stale.transact(|directory| {
+        let mut plan = Plan::new();
+        serving::put(directory, &mut plan, &second, &[], 0);
+        Ok::<_, PublishError>((plan, ()))
+    });
+    assert!(matches!(written.await, Err(PublishError::Contended)));
 }
