@@ -21,6 +21,20 @@ fn inputs_that_once_failed_now_pass() {
 }
 
 #[test]
+fn seeds_that_once_failed_now_pass() {
+    for (name, args) in [
+        ("a watch restarts after a snapshot", "--seed 107"),
+        ("hosts end while their disks are simulated", "--seed 210"),
+        ("several losses on one link", "--seed 12529"),
+        ("a replacement races with an upload", "--seed 122 --with-authority"),
+        ("the repair of a machine's record is refused", "--seed 124 --with-authority"),
+    ] {
+        println!("{name}");
+        simulate(&args.split(' ').collect::<Vec<_>>());
+    }
+}
+
+#[test]
 fn a_seed_repeats_byte_for_byte() {
     simulate(&["--replay", "2", "--iterations", "2"]);
     simulate(&["--replay", "2", "--iterations", "2", "--with-authority"]);

@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_crash_point_is_a_step_of_the_authority() {
-        let sources = ["rotation.rs", "rotation/work.rs", "wrapping.rs", "machines.rs", "custody/files.rs"];
+        let sources = ["rotation.rs", "rotation/work.rs", "rotation/wrapping.rs", "machines.rs", "custody/files.rs"];
         let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../authority/src");
         let text: String = sources.iter().map(|file| std::fs::read_to_string(folder.join(file)).unwrap()).collect();
         for point in POINTS {
