@@ -23,7 +23,7 @@ const SERVED_MAX: Duration = Duration::from_secs(20);
 /// Maximum time until a revoked machine is refused.
 const REFUSED_MAX: Duration = Duration::from_secs(20);
 /// Duration of the visits after a data centre is stopped.
-const AFTER_LOSS: Duration = Duration::from_secs(6);
+const AFTER_LOSS: Duration = Duration::from_secs(2);
 /// Exit code of a command whose policy is refused.
 const EXIT_POLICY: i32 = 6;
 /// Time between two visits at one data centre in this period.
