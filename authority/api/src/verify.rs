@@ -42,7 +42,7 @@ pub enum RecordError {
     /// It was signed for another key: somebody moved it.
     #[error("it belongs under `{}`", .0.escape_debug())]
     Moved(String),
-    /// Its versions do not follow one another, or those of the record before.
+    /// Its two versions are not consecutive, or it is not newer than the known record.
     #[error("version {version} after {previous} does not follow version {known}")]
     Version {
         /// Its version.
