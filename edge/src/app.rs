@@ -253,7 +253,7 @@ async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Ar
     let limits = conf.staleness();
     loop {
         let trust = directory.trust();
-        metrics::look(trust.head_age_ms, trust.is_believed(), directory.refused(), keyring.open_policies());
+        metrics::look(trust.head_age_ms, trust.is_trusted(), directory.refused(), keyring.open_policies());
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [
             ("data_center", directory.data_center().map(|center| center.to_string()).unwrap_or_default()),
@@ -341,7 +341,7 @@ impl SigningSetup {
     async fn placed(&self) -> Result<Option<DataCenterId>, ProcessError> {
         loop {
             let trust = self.directory.trust();
-            if trust.is_believed() {
+            if trust.is_trusted() {
                 if !trust.demo {
                     refuse_demo_only(&self.conf)?;
                 }

@@ -323,7 +323,7 @@ impl Keyring {
     }
 
     fn could_look(&self) -> bool {
-        self.is_settled() && self.shared.directory.trust().is_believed()
+        self.is_settled() && self.shared.directory.trust().is_trusted()
     }
 
     async fn until_it_could_look(&self) {

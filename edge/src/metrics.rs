@@ -34,10 +34,10 @@ pub fn reported(ok: bool) {
 
 /// Sets the gauges that are updated every second.
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
-pub fn look(head_age_ms: u64, is_believed: bool, refused: usize, policies: usize) {
+pub fn look(head_age_ms: u64, is_trusted: bool, refused: usize, policies: usize) {
     let head_age_s = if head_age_ms == u64::MAX { f64::INFINITY } else { head_age_ms as f64 / 1000.0 };
     gauge!(HEAD_AGE).set(head_age_s);
-    gauge!(TRUSTED).set(f64::from(u8::from(is_believed)));
+    gauge!(TRUSTED).set(f64::from(u8::from(is_trusted)));
     gauge!(REFUSED).set(refused as f64);
     gauge!(POLICIES_OPEN).set(policies as f64);
 }

@@ -283,9 +283,8 @@ impl Directory {
         known: Standing,
     ) -> Result<Checked<Option<T>>, Unusable> {
         let found = self.shared.verifier.load().read_at::<T>(record.mod_index, key, &record.value)?;
-        let (version, previous, known_version) = (found.version(), found.previous(), known.version);
-        if version <= known_version && !known.is_newest(version, found.fingerprint()) {
-            return Err(RecordError::Version { version, previous, known: known_version }.into());
+        if !known.is_newest(found.version(), found.fingerprint()) {
+            Verifier::follows(&found, known.version)?;
         }
         history::check(inner.kept.history, found.time_ms(), record.mod_index)?;
         Ok(found)

@@ -62,13 +62,13 @@ pub struct Trust {
 
 impl Trust {
     /// Is this copy of the store trusted?
-    pub fn is_believed(&self) -> bool {
+    pub fn is_trusted(&self) -> bool {
         self.serving && self.covered && !self.forked
     }
 
     /// May this machine sign for its own services?
     pub fn may_sign_local(&self) -> bool {
-        self.is_believed() && !self.revoked
+        self.is_trusted() && !self.revoked
     }
 
     /// May it sign for its peers?

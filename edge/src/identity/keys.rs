@@ -99,7 +99,7 @@ impl Identity {
     /// May the keys be stored as the configuration says? None before the system's record is known.
     fn may_keep(&self) -> Option<bool> {
         let trust = self.directory.trust();
-        if self.file.is_plain() { trust.is_believed().then_some(trust.demo) } else { Some(true) }
+        if self.file.is_plain() { trust.is_trusted().then_some(trust.demo) } else { Some(true) }
     }
 
     /// Does the tasks that are due; returns the time until the next check.

@@ -42,18 +42,12 @@ struct GenerationKeys {
 type Keys = BTreeMap<Generation, GenerationKeys>;
 
 /// This machine's attribute keys. Clones share them.
-#[derive(Clone, derive_more::Debug)]
+#[derive(Clone, Default, derive_more::Debug)]
 #[debug("MachineKeys({:?})", keys.load().keys().map(|key| key.get()).collect::<Vec<_>>())]
 pub struct MachineKeys {
     keys: Arc<ArcSwap<Keys>>,
     changed: Arc<watch::Sender<u64>>,
     settled: Arc<AtomicBool>,
-}
-
-impl Default for MachineKeys {
-    fn default() -> Self {
-        Self { keys: Arc::default(), changed: Arc::new(watch::Sender::new(0)), settled: Arc::default() }
-    }
 }
 
 fn check(key: &Arc<AttributeKey>, generation: Generation, me: &MachineView) -> Result<Arc<AttributeKey>, KeyRefused> {

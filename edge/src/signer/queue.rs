@@ -68,6 +68,8 @@ impl Work {
 
 /// Makes signatures. When it is dropped, the workers finish their current signatures and end, and waiting requests are
 /// refused.
+#[derive(derive_more::Debug)]
+#[debug("Signer {{ rsa_waiting: {}, ec_waiting: {} }}", rsa.waiting(), ec.waiting())]
 pub struct Signer {
     clock: Arc<dyn Clock>,
     rsa: Arc<Pool>,
@@ -76,15 +78,6 @@ pub struct Signer {
     for_peers: Semaphore,
     /// Dropped after both pools are closed.
     workers: Vec<Worker>,
-}
-
-impl std::fmt::Debug for Signer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Signer")
-            .field("rsa_waiting", &self.rsa.waiting())
-            .field("ec_waiting", &self.ec.waiting())
-            .finish()
-    }
 }
 
 impl Signer {
