@@ -43,7 +43,8 @@ fn every_call_by_every_credential_matches_the_tables() {
     let (system, page) = (System::start(), Page::read());
     let (ports, callers) = (system.ports(), system.callers());
     let (mut tried, mut wrong) = (0, Vec::new());
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    // With two workers, a request can hang in the client if it is sent while a refused connection ends (hyper #4122).
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let _inside = runtime.enter();
     for port in &ports {
         for caller in callers.iter().filter(|caller| port.is_for(caller)) {
