@@ -69,7 +69,7 @@ impl Work {
 /// Makes signatures. When it is dropped, the workers finish their current signatures and end, and waiting requests are
 /// refused.
 #[derive(derive_more::Debug)]
-#[debug("Signer {{ rsa_waiting: {}, ec_waiting: {} }}", rsa.waiting(), ec.waiting())]
+#[debug("Signer {{ .. }}")]
 pub struct Signer {
     clock: Arc<dyn Clock>,
     rsa: Arc<Pool>,
@@ -169,6 +169,7 @@ impl Pool {
         Worker::start(name, move |wait| pool.turn(wait))
     }
 
+    #[cfg(test)]
     fn waiting(&self) -> usize {
         let lanes = self.lanes.lock();
         lanes.local.len() + lanes.forwarded.len()
