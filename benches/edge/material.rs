@@ -142,6 +142,7 @@ impl Material {
             chain: cert.chain.clone(),
             spki_sha256: Bytes::copy_from_slice(&cert.spki_sha256),
             serves: hostname.to_owned(),
+            ..Certificate::default()
         };
         let view = Arc::new(CertView { cert: self.checked(cert, 1)?, policy, served_by: None, valid_s: (0, u64::MAX) });
         let key = Arc::new(SigningKey::from_pkcs8(&file("pk8")?, key_type)?);
@@ -205,7 +206,7 @@ impl Customer {
             certificate: self.shown.id.clone(),
             spki_sha256: self.view.cert.spki_sha256,
             scheme: self.scheme,
-            input: Input::Digest(Bytes::from_static(&[7; 32])),
+            input: Input::certificate_verify(&[7; 32]),
             budget: BUDGET_DEFAULT,
             traceparent: String::new(),
         }

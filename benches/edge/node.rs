@@ -26,7 +26,9 @@ use cinnabar_edge_api::proto::{self, Certificate, CertificatesRequest, Certifica
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_kit::helper::Helper;
 use cinnabar_kit::machine::cpus;
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
@@ -152,6 +154,7 @@ impl Inside {
                 env.clock.clone(),
             ),
             uids: vec![rustix::process::getuid().as_raw()],
+            sign_anything: false,
             clock: env.clock.clone(),
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),
@@ -261,6 +264,15 @@ impl Agent for Names {
     ) -> Result<Response<CertificatesResponse>, Status> {
         let found = self.shown.get(request.into_inner().hostname.as_str());
         Ok(Response::new(CertificatesResponse { certificates: found.into_iter().cloned().collect() }))
+    }
+
+    type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
+
+    async fn watch_certificates(
+        &self,
+        _: Request<proto::WatchCertificatesRequest>,
+    ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
+        Ok(Response::new(stream::iter([Ok(Default::default())]).chain(stream::pending()).boxed()))
     }
 
     async fn secret(&self, _: Request<proto::SecretRequest>) -> Result<Response<proto::SecretResponse>, Status> {

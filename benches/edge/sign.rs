@@ -8,7 +8,6 @@ use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKey, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
-use bytes::Bytes;
 use cinnabar_authority_api::records::KeyType;
 use cinnabar_daemon::Clock;
 use cinnabar_daemon::env::SystemClock;
@@ -99,7 +98,7 @@ pub fn run(plan: &Plan) -> Fallible<Vec<Value>> {
     let signer = Arc::new(Signer::start(cpus(), Arc::new(SystemClock), &SignMetrics::new())?);
     let mut rows = Vec::new();
     for (name, scheme, key) in keys()? {
-        let input = Input::Digest(Bytes::from_static(&[7; 32]));
+        let input = Input::certificate_verify(&[7; 32]);
         let mut figures: [Vec<f64>; 3] = Default::default();
         for _ in 0..rounds {
             figures[0].push(raw(span, &key, scheme, &input));

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use cinnabar_edge_api::Input;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_kit::closed_loop::{Load, closed_loop, quantile_us};
@@ -57,7 +56,7 @@ pub async fn run(plan: &Plan, material: &Material) -> Fallible<Vec<Value>> {
             plan.progress(&format!("stream: {name}, round {}", round + 1));
             for ((call, clients), runs) in points.iter().zip(&mut runs) {
                 // Measured next to each run, so that both have the same conditions on the machine.
-                let input = Input::Digest(Bytes::from_static(&[7; 32]));
+                let input = Input::certificate_verify(&[7; 32]);
                 let (span, of_raw) = (plan.length / 8, key.clone());
                 let raw = tokio::task::spawn_blocking(move || raw(span, &of_raw, scheme, &input)).await?;
                 let usage = Usage::begin(&[node.pid()]);

@@ -324,7 +324,9 @@ impl SigningSetup {
             secret_uids: users(&self.conf.local.secret_uids),
             staleness: self.conf.staleness(),
             insecure: self.conf.machine.insecure_machine_key,
+            sign_anything: self.conf.signer.sign_anything,
             version: self.version.clone(),
+            shutdown: self.shutdown.clone(),
         });
         let grpc = Grpc::new(signer(service.clone())).add_service(agent);
         tracing::info!(machine = %self.directory.me(), %data_center, "signing");
@@ -388,6 +390,7 @@ impl SigningSetup {
             router: router.clone(),
             rates: Rates::new(SignRates::default(), clock.clone()),
             uids: users(&self.conf.local.allow_uids),
+            sign_anything: self.conf.signer.sign_anything,
             clock,
             metrics: metrics.clone(),
             shutdown: self.shutdown.clone(),

@@ -17,6 +17,7 @@ mod follow;
 mod generations;
 mod history;
 mod kept;
+mod notices;
 mod signers;
 mod standing;
 #[cfg(test)]
@@ -57,7 +58,6 @@ use self::standing::key_hash;
 pub use self::trust::{Staleness, Trust};
 pub use self::world::{MachineView, PolicyView};
 use crate::limits::{CERT_SHOWN, CERTS_CACHED_MAX, CERTS_SHOWN_MAX, HOLDERS_CACHED_MAX, NAMES_CACHED_MAX};
-use crate::metrics;
 
 /// A usable certificate.
 #[derive(Debug)]
@@ -249,6 +249,7 @@ struct Shared {
     /// Replaced certificates with the time of their replacement.
     replaced: Cache<(ZoneId, CertId), (Instant, CertRef)>,
     changed: watch::Sender<u64>,
+    notices: notices::Notices,
 }
 
 /// The verified records of this machine's copy of the store. Clones share everything.
@@ -303,6 +304,7 @@ impl Directory {
                 gate: AtomicU8::new(trust::SHUT),
                 replaced: Cache::new(CERTS_SHOWN_MAX),
                 changed: watch::Sender::new(0),
+                notices: notices::Notices::default(),
             }),
         };
         directory.catch_up();
@@ -682,9 +684,4 @@ fn cert_view(inner: &Inner, cert: Checked<Cert>) -> Result<CertView, Unusable> {
     let validity = leaf.validity();
     let valid_s = [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
     Ok(CertView { policy: policy.policy.clone(), served_by, valid_s: valid_s.into(), cert })
-}
-
-/// Counts a refusal.
-fn count(key: &RecordKey, why: &Unusable) {
-    metrics::rejected(key.kind().as_str(), why.reason()).increment(1);
 }

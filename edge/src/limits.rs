@@ -8,6 +8,8 @@ use std::time::Duration;
 pub const CERTS_CACHED_MAX: usize = 16 * 1024;
 /// Verified names in memory.
 pub const NAMES_CACHED_MAX: usize = 64 * 1024;
+/// Maximum number of notices of changed certificates that are kept for a slow reader.
+pub const NOTICES_QUEUED_MAX: usize = 1024;
 /// Replaced certificates that are kept for handshakes that have already sent them to the client.
 pub const CERTS_SHOWN_MAX: usize = 1024;
 /// Time for which a replaced certificate is kept: the maximum time of a handshake.

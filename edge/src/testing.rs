@@ -49,11 +49,11 @@ use crate::signer::{SignMetrics, Signer, SigningKey};
 pub const EC: &str = "0000000000000000000000000000000e";
 /// Id of the one with an RSA key.
 pub const RSA: &str = "0000000000000000000000000000000a";
-/// The digest to sign.
+/// The transcript hash of the handshake to sign.
 pub const DIGEST: [u8; 32] = [7; 32];
 
 pub fn digest() -> Digest {
-    Digest::import_less_safe(&DIGEST, &SHA256).unwrap()
+    aws_lc_rs::digest::digest(&SHA256, &cinnabar_edge_api::handshake::certificate_verify(&DIGEST))
 }
 
 /// An authority of certificates and records, and two customers' keys.
@@ -125,7 +125,7 @@ impl Cluster {
             certificate: certificate.to_owned(),
             spki_sha256: spki(certificate),
             scheme,
-            input: Input::Digest(Bytes::copy_from_slice(&DIGEST)),
+            input: Input::certificate_verify(&DIGEST),
             budget: BUDGET_DEFAULT,
             traceparent: String::new(),
         }
@@ -160,6 +160,7 @@ impl Cluster {
             rates: SignRates::default(),
             served_by: None,
             holds: true,
+            sign_anything: false,
             net: Env::system().net,
             config: RouterConfig::default(),
             connections_max: PEER_CONNECTIONS_MAX,
@@ -324,6 +325,7 @@ pub struct Build<'a> {
     pub rates: SignRates,
     pub served_by: Option<String>,
     pub holds: bool,
+    pub sign_anything: bool,
     pub net: Arc<dyn Net>,
     pub config: RouterConfig,
     pub connections_max: usize,
@@ -378,8 +380,20 @@ impl Drop for Node {
 
 impl Build<'_> {
     pub async fn start(self) -> Node {
-        let Self { cluster, machine, data_center, uids, rates, served_by, holds, net, config, connections_max, closed } =
-            self;
+        let Self {
+            cluster,
+            machine,
+            data_center,
+            uids,
+            rates,
+            served_by,
+            holds,
+            sign_anything,
+            net,
+            config,
+            connections_max,
+            closed,
+        } = self;
         let env = Env { net, ..Env::system() };
         let tls = cluster.tls(&format!("spiffe://acme/edge/{machine}"));
         let mut metrics = SignMetrics::new();
@@ -411,6 +425,7 @@ impl Build<'_> {
             router: router.clone(),
             rates: Rates::new(rates, env.clock.clone()),
             uids: uids.clone(),
+            sign_anything,
             clock: env.clock.clone(),
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),

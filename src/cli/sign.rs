@@ -4,6 +4,7 @@ use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::refusal::{RefusalCode, word};
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, proto};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::connect::block_on;
 use super::edge::Local;
@@ -19,7 +20,8 @@ pub struct Sign {
     /// The scheme, by its name in RFC 8446, such as ecdsa_secp256r1_sha256 or rsa_pss_rsae_sha256.
     #[arg(long, value_parser = scheme)]
     scheme: Scheme,
-    /// The input to hash and sign: a file, or `-`.
+    /// A file, or `-`. Its SHA-256 takes the place of the transcript hash in a TLS 1.3 handshake: edge nodes sign
+    /// nothing but handshakes.
     #[arg(long = "in", value_name = "FILE", default_value = "-")]
     input: Source,
     /// Destination of the signature.
@@ -50,7 +52,7 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
             certificate: certificate.id,
             spki_sha256: certificate.spki_sha256.as_ref().try_into().unwrap_or_default(),
             scheme: command.scheme,
-            input: Input::Message(message.to_vec().into()),
+            input: Input::certificate_verify(&Sha256::digest(&message[..])),
             budget: BUDGET_DEFAULT,
             traceparent: String::new(),
         };

@@ -1,6 +1,7 @@
 //! The contract of an edge node: signatures and certificates for the services of its machine and for its peers.
 //!
 //! - [`request`]: a checked request for a signature.
+//! - [`handshake`]: the messages that may be signed.
 //! - [`refusal`]: the reason why there is no signature, the same for a call and a stream.
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
@@ -10,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod client;
+pub mod handshake;
 pub mod limits;
 pub mod refusal;
 pub mod request;

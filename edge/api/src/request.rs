@@ -8,17 +8,25 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::limits::{BUDGET_DEFAULT, BUDGET_MAX, INPUT_BYTES_MAX, SPKI_SHA256_BYTES, TRACEPARENT_BYTES};
-use crate::proto;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::scheme::Scheme;
+use crate::{handshake, proto};
 
 /// Data to sign.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// The digest, made with the scheme's hash; its length is checked.
+    /// The digest, made with the scheme's hash; its length is checked. It could be the digest of anything, so nodes
+    /// normally refuse it.
     Digest(Bytes),
-    /// A message that is hashed first; at most 16 KiB.
+    /// A message that is hashed first; at most 16 KiB. Nodes sign it if it passes [`handshake::check`].
     Message(Bytes),
+}
+
+impl Input {
+    /// The message that a TLS 1.3 server signs for a transcript hash of 32 or 48 bytes.
+    pub fn certificate_verify(transcript_hash: &[u8]) -> Self {
+        Self::Message(handshake::certificate_verify(transcript_hash).into())
+    }
 }
 
 /// A checked request. Only the length of names is checked here; the code that looks them up parses them.

@@ -23,7 +23,7 @@ use super::kept::KeptHistory;
 use super::standing::{KeyHash, Standing, key_hash};
 use super::throttles::Throttles;
 use super::world::World;
-use super::{Directory, Inner, Unusable, count};
+use super::{Directory, Inner, Unusable};
 use crate::limits::{CHANGES_AT_ONCE, VERIFIED_AT_ONCE};
 
 /// Maximum time between two checks of what causes no notification: whether the copy is on disk, and whether it can be
@@ -214,6 +214,7 @@ impl Directory {
         });
         // The caches are cleared only after the change: see `Directory::is_current`.
         changed.iter().for_each(|key| self.forget(key));
+        changed.iter().for_each(|key| self.shared.notices.record_changed(key));
         if one_decides {
             self.shared.changed.send_modify(|count| *count += 1);
         }
@@ -347,6 +348,7 @@ impl Directory {
             inner.throttles = throttles;
         });
         self.shared.changed.send_modify(|count| *count += 1);
+        self.shared.notices.everything_changed();
         *place = Position { index, read: true, unverified };
         true
     }
@@ -497,4 +499,9 @@ impl Inner {
             self.kept_at = index;
         }
     }
+}
+
+/// Counts a refusal.
+fn count(key: &RecordKey, why: &Unusable) {
+    crate::metrics::rejected(key.kind().as_str(), why.reason()).increment(1);
 }

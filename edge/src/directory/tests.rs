@@ -320,6 +320,28 @@ fn a_revoked_machine_uses_nothing_and_reports_the_reason() {
 }
 
 #[test]
+fn every_change_of_a_names_certificates_is_reported() {
+    use futures::{FutureExt, StreamExt};
+
+    let (mut world, certs) = served();
+    let directory = world.store.directory(None);
+    let mut notices = directory.notices();
+    let mut reported = || {
+        directory.catch_up();
+        std::iter::from_fn(|| Some(notices.next().now_or_never()??.name)).collect::<Vec<_>>()
+    };
+    assert_eq!(reported(), [""]);
+    world.store.cover();
+    assert!(reported().is_empty(), "a new head changes no name");
+    world.serve(&certs[0]);
+    assert_eq!(reported(), [certs[0].id.as_str(), "a.example"]);
+    world.store.delete_raw(&certs[0].key());
+    assert_eq!(reported(), [certs[0].id.as_str()], "a refused record");
+    world.revoke("fra-1");
+    assert_eq!(reported(), [""]);
+}
+
+#[test]
 fn the_table_of_staleness_holds() {
     let (world, _) = served();
     let directory = world.store.directory(None);

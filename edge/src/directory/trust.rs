@@ -183,8 +183,11 @@ impl Directory {
             () => OPEN,
         };
         let before = self.shared.gate.swap(gate, Ordering::AcqRel);
+        if before == gate {
+            return;
+        }
+        self.shared.notices.everything_changed();
         match gate {
-            _ if before == gate => {}
             OPEN => tracing::info!(applied, "records may be used"),
             REVOKED => tracing::error!(machine = %self.shared.me, "this machine is revoked: it signs nothing any more"),
             OVERRUN => tracing::error!(refused, "too many refused records to track: nothing is used"),

@@ -12,6 +12,7 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.edge.v1.Signer/SignStream", EDGES, true),
     rule("/cinnabar.edge.v1.Peer/Probe", EDGES, false),
     rule("/cinnabar.edge.v1.Agent/Certificates", NOBODY, true),
+    rule("/cinnabar.edge.v1.Agent/WatchCertificates", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Secret", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Explain", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Status", NOBODY, true),

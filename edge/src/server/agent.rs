@@ -8,12 +8,15 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::KeyKind;
 use cinnabar_authority_api::{Hostname, SecretName, ZoneId};
+use cinnabar_daemon::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, micros};
 use cinnabar_kv::replica::Replica;
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::local::check_user;
@@ -39,7 +42,10 @@ pub struct AgentParams {
     pub staleness: Staleness,
     /// Are the attribute keys in an unencrypted file?
     pub insecure: bool,
+    /// Does the node sign more than handshakes?
+    pub sign_anything: bool,
     pub version: String,
+    pub shutdown: Shutdown,
 }
 
 /// Serves certificates, secrets and status to the services of this machine.
@@ -113,6 +119,8 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
         chain: record.chain.clone(),
         spki_sha256: record.spki_sha256.to_vec().into(),
         serves: serves.to_string(),
+        alpn: Vec::new(),
+        min_tls_version: 0,
     }
 }
 
@@ -135,6 +143,18 @@ impl Agent for AgentService {
             }
         };
         Ok(Response::new(proto::CertificatesResponse { certificates }))
+    }
+
+    type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
+
+    async fn watch_certificates(
+        &self,
+        request: Request<proto::WatchCertificatesRequest>,
+    ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
+        self.params.sign.caller(&request)?;
+        let shutdown = self.params.shutdown.clone();
+        let notices = self.params.directory.notices().take_until(async move { shutdown.wait().await });
+        Ok(Response::new(notices.map(Ok).boxed()))
     }
 
     async fn secret(&self, request: Request<proto::SecretRequest>) -> Result<Response<proto::SecretResponse>, Status> {
@@ -172,6 +192,9 @@ impl Agent for AgentService {
         let generation = self.params.keyring.generation();
         if self.params.insecure {
             alarms.push("this machine's attribute keys are in a plain file".to_owned());
+        }
+        if self.params.sign_anything {
+            alarms.push("signer.sign_anything is set: this machine signs more than TLS handshakes".to_owned());
         }
         if generation == 0 {
             alarms.push("this machine has no attribute key: it signs nothing itself".to_owned());

@@ -3,14 +3,16 @@
 //! Flow: [`SignService`] identifies the caller by the connection. Each request of a stream is a separate task and
 //! answers when it is finished. A request of a local service goes to the signer or, if this machine does not hold the
 //! key, to the router. A peer's request goes to the signer or is refused. Order of the checks for a peer: its identity,
-//! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the rates of zone
-//! and key; the key itself.
+//! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the message; the
+//! rates of zone and key; the key itself.
 //! Invariant: every request passes all checks, also inside a stream. No key is opened for a scheme that does not fit
 //! it. A peer's request is never forwarded (one hop). Every signature for a peer is logged. A peer that sends and does
 //! not read costs a limited amount of memory: its streams and its unanswered requests are counted for the machine, not
 //! for the connection. Requests that wait for another machine are counted separately: a data centre that does not
 //! answer does not block local keys.
 
+#[cfg(test)]
+mod attacks;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, Scheme, SignRequest, micros};
+use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake, micros};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -104,6 +106,8 @@ pub struct SignParams {
     pub rates: Rates,
     /// Users of this machine who may request signatures, by number.
     pub uids: Vec<u32>,
+    /// Sign anything, not only handshakes: `signer.sign_anything`.
+    pub sign_anything: bool,
     pub clock: Arc<dyn Clock>,
     pub metrics: SignMetrics,
     pub shutdown: Shutdown,
@@ -295,6 +299,7 @@ impl SignService {
         self.params.records.may_sign_local()?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
+        self.check_input(&request)?;
         self.check_throttle(&zone)?;
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
@@ -351,6 +356,7 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
         check_shape(&cert, &request)?;
+        self.check_input(&request)?;
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
         // If the keyring refuses, this is the answer: a peer's request is never forwarded.
@@ -362,6 +368,20 @@ impl SignService {
             found => found?,
         };
         self.sign_here(key, request, arrived, Lane::Forwarded).await
+    }
+
+    /// Refuses everything but the message of a TLS handshake. The holder of a key checks this itself: it does not trust
+    /// the machine that forwards a request.
+    fn check_input(&self, request: &SignRequest) -> Result<(), Refusal> {
+        let problem = match &request.input {
+            _ if self.params.sign_anything => return Ok(()),
+            Input::Digest(_) => "digest: only unhashed TLS handshakes are signed; upgrade the terminator".to_owned(),
+            Input::Message(message) => match handshake::check(request.scheme, message) {
+                Ok(_) => return Ok(()),
+                Err(problem) => format!("message: only TLS handshakes are signed; this is refused: {problem}"),
+            },
+        };
+        refuse(RefusalCode::BadScheme, problem)
     }
 
     /// Refuses a request above an operator's limit for its zone.

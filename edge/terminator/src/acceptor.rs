@@ -1,355 +1,296 @@
-//! TLS handshakes: a trait for TLS libraries that turns an encrypted stream into a plain one, and its implementation
-//! with s2n-tls.
+//! TLS handshakes with rustls, for keys that only an edge node has.
 //!
-//! Flow: [`S2n`] builds a connection that has only the client-hello callback ([`crate::resolver`]). This callback sets
-//! the configuration for the server name, whose private-key callback ([`crate::private_key`]) requests the signature.
-//! Invariant: a handshake has one deadline, and a permit that newer handshakes can revoke. A suspicious connection
-//! stays open for the library's delay, under a limit that is separate from the handshakes, or is closed at
-//! once.
+//! Flow: the server name selects a site. A first connection processes the ClientHello. It resumes a session, or asks
+//! for another key share and processes the second ClientHello too, or stops at the signature. The edge node signs, and a
+//! second connection repeats the steps ([`crate::replay`]). tokio-rustls does the rest of the handshake.
 //!
-//! The library has no call to send our own alert. Decisions that depend only on the client hello are made before the
-//! first encrypted byte, so the alert's record is written here, as RFC 8446 section 6 and RFC 6066 section 3 specify.
+//! Invariant: before the signature, the visitor receives at most a HelloRetryRequest, which depends on neither
+//! randomness nor certificates. So a handshake can start again if its certificate was removed a moment ago. There are
+//! only suites with ECDHE and AEAD: nothing is ever decrypted with a customer's key.
 
-use std::future::Future;
-use std::pin::{Pin, pin};
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
-use bytes::Bytes;
 use cinnabar_daemon::Env;
-use cinnabar_daemon::admission::{Permit, Source};
-use cinnabar_daemon::env::BoxIo;
 use cinnabar_edge_api::client::EdgeClient;
-use s2n_tls::config::Config;
-use s2n_tls::connection::{Builder, Connection};
-use s2n_tls::enums::{Mode, Version};
-use s2n_tls::error::{Error, ErrorType};
-use s2n_tls_tokio::{TlsAcceptor, TlsStream};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout};
+use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::cipher_suite as suite;
+use rustls::server::{Acceptor, NoServerSessionStorage, ResolvesServerCertUsingSni};
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    HandshakeKind, ProtocolVersion, ServerConfig, ServerConnection, SupportedCipherSuite, SupportedProtocolVersion,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
 
 use crate::config::TerminatorConfig;
-use crate::handshake::{NONE, SignedBy, Watch, alert};
-use crate::limits::FAREWELL;
-use crate::metrics::{Counted, Metrics};
+use crate::handshake::{Failed, HandshakeError, Session, SignedBy};
+use crate::limits::{HELLO_READ_BYTES, OPENING_BYTES_MAX};
+use crate::metrics::Metrics;
+use crate::replay::{self, Tape, Wanted};
 use crate::resolver::Resolver;
+use crate::site::Site;
+use crate::tickets::{TicketKeys, Tickets};
 
-/// A handshake in progress.
-pub struct PendingHandshake {
-    /// Its permit; if it is revoked, the handshake ends.
-    pub permit: Permit<Source>,
-    /// Deadline of the handshake.
-    pub deadline: Instant,
-    /// Its share of the gauge of open handshakes.
-    pub counted: Counted,
-}
+/// The cipher suites, the preferred one first, with their names in OpenSSL.
+static SUITES: [(SupportedCipherSuite, &str); 9] = [
+    (suite::TLS13_AES_128_GCM_SHA256, "TLS_AES_128_GCM_SHA256"),
+    (suite::TLS13_AES_256_GCM_SHA384, "TLS_AES_256_GCM_SHA384"),
+    (suite::TLS13_CHACHA20_POLY1305_SHA256, "TLS_CHACHA20_POLY1305_SHA256"),
+    (suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, "ECDHE-ECDSA-AES128-GCM-SHA256"),
+    (suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, "ECDHE-RSA-AES128-GCM-SHA256"),
+    (suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, "ECDHE-ECDSA-AES256-GCM-SHA384"),
+    (suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, "ECDHE-RSA-AES256-GCM-SHA384"),
+    (suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-ECDSA-CHACHA20-POLY1305"),
+    (suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-RSA-CHACHA20-POLY1305"),
+];
+
+/// A decrypted stream.
+pub type Plain = Box<tokio_rustls::server::TlsStream<TcpStream>>;
 
 /// A connection after a successful handshake.
 pub struct Accepted {
     /// The decrypted stream.
-    pub stream: Box<dyn Plain>,
-    /// Negotiated properties of a connection.
+    pub stream: Plain,
+    /// Negotiated properties of the connection.
     pub session: Session,
 }
 
-/// A decrypted stream.
-pub trait Plain: AsyncRead + AsyncWrite + Send + Unpin {
-    /// Time for which it must stay open after a suspicious error; zero if there was none.
-    fn blinding(&self) -> Duration;
-}
-
-/// Negotiated properties of a connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Session {
-    /// The server name from the client, in lower case.
-    pub server_name: String,
-    /// `1.2` or `1.3`.
-    pub version: &'static str,
-    /// The application protocol, RFC 7301.
-    pub alpn: Option<Vec<u8>>,
-    /// The cipher suite, as OpenSSL names it.
-    pub cipher: String,
-    /// Was it resumed with a ticket?
-    pub resumed: bool,
-    /// The machine that signed; none if the connection was resumed.
-    pub signed: Option<SignedBy>,
-}
-
-/// A handshake that failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{result}: {message}")]
-pub struct Failed {
-    /// One of [`RESULTS`](crate::metrics::RESULTS).
-    pub result: &'static str,
-    /// The explanation for operators. It may contain data from the client.
-    pub message: String,
-}
-
-impl Failed {
-    /// The handshake has missed its deadline.
-    pub fn late() -> Self {
-        Self { result: "timeout", message: "handshake timed out".to_owned() }
-    }
-
-    /// The handshake has lost its permit.
-    pub fn evicted() -> Self {
-        Self { result: "evicted", message: "too many at once, and this was the oldest".to_owned() }
-    }
-}
-
-// === The trait ===
-
-/// A handshake in progress.
-pub type Accepting<'a> = Pin<Box<dyn Future<Output = Result<Accepted, Failed>> + Send + 'a>>;
-
-/// A TLS library, which turns a connection into a plain stream.
-pub trait TlsServer: Send + Sync + 'static {
-    /// Performs the handshake. `hello` contains the bytes that were already read from `wire`. `under_way` is released
-    /// when the handshake is over, before the delay of a suspicious connection.
-    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Accepting<'_>;
-}
-
-// === Blinding ===
-
-/// Limit for connections that stay open for the delay after a suspicious error.
-#[derive(Clone)]
-pub struct Blinding {
-    places: Arc<Semaphore>,
-    longest: Duration,
+/// Turns visitors' connections into plain streams.
+pub struct TlsServer {
+    edge: EdgeClient,
+    env: Env,
     metrics: Metrics,
+    resolver: Arc<Resolver>,
+    ticket_keys: Arc<TicketKeys>,
+    both_versions: ServerConfig,
+    only_tls13: ServerConfig,
 }
 
-impl Blinding {
-    /// The limit from the configuration.
-    pub fn new(conf: &TerminatorConfig, metrics: Metrics) -> Self {
-        let longest = Duration::from_secs(conf.limits.blinding_seconds().into());
-        Self { places: Arc::new(Semaphore::new(conf.limits.blinded)), longest, metrics }
-    }
-
-    /// Waits until the delay is over; returns at once if the limit is reached, and the connection is then closed.
-    async fn wait(&self, waiting: impl Future) {
-        let Ok(_place) = self.places.try_acquire() else {
-            self.metrics.blinded_cut.increment(1);
-            return;
-        };
-        let _counted = Counted::new(&self.metrics.blinded_open);
-        let _ = timeout(self.longest + FAREWELL, waiting).await;
-        self.metrics.blinded_waited.increment(1);
-    }
-
-    /// Closes a connection: first the delay, if there is one, then close_notify and the end of the stream.
-    pub async fn close(&self, mut stream: Box<dyn Plain>) {
-        if stream.blinding().is_zero() {
-            let _ = timeout(FAREWELL, stream.shutdown()).await;
-        } else {
-            self.wait(stream.shutdown()).await;
-        }
-    }
+/// A connection whose first flight is ready to be sent.
+struct Flight {
+    connection: ServerConnection,
+    config: Arc<ServerConfig>,
+    tickets: Arc<Tickets>,
+    signed: Option<SignedBy>,
 }
 
-// === s2n-tls ===
-
-/// s2n-tls with both callbacks.
-pub struct S2n {
-    base: Config,
-    blinding: Blinding,
-}
-
-impl S2n {
-    /// Sets up s2n-tls with certificates and signatures from this edge node.
-    ///
-    /// # Errors
-    /// An error of the library if it cannot be set up on this machine.
+impl TlsServer {
+    /// A server that gets signatures from this edge node.
     pub fn new(
         conf: &TerminatorConfig,
         edge: EdgeClient,
         env: Env,
         metrics: Metrics,
-        blinding: Blinding,
-    ) -> Result<Self, Error> {
-        Ok(Self { base: Resolver::base(conf, edge, env, metrics)?, blinding })
+        (resolver, ticket_keys): (Arc<Resolver>, Arc<TicketKeys>),
+    ) -> Self {
+        let (both_versions, only_tls13) = (base(conf, &[&TLS13, &TLS12]), base(conf, &[&TLS13]));
+        Self { edge, env, metrics, resolver, ticket_keys, both_versions, only_tls13 }
     }
 
-    async fn run(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Result<Accepted, Failed> {
-        let watch = Arc::new(Watch::new(under_way.deadline));
-        let mut wire = Wire { hello: hello.into(), inner: wire, watch: watch.clone() };
-        match self.negotiate(&mut wire, &watch, under_way).await {
-            Ok(connection) => {
-                let session = session(&connection.inner, &watch)?;
-                Ok(Accepted { stream: Box::new(TlsStream::from_parts(connection, wire)), session })
-            }
-            Err(failed) => {
-                wire.tell().await;
-                Err(failed)
+    /// Performs the handshake. `hello` contains the bytes that were already read. The caller enforces the deadline.
+    ///
+    /// # Errors
+    /// [`Failed`]; the visitor has received an alert if this was possible without waiting.
+    pub async fn accept(&self, socket: TcpStream, hello: Vec<u8>, deadline: Instant) -> Result<Accepted, Failed> {
+        let mut wire = Wire { socket, received: hello, sent: 0 };
+        let flight = self.first_flight(&mut wire, deadline).await;
+        let Flight { connection, config, tickets, signed } =
+            flight.inspect_err(|error| error.alert().iter().for_each(|alert| wire.send_last(alert)))?;
+        let is_tls13 = connection.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+        if is_tls13 {
+            tickets.set_tls13();
+        }
+        let negotiated = SUITES.iter().find(|(suite, _)| Some(*suite) == connection.negotiated_cipher_suite());
+        let session = Session {
+            server_name: connection.server_name().unwrap_or_default().to_owned(),
+            version: if is_tls13 { "1.3" } else { "1.2" },
+            alpn: connection.alpn_protocol().map(<[u8]>::to_vec),
+            cipher: negotiated.map_or("", |(_, name)| name),
+            resumed: connection.handshake_kind() == Some(HandshakeKind::Resumed),
+            signed,
+        };
+        // tokio-rustls has no other way to take over a connection.
+        let rest = TlsAcceptor::from(config).accept_with(wire.into_socket(), |unused| *unused = connection);
+        Ok(Accepted { stream: Box::new(rest.await.map_err(HandshakeError::from)?), session })
+    }
+
+    async fn first_flight(&self, wire: &mut Wire, deadline: Instant) -> Result<Flight, HandshakeError> {
+        let name = wire.server_name()?;
+        if let Some(site) = self.resolver.cached(&name) {
+            match self.attempt(wire, site, deadline).await {
+                // The notice of a change is still on its way.
+                Err(HandshakeError::Signature(refusal)) if refusal.code == RefusalCode::UnknownCertificate => {}
+                flight => return flight,
             }
         }
+        let site = self.resolver.request(&name, deadline).await?;
+        self.attempt(wire, site, deadline).await
     }
 
-    async fn negotiate(
+    async fn attempt(&self, wire: &mut Wire, site: Arc<Site>, deadline: Instant) -> Result<Flight, HandshakeError> {
+        let mut config = if site.needs_tls13 { &self.only_tls13 } else { &self.both_versions }.clone();
+        let tickets = self.ticket_keys.for_connection(site.id);
+        (config.cert_resolver, config.ticketer) = (site.clone(), tickets.clone());
+        if !site.alpn.is_empty() {
+            config.alpn_protocols.clone_from(&site.alpn);
+        }
+        let config = Arc::new(config);
+        let (mut tape, mut connection) = (Tape::default(), ServerConnection::new(config.clone())?);
+        let (mut fed, sent_before) = (0, wire.sent);
+        let wanted = loop {
+            let processed = tape.record(|| feed(&mut connection, &wire.received[fed..]));
+            if let Some(wanted) = tape.wanted() {
+                break wanted;
+            }
+            if processed.is_err() || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
+                wire.take_over(&mut connection, sent_before, processed)?;
+                return Ok(Flight { connection, config, tickets, signed: None });
+            }
+            fed = wire.received.len();
+            wire.await_second_hello(&mut connection).await?;
+        };
+        drop(connection);
+        let (signature, signed) = self.sign(&site, wanted, deadline).await?;
+        let mut connection = ServerConnection::new(config.clone())?;
+        let processed = tape.replay(signature, || feed(&mut connection, &wire.received));
+        wire.take_over(&mut connection, wire.sent, processed)?;
+        Ok(Flight { connection, config, tickets, signed: Some(signed) })
+    }
+
+    async fn sign(
         &self,
-        wire: &mut Wire,
-        watch: &Arc<Watch>,
-        under_way: PendingHandshake,
-    ) -> Result<Watched, Failed> {
-        let acceptor = TlsAcceptor::new(ConnectionBuilder { base: self.base.clone(), watch: watch.clone() });
-        let mut accept = pin!(acceptor.accept(wire));
-        tokio::select! {
-            biased;
-            accepted = &mut accept => {
-                return accepted.map(|stream| stream.into_parts().0).map_err(|error| failed(&error, watch));
-            }
-            () = watch.blinding.notified() => {}
-            () = sleep_until(watch.deadline) => return Err(Failed::late()),
-            () = under_way.permit.revoked() => return Err(Failed::evicted()),
-        }
-        drop(under_way);
-        // Only an error starts the delay, so the result is always an error.
-        let mut message = "an unexpected or invalid message".to_owned();
-        self.blinding
-            .wait(async {
-                if let Err(error) = accept.await {
-                    message = failed(&error, watch).message;
-                }
-            })
-            .await;
-        Err(Failed { result: "protocol", message })
+        site: &Site,
+        wanted: &Wanted,
+        deadline: Instant,
+    ) -> Result<(Vec<u8>, SignedBy), HandshakeError> {
+        let (certificate, asked) = (&site.certificates[wanted.certificate], self.env.clock.now());
+        let request = SignRequest {
+            id: 0,
+            zone: certificate.zone.clone(),
+            certificate: certificate.id.clone(),
+            spki_sha256: certificate.spki_sha256,
+            scheme: Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes"),
+            input: Input::Message(wanted.message.clone().into()),
+            budget: deadline.saturating_duration_since(asked),
+            traceparent: String::new(),
+        };
+        let answer = self.edge.sign_through_restarts(request).await;
+        let waited = self.env.clock.now().saturating_duration_since(asked);
+        self.metrics.sign_wait_seconds.record(waited);
+        let answer = answer?;
+        let signed =
+            SignedBy { machine: answer.machine, data_center: answer.data_center, remote: answer.remote, waited };
+        Ok((answer.signature.into(), signed))
     }
 }
 
-impl TlsServer for S2n {
-    fn accept(&self, wire: BoxIo, hello: Vec<u8>, under_way: PendingHandshake) -> Accepting<'_> {
-        Box::pin(self.run(wire, hello, under_way))
+/// The settings that all connections share.
+fn base(conf: &TerminatorConfig, versions: &[&'static SupportedProtocolVersion]) -> ServerConfig {
+    let provider =
+        CryptoProvider { cipher_suites: SUITES.iter().map(|(suite, _)| *suite).collect(), ..replay::provider() };
+    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(versions)
+        .expect("there are suites and groups for both versions")
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+    config.ignore_client_order = true;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 1;
+    config.alpn_protocols = conf.alpn.iter().map(|name| name.clone().into_bytes()).collect();
+    config
+}
+
+/// Lets a connection process bytes from the visitor.
+fn feed(connection: &mut ServerConnection, mut bytes: &[u8]) -> Result<(), HandshakeError> {
+    while !bytes.is_empty() && connection.read_tls(&mut bytes)? > 0 {
+        connection.process_new_packets()?;
     }
+    Ok(())
 }
 
-fn failed(error: &Error, watch: &Watch) -> Failed {
-    if let Some(refused) = watch.refused.get() {
-        return Failed { result: refused.result(), message: refused.to_string() };
-    }
-    let result = match error.kind() {
-        ErrorType::IOError | ErrorType::ConnectionClosed => "closed",
-        ErrorType::Alert => "alert",
-        ErrorType::ProtocolError => "protocol",
-        _ => "internal",
-    };
-    Failed { result, message: format!("{}: {}", error.name(), error.message()) }
-}
-
-fn session(connection: &Connection, watch: &Watch) -> Result<Session, Failed> {
-    let internal = |error: Error| Failed { result: "internal", message: error.to_string() };
-    let version = match connection.actual_protocol_version().map_err(internal)? {
-        Version::TLS13 => "1.3",
-        Version::TLS12 => "1.2",
-        other => return Err(Failed { result: "internal", message: format!("{other:?} against the policy") }),
-    };
-    Ok(Session {
-        server_name: watch.server_name.get().cloned().unwrap_or_default(),
-        version,
-        alpn: connection.application_protocol().map(<[u8]>::to_vec),
-        cipher: connection.cipher_suite().map_err(internal)?.to_owned(),
-        resumed: connection.resumed(),
-        signed: watch.signed.get().cloned(),
-    })
-}
-
-/// Builder for one connection.
-#[derive(Clone)]
-struct ConnectionBuilder {
-    base: Config,
-    watch: Arc<Watch>,
-}
-
-impl Builder for ConnectionBuilder {
-    type Output = Watched;
-
-    fn build_connection(&self, mode: Mode) -> Result<Watched, Error> {
-        let mut inner = self.base.build_connection(mode)?;
-        inner.set_application_context(self.watch.clone());
-        Ok(Watched { inner, watch: self.watch.clone() })
-    }
-}
-
-/// A connection that reports the start of its delay. The library's stream checks it between an error and the delay.
-struct Watched {
-    inner: Connection,
-    watch: Arc<Watch>,
-}
-
-impl AsRef<Connection> for Watched {
-    fn as_ref(&self) -> &Connection {
-        self.watch.look(&self.inner);
-        &self.inner
-    }
-}
-
-impl AsMut<Connection> for Watched {
-    fn as_mut(&mut self) -> &mut Connection {
-        &mut self.inner
-    }
-}
-
-impl Plain for TlsStream<Wire, Watched> {
-    fn blinding(&self) -> Duration {
-        self.as_ref().remaining_blinding_delay().unwrap_or_default()
-    }
-}
-
-/// The stream to the client. As soon as our own alert is to be sent, nothing from the library is sent.
+/// The stream to the visitor, until the server's first flight.
 struct Wire {
-    /// Bytes that were read before the library started.
-    hello: Bytes,
-    inner: BoxIo,
-    watch: Arc<Watch>,
+    socket: TcpStream,
+    /// Everything that the visitor has sent.
+    received: Vec<u8>,
+    /// Length of the HelloRetryRequest in bytes, if one was sent.
+    sent: usize,
 }
 
 impl Wire {
-    fn is_muted(&self) -> bool {
-        self.watch.alert.load(Ordering::Acquire) != NONE
-    }
-
-    /// Sends our alert, if there is one, and ends the stream.
-    async fn tell(&mut self) {
-        let description = self.watch.alert.load(Ordering::Acquire);
-        let farewell = async {
-            if description != NONE {
-                self.inner.write_all(&alert(description)).await?;
+    /// The name in the ClientHello, in lower case and without a dot at its end.
+    fn server_name(&self) -> Result<String, HandshakeError> {
+        let (mut acceptor, mut bytes) = (Acceptor::default(), self.received.as_slice());
+        while acceptor.read_tls(&mut bytes)? > 0 {
+            match acceptor.accept() {
+                Ok(None) => {}
+                Ok(Some(accepted)) => {
+                    let name = accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_owned());
+                    return name.ok_or(HandshakeError::NoName);
+                }
+                Err((error, mut alert)) => {
+                    let mut record = Vec::new();
+                    alert.write_all(&mut record)?;
+                    self.send_last(&record);
+                    return Err(error.into());
+                }
             }
-            self.inner.shutdown().await
-        };
-        let _ = timeout(FAREWELL, farewell).await;
+        }
+        Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
+    }
+
+    /// Sends the HelloRetryRequest if this has not been done, and reads more bytes.
+    async fn await_second_hello(&mut self, connection: &mut ServerConnection) -> Result<(), HandshakeError> {
+        let request = output(connection)?;
+        self.socket.write_all(&request).await?;
+        self.sent += request.len();
+        if self.received.len() >= OPENING_BYTES_MAX {
+            return Err(HandshakeError::TooLong);
+        }
+        self.received.reserve(HELLO_READ_BYTES);
+        match self.socket.read_buf(&mut self.received).await? {
+            0 => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Drops the first `sent` bytes of a connection's output, which an earlier connection has sent. If the connection
+    /// has failed, sends its alert.
+    fn take_over(
+        &self,
+        connection: &mut ServerConnection,
+        sent: usize,
+        processed: Result<(), HandshakeError>,
+    ) -> Result<(), HandshakeError> {
+        let mut again = vec![0; sent];
+        let mut room = again.as_mut_slice();
+        while !room.is_empty() && connection.write_tls(&mut room)? > 0 {}
+        if processed.is_err() {
+            self.send_last(&output(connection)?);
+        }
+        processed
+    }
+
+    /// Does not wait, since the visitor may not read it.
+    fn send_last(&self, alert: &[u8]) {
+        let _ = self.socket.try_write(alert);
+    }
+
+    fn into_socket(self) -> TcpStream {
+        self.socket
     }
 }
 
-impl AsyncRead for Wire {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
-        if !self.hello.is_empty() {
-            let taken = self.hello.len().min(buf.remaining());
-            buf.put_slice(&self.hello.split_to(taken));
-            return Poll::Ready(Ok(()));
-        }
-        Pin::new(&mut self.inner).poll_read(cx, buf)
+/// All bytes that a connection wants to send.
+fn output(connection: &mut ServerConnection) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while connection.wants_write() {
+        connection.write_tls(&mut bytes)?;
     }
-}
-
-impl AsyncWrite for Wire {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
-        if self.is_muted() {
-            return Poll::Ready(Ok(buf.len()));
-        }
-        Pin::new(&mut self.inner).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        if self.is_muted() {
-            return Poll::Ready(Ok(()));
-        }
-        Pin::new(&mut self.inner).poll_shutdown(cx)
-    }
+    Ok(bytes)
 }

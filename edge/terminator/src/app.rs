@@ -15,10 +15,12 @@ use cinnabar_daemon::{Admin, Env, ProcessError, Shutdown, descriptors, memory, s
 use cinnabar_edge_api::client::EdgeClient;
 use tokio::net::TcpListener;
 
-use crate::acceptor::{Blinding, S2n};
+use crate::acceptor::TlsServer;
 use crate::config::TerminatorConfig;
 use crate::edge_node::{EdgeStatus, watch_edge_node};
 use crate::metrics::Metrics;
+use crate::resolver::Resolver;
+use crate::tickets::TicketKeys;
 use crate::user::become_user;
 use crate::visitors::Visitors;
 
@@ -84,17 +86,19 @@ impl Terminator {
         memory::protect().log();
         // Each visitor needs one connection here, and after the handshake a second one to the upstream.
         let limits = &conf.limits;
-        descriptors::raise(limits.greetings + limits.handshakes + limits.blinded + 2 * limits.connections);
+        descriptors::raise(limits.greetings + limits.handshakes + 2 * limits.connections);
         let asked = Shutdown::from_signals().map_err(failed)?;
         // Installed before anything is counted: earlier counts would be lost.
         let prometheus = telemetry::install_metrics(&asked).map_err(failed)?;
         let metrics = Metrics::new();
         let client = EdgeClient::new(&conf.edge_socket);
-        let blinding = Blinding::new(&conf, metrics.clone());
-        let tls = S2n::new(&conf, client.clone(), env.clone(), metrics.clone(), blinding.clone())
-            .map_err(|error| failed(format!("TLS: {error}")))?;
+        let resolver = Resolver::new(limits, client.clone(), env.clone(), metrics.clone());
+        tokio::spawn(resolver.clone().watch());
+        let tickets = TicketKeys::new(env.clone(), limits.ticket_key_life.as_duration()).map_err(failed)?;
+        tokio::spawn(tickets.clone().rotate());
+        let tls = TlsServer::new(&conf, client.clone(), env.clone(), metrics.clone(), (resolver, tickets));
         let edge = Arc::<EdgeStatus>::default();
-        let visitors = Visitors::new(conf.clone(), env.clone(), Box::new(tls), blinding, metrics, edge.clone());
+        let visitors = Visitors::new(conf.clone(), env.clone(), tls, metrics, edge.clone());
         let health = Health::new(asked.clone());
         let of_check = edge.clone();
         health.check_ready("edge", move || of_check.check());

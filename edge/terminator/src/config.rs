@@ -65,15 +65,11 @@ pub struct LimitsConfig {
     /// Maximum number of greetings, and of handshakes, from one IPv4 address or IPv6 /64 network; eight times as many
     /// open connections are allowed. 0 means no limit.
     pub per_source: usize,
-    /// Maximum number of connections that stay open for the delay after a suspicious error; one more is closed at once.
-    pub blinded: usize,
-    /// Maximum delay, in whole seconds up to 30 s.
-    pub blinding_time: DurationMs,
     /// Maximum silence in both directions of an open connection.
     pub idle_time: DurationMs,
-    /// Maximum number of names, including wildcards, whose configuration is cached.
+    /// Maximum number of server names for which the edge node's answer is cached.
     pub names: usize,
-    /// Maximum memory for these configurations together, in bytes.
+    /// Maximum memory for their certificates together, in bytes.
     pub names_bytes: Bytes,
     /// Time for which a ticket key makes tickets; it reads them for the same time again.
     pub ticket_key_life: DurationMs,
@@ -88,20 +84,11 @@ impl Default for LimitsConfig {
             handshakes: limits::HANDSHAKES,
             connections: limits::CONNECTIONS,
             per_source: limits::PER_SOURCE,
-            blinded: limits::BLINDED,
-            blinding_time: DurationMs(u64::from(limits::BLINDING_SECONDS_MAX) * 1000),
             idle_time: DurationMs(limits::IDLE_TIME_MS),
             names: limits::NAMES,
             names_bytes: Bytes(limits::NAMES_BYTES),
             ticket_key_life: DurationMs(limits::TICKET_KEY_LIFE_MS),
         }
-    }
-}
-
-impl LimitsConfig {
-    /// The maximum delay after a suspicious error, in seconds.
-    pub fn blinding_seconds(&self) -> u32 {
-        u32::try_from(self.blinding_time.0 / 1000).unwrap_or(limits::BLINDING_SECONDS_MAX)
     }
 }
 
@@ -180,7 +167,6 @@ impl TerminatorConfig {
         if self.alpn.len() > limits::ALPN_MAX {
             return invalid("alpn", format!("has {} protocols, at most {}", self.alpn.len(), limits::ALPN_MAX));
         }
-        // The library returns a negotiated protocol as text that ends at its first zero byte.
         if self.alpn.iter().any(|name| name.is_empty() || name.len() > limits::ALPN_BYTES_MAX || name.contains('\0')) {
             return invalid("alpn", format!("a protocol has 1 to {} bytes, none of them zero", limits::ALPN_BYTES_MAX));
         }
@@ -193,7 +179,6 @@ impl TerminatorConfig {
             ("limits.greetings", bounds.greetings),
             ("limits.handshakes", bounds.handshakes),
             ("limits.connections", bounds.connections),
-            ("limits.blinded", bounds.blinded),
             ("limits.names", bounds.names),
         ] {
             if value == 0 || value > limits::COUNT_MAX {
@@ -207,10 +192,6 @@ impl TerminatorConfig {
         let budget = u64::try_from(BUDGET_MAX.as_millis()).unwrap_or(u64::MAX);
         within("limits.handshake_time", bounds.handshake_time, limits::HANDSHAKE_TIME_MS_MIN, budget)?;
         within("limits.hello_time", bounds.hello_time, limits::HELLO_TIME_MS_MIN, budget)?;
-        within("limits.blinding_time", bounds.blinding_time, 1000, u64::from(limits::BLINDING_SECONDS_MAX) * 1000)?;
-        if !bounds.blinding_time.0.is_multiple_of(1000) {
-            return invalid("limits.blinding_time", "must be whole seconds");
-        }
         within("limits.idle_time", bounds.idle_time, limits::IDLE_TIME_MS_MIN, 24 * 3_600_000)?;
         let (least, most) = (limits::TICKET_KEY_LIFE_MS_MIN, limits::TICKET_KEY_LIFE_MS_MAX);
         within("limits.ticket_key_life", bounds.ticket_key_life, least, most)
@@ -258,7 +239,6 @@ mod tests {
         assert_eq!(field(&|c| c.limits.greetings = 0), "limits.greetings");
         assert_eq!(field(&|c| c.limits.handshake_time.0 = 31_000), "limits.handshake_time");
         assert_eq!(field(&|c| c.limits.hello_time.0 = 31_000), "limits.hello_time");
-        assert_eq!(field(&|c| c.limits.blinding_time.0 = 1500), "limits.blinding_time");
         assert_eq!(field(&|c| c.limits.names_bytes.0 = 1024), "limits.names_bytes");
         assert_eq!(field(&|c| c.limits.ticket_key_life.0 = 0), "limits.ticket_key_life");
     }

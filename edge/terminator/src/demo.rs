@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::acceptor::Session;
+use crate::handshake::Session;
 use crate::limits::{DEMO_HEAD_BYTES_MAX, FAREWELL};
 
 /// Location of this terminator.
@@ -93,7 +93,7 @@ mod tests {
             server_name: "shop.example".to_owned(),
             version: "1.3",
             alpn: None,
-            cipher: String::new(),
+            cipher: "",
             resumed: signed.is_none(),
             signed,
         }

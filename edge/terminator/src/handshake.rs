@@ -1,16 +1,26 @@
-//! State of one handshake: its deadline, the machine that signed, and the reason if we ended it.
-//!
-//! The callbacks of the TLS library ([`crate::resolver`], [`crate::private_key`]) and the task that negotiates
-//! ([`crate::acceptor`]) share it through the connection.
+//! Results of a handshake: the negotiated session, or the reason for its failure.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::io;
 use std::time::Duration;
 
-use s2n_tls::connection::Connection;
-use s2n_tls::error::Error;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use cinnabar_edge_api::Refusal;
+
+/// Negotiated properties of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Session {
+    /// The server name from the client, in lower case.
+    pub server_name: String,
+    /// `1.2` or `1.3`.
+    pub version: &'static str,
+    /// The application protocol, RFC 7301.
+    pub alpn: Option<Vec<u8>>,
+    /// The cipher suite, as OpenSSL names it.
+    pub cipher: &'static str,
+    /// Was it resumed with a ticket?
+    pub resumed: bool,
+    /// The machine that signed; none if the connection was resumed.
+    pub signed: Option<SignedBy>,
+}
 
 /// The machine that signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,22 +35,48 @@ pub struct SignedBy {
     pub waited: Duration,
 }
 
-/// Reason why our callbacks ended a handshake.
+/// A handshake that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{result}: {message}")]
+pub struct Failed {
+    /// One of [`RESULTS`](crate::metrics::RESULTS).
+    pub result: &'static str,
+    /// The explanation for operators. It may contain data from the client.
+    pub message: String,
+}
+
+impl Failed {
+    /// The handshake has missed its deadline.
+    pub fn late() -> Self {
+        Self { result: "timeout", message: "handshake timed out".to_owned() }
+    }
+
+    /// The handshake has lost its permit.
+    pub fn evicted() -> Self {
+        Self { result: "evicted", message: "too many at once, and this was the oldest".to_owned() }
+    }
+}
+
+/// Reason why a handshake ends.
+#[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
-pub enum Refused {
+pub enum HandshakeError {
     #[error("nothing serves {0:?}")]
     UnknownName(String),
-    #[error("the client sent no SNI")]
+    #[error("the client sent no SNI, or an IP address")]
     NoName,
     #[error("the edge node returned no certificates: {0}")]
     Edge(String),
     #[error("certificate {id}: {problem}")]
     Certificate { id: String, problem: String },
     #[error("no signature: {0}")]
-    Signature(String),
-    #[error("{0}")]
-    Internal(String),
+    Signature(#[from] Refusal),
+    #[error("the client sent too much before its second ClientHello")]
+    TooLong,
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Io(io::Error),
 }
 
 /// Alert `unexpected_message`, RFC 8446 section 6.2.
@@ -49,87 +85,43 @@ pub const UNEXPECTED_MESSAGE: u8 = 10;
 const INTERNAL_ERROR: u8 = 80;
 /// Alert `unrecognized_name`, RFC 6066 section 3.
 const UNRECOGNIZED_NAME: u8 = 112;
-/// No alert.
-pub(crate) const NONE: u8 = 0;
 
 /// An unencrypted record with a fatal alert: a TLSPlaintext with the legacy version and two bytes.
 pub const fn alert(description: u8) -> [u8; 7] {
     [21, 3, 3, 0, 2, 2, description]
 }
 
-impl Refused {
-    pub(crate) const fn result(&self) -> &'static str {
+impl HandshakeError {
+    /// The alert for our own decisions, which all come before the first encrypted byte. rustls makes its own alerts.
+    pub(crate) const fn alert(&self) -> Option<[u8; 7]> {
         match self {
-            Self::UnknownName(_) => "unknown_name",
-            Self::NoName => "no_name",
-            Self::Edge(_) => "edge",
-            Self::Certificate { .. } => "certificate",
-            Self::Signature(_) => "refused",
-            Self::Internal(_) => "internal",
-        }
-    }
-
-    /// The alert that we send ourselves. Once keys are in use, only the library can send, and it closes the connection.
-    const fn alert(&self) -> u8 {
-        match self {
-            Self::UnknownName(_) | Self::NoName => UNRECOGNIZED_NAME,
-            Self::Edge(_) | Self::Certificate { .. } => INTERNAL_ERROR,
-            Self::Signature(_) | Self::Internal(_) => NONE,
+            Self::UnknownName(_) | Self::NoName => Some(alert(UNRECOGNIZED_NAME)),
+            Self::Edge(_) | Self::Certificate { .. } | Self::Signature(_) => Some(alert(INTERNAL_ERROR)),
+            Self::TooLong => Some(alert(UNEXPECTED_MESSAGE)),
+            Self::Tls(_) | Self::Io(_) => None,
         }
     }
 }
 
-/// State of one handshake, shared by its callbacks and its task.
-pub struct Watch {
-    /// Deadline of the handshake.
-    pub deadline: Instant,
-    /// The machine that signed.
-    pub signed: OnceLock<SignedBy>,
-    /// The server name from the client.
-    pub server_name: OnceLock<String>,
-    /// The reason if we ended the handshake.
-    pub refused: OnceLock<Refused>,
-    /// The alert that must still be sent; [`NONE`] for none.
-    pub(crate) alert: AtomicU8,
-    blinded: AtomicBool,
-    /// Notified when the library delays the end of the connection.
-    pub(crate) blinding: Notify,
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> Self {
+        error.downcast().map_or_else(Self::Io, Self::Tls)
+    }
 }
 
-impl Watch {
-    /// The state of a new handshake.
-    pub fn new(deadline: Instant) -> Self {
-        Self {
-            deadline,
-            signed: OnceLock::new(),
-            server_name: OnceLock::new(),
-            refused: OnceLock::new(),
-            alert: AtomicU8::new(NONE),
-            blinded: AtomicBool::new(false),
-            blinding: Notify::new(),
-        }
-    }
-
-    /// Ends the handshake.
-    pub fn refuse(&self, why: Refused) -> Error {
-        self.alert.store(why.alert(), Ordering::Release);
-        let error = Error::application(Box::new(why.clone()));
-        let _ = self.refused.set(why);
-        error
-    }
-
-    /// The state that belongs to a connection.
-    pub fn of(connection: &Connection) -> Result<Arc<Self>, Error> {
-        let none = || Error::application("a connection without its watch".into());
-        connection.application_context::<Arc<Self>>().cloned().ok_or_else(none)
-    }
-
-    /// Checks whether the library has started a delay.
-    pub(crate) fn look(&self, connection: &Connection) {
-        let delayed = || connection.remaining_blinding_delay().is_ok_and(|delay| !delay.is_zero());
-        if !self.blinded.load(Ordering::Relaxed) && delayed() {
-            self.blinded.store(true, Ordering::Relaxed);
-            self.blinding.notify_one();
-        }
+impl From<HandshakeError> for Failed {
+    fn from(error: HandshakeError) -> Self {
+        let result = match &error {
+            HandshakeError::UnknownName(_) => "unknown_name",
+            HandshakeError::NoName => "no_name",
+            HandshakeError::Edge(_) => "edge",
+            HandshakeError::Certificate { .. } => "certificate",
+            HandshakeError::Signature(_) => "refused",
+            HandshakeError::Tls(rustls::Error::AlertReceived(_)) => "alert",
+            HandshakeError::Tls(rustls::Error::FailedToGetRandomBytes | rustls::Error::General(_)) => "internal",
+            HandshakeError::Tls(_) | HandshakeError::TooLong => "protocol",
+            HandshakeError::Io(_) => "closed",
+        };
+        Self { result, message: error.to_string() }
     }
 }

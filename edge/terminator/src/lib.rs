@@ -1,8 +1,8 @@
 //! Terminates visitors' TLS connections without a key: certificates and signatures come from the machine's edge node.
 //!
-//! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`acceptor`] performs the
-//! handshake with s2n-tls, [`resolver`] finds the certificates for its name, [`private_key`] requests the signature,
-//! [`tickets`] allows it to resume, [`upstream`] forwards the decrypted bytes.
+//! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`resolver`] finds the [`site`] for
+//! its name, [`acceptor`] performs the handshake with rustls, [`replay`] lets it wait for the signature, [`tickets`]
+//! allows it to resume, [`upstream`] forwards the decrypted bytes.
 //! Invariant: this crate depends only on the edge node's contract and the process kit, so it cannot contain a key.
 //! Every wait has a time limit, every number of connections has a maximum, and no bytes from a client can end the
 //! process.
@@ -17,8 +17,9 @@ pub mod handshake;
 pub mod hello;
 pub mod limits;
 pub mod metrics;
-pub mod private_key;
+pub mod replay;
 pub mod resolver;
+pub mod site;
 pub mod tickets;
 pub mod upstream;
 pub mod user;

@@ -36,31 +36,30 @@ pub const PER_SOURCE: usize = 1024;
 pub const OPEN_PER_HANDSHAKE: usize = 8;
 /// Maximum size of a ClientHello with the headers of its records, in bytes. Browsers send 500 to 2,000.
 pub const HELLO_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of bytes before the server's first signature: two ClientHellos, and refused early data between them.
+pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
 /// Maximum number of bytes per read of a ClientHello.
 pub const HELLO_READ_BYTES: usize = 2048;
 /// Minimum time between two renewals of an open connection's permit. All permits share one lock.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// Default maximum number of connections that stay open for the delay after a suspicious error; one more is closed at
-/// once.
-pub const BLINDED: usize = 1024;
-/// Maximum delay; the actual delay is random, between a third of it and all of it.
-pub const BLINDING_SECONDS_MAX: u32 = 30;
 /// Default maximum silence in both directions of an open connection.
 pub const IDLE_TIME_MS: u64 = 120_000;
 /// Minimum value of this setting.
 pub const IDLE_TIME_MS_MIN: u64 = 100;
-/// Default maximum number of names, including wildcards, whose configuration is cached.
+/// Default maximum number of server names for which the edge node's answer is cached.
 pub const NAMES: usize = 10_000;
-/// Default maximum memory for these configurations together, in bytes, approximately.
+/// Default maximum memory for the certificates of these names together, in bytes, approximately.
 pub const NAMES_BYTES: u64 = 128 * 1024 * 1024;
 /// Minimum value of this setting: enough for one name with the largest certificates.
 pub const NAMES_BYTES_MIN: u64 = 1024 * 1024;
-/// Approximate memory that the TLS library uses for a configuration without its certificates, in bytes; 4 KiB of it are
-/// for ticket keys.
-pub const NAME_BYTES: u64 = 12 * 1024;
-/// Approximate memory that it uses for each byte of a certificate, in bytes: it stores the certificate, and each name
-/// in it once more.
-pub const BYTES_PER_CERTIFICATE_BYTE: u64 = 4;
+/// Approximate memory of a site without its certificate chains, in bytes.
+pub const SITE_BYTES: u64 = 1024;
+/// Maximum age of a cached answer. The edge node reports changes at once, except those that only time causes.
+pub const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
+/// Number of counters over which notices of changes are distributed. Names that share one are requested more often.
+pub const NOTICE_SLOTS: usize = 4096;
+/// Pause before the stream of notices is opened again.
+pub const WATCH_AGAIN: Duration = Duration::from_millis(500);
 /// Maximum value of each of these numbers.
 pub const COUNT_MAX: usize = 1_000_000;
 /// Default time for which a ticket key makes tickets; it reads them for the same time again.
@@ -69,15 +68,15 @@ pub const TICKET_KEY_LIFE_MS: u64 = 3_600_000;
 pub const TICKET_KEY_LIFE_MS_MIN: u64 = 10_000;
 /// Maximum value of this setting: RFC 8446 section 4.6.1 ends a ticket after seven days.
 pub const TICKET_KEY_LIFE_MS_MAX: u64 = 3 * 24 * 3_600_000;
+/// Maximum time after a signature for which tickets continue a TLS 1.3 session, unless ticket keys live longer.
+pub const SESSION_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of certificates of one name: one for each kind of key.
-pub const CERTIFICATES_MAX: usize = 2;
+pub const CERTIFICATES_MAX: usize = 3;
 /// Maximum number of certificates in a chain.
 pub const CHAIN_MAX: usize = 10;
-/// Maximum length of a digest in bytes.
-pub const DIGEST_BYTES_MAX: usize = 64;
 
-/// Maximum time to send the fatal alert, and to close a finished connection.
+/// Maximum time to close a finished connection.
 pub const FAREWELL: Duration = Duration::from_secs(2);
 /// Silence after which a connection is closed during a shutdown.
 pub const SHUTDOWN_IDLE: Duration = Duration::from_secs(1);

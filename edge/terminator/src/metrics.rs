@@ -36,15 +36,8 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_terminator_connections_evicted_total", &[], "Idle connections evicted by newer ones"),
     ("cinnabar_terminator_sign_wait_duration_seconds", &[], "Time a handshake waited for its signature"),
     ("cinnabar_terminator_unknown_names_total", &[], "Handshakes for a name that nothing serves"),
-    ("cinnabar_terminator_blinded_open", &[], "Connections that wait out the delay after a suspicious error"),
-    (
-        "cinnabar_terminator_blinded_total",
-        &[("result", &["waited", "cut"])],
-        "Suspicious errors by whether the delay was waited out",
-    ),
-    ("cinnabar_terminator_decrypt_refused_total", &[], "Operations refused because they would decrypt"),
     ("cinnabar_terminator_upstream_failures_total", &[], "Failed connections to the upstream"),
-    ("cinnabar_terminator_names_kept", &[], "Names, wildcards among them, whose configuration is kept"),
+    ("cinnabar_terminator_names_kept", &[], "Server names whose certificates are cached"),
 ];
 
 fn register_all() {
@@ -67,10 +60,6 @@ cinnabar_daemon::metric_handles! {
     connections_evicted: Counter = counter!("cinnabar_terminator_connections_evicted_total"),
     sign_wait_seconds: Histogram = histogram!("cinnabar_terminator_sign_wait_duration_seconds"),
     unknown_names: Counter = counter!("cinnabar_terminator_unknown_names_total"),
-    blinded_open: Gauge = gauge!("cinnabar_terminator_blinded_open"),
-    blinded_waited: Counter = counter!("cinnabar_terminator_blinded_total", "result" => "waited"),
-    blinded_cut: Counter = counter!("cinnabar_terminator_blinded_total", "result" => "cut"),
-    decrypt_refused: Counter = counter!("cinnabar_terminator_decrypt_refused_total"),
     upstream_failures: Counter = counter!("cinnabar_terminator_upstream_failures_total"),
     names_kept: Gauge = gauge!("cinnabar_terminator_names_kept"),
 }

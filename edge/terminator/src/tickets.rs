@@ -1,90 +1,160 @@
-//! Keys of session tickets. Each name with its certificates has its own keys, so that a ticket never resumes with
-//! another name, or with a replaced or deleted certificate. The names under one wildcard share the keys, as they share
-//! its certificates.
+//! Session tickets and their keys.
 //!
-//! Invariant: a key is random, is in memory only, makes tickets for one lifetime and reads them for another. The
-//! configuration that contains it belongs to one name and one set of certificate versions. Another configuration cannot
-//! read its tickets, and a client that offers one gets a full handshake (RFC 8446 section 4.2.11, RFC 5077 section
-//! 3.4).
+//! Layout: `key name (16) | salt (16) | AES-256-GCM of (end of the session in ms (8) | state) | tag (16)`. Each ticket
+//! has its own key: HMAC-SHA-256 of a label, the salt and the site's id, under the ticket key.
+//!
+//! Invariant: a ticket key is random, is in memory only, makes tickets for one lifetime and reads them for another. A
+//! ticket opens only for the certificates and versions for which it was made, and rustls compares the server name. A
+//! client that offers another ticket gets a full handshake (RFC 8446 section 4.2.11, RFC 5077 section 3.4). Resumption
+//! never moves the end of a session. A TLS 1.2 ticket contains the secret of its whole connection, so its key never
+//! leaves this process, and its session ends after two lifetimes.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hmac;
 use cinnabar_daemon::Env;
 use cinnabar_daemon::env::RngError;
-use s2n_tls::config::Builder;
-use tokio::time::Instant;
+use parking_lot::RwLock;
+use rustls::server::ProducesTickets;
 use zeroize::Zeroizing;
 
-/// Length of a key's name in bytes; the ticket contains it unencrypted.
-const NAME_BYTES: usize = 16;
-/// Length of a key in bytes.
-const KEY_BYTES: usize = 32;
-/// Additional time for which a key may make tickets after its lifetime: a handshake with this configuration may still
-/// be in progress.
-const OVERLAP: Duration = Duration::from_secs(60);
+use crate::limits::SESSION_LIFE_MAX;
+use crate::site::SiteId;
 
-struct TicketKey {
-    name: [u8; NAME_BYTES],
-    key: Zeroizing<[u8; KEY_BYTES]>,
-    made: SystemTime,
+/// Length of a key's name, and of a ticket's salt, in bytes.
+const NAME_BYTES: usize = 16;
+/// Separates the keys of single tickets from every other use of a ticket key.
+const LABEL: &[u8] = b"cinnabar ticket v1\0";
+
+/// A key of tickets.
+pub struct TicketKey {
+    /// Public; each ticket begins with it.
+    pub name: [u8; NAME_BYTES],
+    /// Random.
+    pub secret: Zeroizing<[u8; 32]>,
 }
 
 impl TicketKey {
     fn new(env: &Env) -> Result<Self, RngError> {
-        let (mut name, mut key) = ([0; NAME_BYTES], Zeroizing::new([0; KEY_BYTES]));
-        env.rng.fill(&mut name)?;
-        env.rng.fill(&mut *key)?;
-        Ok(Self { name, key, made: UNIX_EPOCH + Duration::from_millis(env.clock.unix_ms()) })
+        let mut key = Self { name: [0; NAME_BYTES], secret: Zeroizing::new([0; 32]) };
+        env.rng.fill(&mut key.name)?;
+        env.rng.fill(&mut *key.secret)?;
+        Ok(key)
+    }
+
+    /// The key of one ticket. It is used once, so its nonce is constant.
+    fn derive(&self, salt: &[u8], site: &SiteId) -> Option<(LessSafeKey, Nonce)> {
+        let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &*self.secret));
+        [LABEL, salt, site].iter().for_each(|part| mac.update(part));
+        let key = UnboundKey::new(&AES_256_GCM, mac.sign().as_ref()).ok()?;
+        Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12])))
     }
 }
 
-/// The keys of one configuration.
+/// Lists of keys; the first of a list makes tickets, and all read them.
+struct Keys {
+    own: Vec<TicketKey>,
+    /// Keys for TLS 1.3 that other processes have too; may be empty.
+    shared: Vec<TicketKey>,
+}
+
+/// The ticket keys of this process.
 pub struct TicketKeys {
-    current: TicketKey,
-    previous: Option<TicketKey>,
-    since: Instant,
+    env: Env,
+    life: Duration,
+    keys: RwLock<Keys>,
 }
 
 impl TicketKeys {
-    /// Creates the first key.
+    /// Creates the first key; [`TicketKeys::rotate`] replaces it after `life`.
     ///
     /// # Errors
     /// An error if no random bytes are available.
-    pub fn new(env: &Env) -> Result<Self, RngError> {
-        Ok(Self { current: TicketKey::new(env)?, previous: None, since: env.clock.now() })
+    pub fn new(env: Env, life: Duration) -> Result<Arc<Self>, RngError> {
+        let keys = RwLock::new(Keys { own: vec![TicketKey::new(&env)?], shared: Vec::new() });
+        Ok(Arc::new(Self { env, life, keys }))
     }
 
-    /// Has the lifetime of the current key passed?
-    pub fn is_old(&self, now: Instant, life: Duration) -> bool {
-        now.saturating_duration_since(self.since) >= life
-    }
-
-    /// Adds a new current key. The previous one still reads tickets, and older ones are dropped.
-    ///
-    /// # Errors
-    /// An error if no random bytes are available.
-    pub fn rotated(&self, env: &Env, life: Duration) -> Result<Self, RngError> {
-        let mut next = Self::new(env)?;
-        // A key that was not replaced in time is dropped: its tickets are too old.
-        if !self.is_old(next.since, life * 2) {
-            let previous = &self.current;
-            let key = TicketKey { name: previous.name, key: previous.key.clone(), made: previous.made };
-            next.previous = Some(key);
+    /// Creates a key for each lifetime, and wipes the key before the previous one, for ever.
+    pub async fn rotate(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.life).await;
+            // Without random bytes there is no key, and there are no tickets.
+            let next = TicketKey::new(&self.env);
+            let own = &mut self.keys.write().own;
+            own.truncate(usize::from(next.is_ok()));
+            own.splice(0..0, next);
         }
-        Ok(next)
     }
 
-    /// Adds the keys to a configuration.
-    ///
-    /// # Errors
-    /// An error of the library.
-    pub fn install(&self, config: &mut Builder, life: Duration) -> Result<(), s2n_tls::error::Error> {
-        config.set_ticket_key_encrypt_decrypt_lifetime(life + OVERLAP)?;
-        config.set_ticket_key_decrypt_lifetime(life)?;
-        for key in self.previous.iter().chain([&self.current]) {
-            config.add_session_ticket_key(&key.name, &*key.key, key.made)?;
-        }
-        Ok(())
+    /// Replaces the keys of TLS 1.3 tickets. Without any, this process uses its own.
+    pub fn share(&self, keys: Vec<TicketKey>) {
+        self.keys.write().shared = keys;
+    }
+
+    /// The tickets of one connection to a site.
+    pub fn for_connection(self: &Arc<Self>, site: SiteId) -> Arc<Tickets> {
+        Arc::new(Tickets { keys: self.clone(), site, is_tls13: AtomicBool::new(false), end_ms: u64::MAX.into() })
+    }
+}
+
+/// Makes and reads the tickets of one connection.
+#[derive(derive_more::Debug)]
+#[debug("Tickets {{ .. }}")]
+pub struct Tickets {
+    keys: Arc<TicketKeys>,
+    site: SiteId,
+    is_tls13: AtomicBool,
+    /// End of the session that the client offered, in milliseconds since 1970.
+    end_ms: AtomicU64,
+}
+
+impl Tickets {
+    /// Notes that the connection uses TLS 1.3, whose tickets are made after the client's last message.
+    pub fn set_tls13(&self) {
+        self.is_tls13.store(true, Ordering::Relaxed);
+    }
+}
+
+impl ProducesTickets for Tickets {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        u32::try_from((2 * self.keys.life).as_secs()).unwrap_or(u32::MAX)
+    }
+
+    fn encrypt(&self, state: &[u8]) -> Option<Vec<u8>> {
+        let (env, is_tls13) = (&self.keys.env, self.is_tls13.load(Ordering::Relaxed));
+        let life = (2 * self.keys.life).max(if is_tls13 { SESSION_LIFE_MAX } else { Duration::ZERO });
+        let end_ms = env.clock.unix_ms().saturating_add(u64::try_from(life.as_millis()).ok()?);
+        let end_ms = end_ms.min(self.end_ms.load(Ordering::Relaxed));
+        let mut salt = [0; NAME_BYTES];
+        aws_lc_rs::rand::fill(&mut salt).ok()?;
+        let keys = self.keys.keys.read();
+        let key = keys.shared.first().filter(|_| is_tls13).or(keys.own.first())?;
+        let (aead, nonce) = key.derive(&salt, &self.site)?;
+        let mut ticket = [&key.name[..], &salt, &end_ms.to_be_bytes(), state].concat();
+        let tag = aead.seal_in_place_separate_tag(nonce, Aad::empty(), &mut ticket[2 * NAME_BYTES..]).ok()?;
+        ticket.extend(tag.as_ref());
+        Some(ticket)
+    }
+
+    fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
+        let (name, rest) = ticket.split_first_chunk::<NAME_BYTES>()?;
+        let (salt, sealed) = rest.split_first_chunk::<NAME_BYTES>()?;
+        let keys = self.keys.keys.read();
+        let key = keys.own.iter().chain(&keys.shared).find(|key| key.name == *name)?;
+        let (aead, nonce) = key.derive(salt, &self.site)?;
+        let mut sealed = Zeroizing::new(sealed.to_vec());
+        let (end_ms, state) = aead.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?.split_first_chunk()?;
+        let end_ms = Some(u64::from_be_bytes(*end_ms)).filter(|end_ms| self.keys.env.clock.unix_ms() < *end_ms)?;
+        self.end_ms.fetch_min(end_ms, Ordering::Relaxed);
+        Some(state.to_vec())
     }
 }
 
@@ -92,19 +162,58 @@ impl TicketKeys {
 mod tests {
     use super::*;
 
+    const LIFE: Duration = Duration::from_secs(100);
+
     #[tokio::test(start_paused = true)]
     async fn a_key_encrypts_tickets_for_one_lifetime_and_decrypts_for_one_more() {
-        let (env, life) = (Env::system(), Duration::from_secs(100));
-        let first = TicketKeys::new(&env).unwrap();
-        assert!(!first.is_old(env.clock.now(), life));
-        tokio::time::advance(life).await;
-        assert!(first.is_old(env.clock.now(), life));
-        let second = first.rotated(&env, life).unwrap();
-        assert_ne!(second.current.name, first.current.name);
-        assert_ne!(*second.current.key, *first.current.key);
-        assert_eq!(second.previous.as_ref().unwrap().name, first.current.name);
-        tokio::time::advance(life * 2).await;
-        let third = second.rotated(&env, life).unwrap();
-        assert!(third.previous.is_none(), "nobody came for two lives");
+        let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
+        tokio::spawn(keys.clone().rotate());
+        let tickets = keys.for_connection([1; 32]);
+        let first = tickets.encrypt(b"state").unwrap();
+        tokio::time::sleep(LIFE * 3 / 2).await;
+        let second = tickets.encrypt(b"state").unwrap();
+        assert_ne!(first[..NAME_BYTES], second[..NAME_BYTES]);
+        assert_eq!(tickets.decrypt(&first).unwrap(), b"state");
+        tokio::time::sleep(LIFE).await;
+        assert!(tickets.decrypt(&first).is_none() && tickets.decrypt(&second).is_some());
+    }
+
+    #[test]
+    fn a_changed_ticket_and_that_of_another_site_do_not_open() {
+        let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
+        let tickets = keys.for_connection([1; 32]);
+        let ticket = tickets.encrypt(b"state").unwrap();
+        assert!(keys.for_connection([2; 32]).decrypt(&ticket).is_none());
+        for at in 0..ticket.len() {
+            let mut changed = ticket.clone();
+            changed[at] ^= 1;
+            assert!(tickets.decrypt(&changed).is_none() && tickets.decrypt(&ticket[..at]).is_none(), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn resumption_does_not_move_the_end_of_a_session() {
+        let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
+        let connection = || keys.for_connection([1; 32]);
+        let (first, second, third) = (connection(), connection(), connection());
+        let end_ms = keys.env.clock.unix_ms() + 50_000;
+        first.end_ms.store(end_ms, Ordering::Relaxed);
+        second.decrypt(&first.encrypt(b"state").unwrap()).unwrap();
+        third.decrypt(&second.encrypt(b"state").unwrap()).unwrap();
+        assert_eq!(third.end_ms.load(Ordering::Relaxed), end_ms);
+        first.end_ms.store(1, Ordering::Relaxed);
+        assert!(connection().decrypt(&first.encrypt(b"state").unwrap()).is_none(), "its session has ended");
+    }
+
+    #[test]
+    fn only_tickets_of_tls_1_3_use_shared_keys() {
+        let [one, other] = [(); 2].map(|()| TicketKeys::new(Env::system(), LIFE).unwrap());
+        for keys in [&one, &other] {
+            keys.share(vec![TicketKey { name: [3; NAME_BYTES], secret: Zeroizing::new([4; 32]) }]);
+        }
+        let (here, there) = (one.for_connection([1; 32]), other.for_connection([1; 32]));
+        assert!(there.decrypt(&here.encrypt(b"state").unwrap()).is_none());
+        here.set_tls13();
+        assert!(there.decrypt(&here.encrypt(b"state").unwrap()).is_some());
     }
 }

@@ -19,8 +19,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::acceptor::Session;
 use crate::config::Upstream;
+use crate::handshake::Session;
 use crate::limits::{ALPN_BYTES_MAX, COPY_BYTES, NAME_BYTES_MAX, PROXY_BYTES_MAX, RENEW_EVERY, SHUTDOWN_IDLE};
 
 /// The signature of version 2.
@@ -236,7 +236,7 @@ mod tests {
             server_name: "a.example".to_owned(),
             version: "1.3",
             alpn: alpn.map(<[u8]>::to_vec),
-            cipher: "TLS_AES_128_GCM_SHA256".to_owned(),
+            cipher: "TLS_AES_128_GCM_SHA256",
             resumed: false,
             signed: None,
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_daemon::admission::{Admission, Permit, Source};
-use cinnabar_daemon::env::{BoxIo, LISTEN_BACKLOG};
+use cinnabar_daemon::env::LISTEN_BACKLOG;
 use cinnabar_daemon::mtls::is_of_the_peer;
 use cinnabar_daemon::{Env, Shutdown};
 use parking_lot::Mutex;
@@ -21,13 +21,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::acceptor::{Accepted, Blinding, Failed, PendingHandshake, Plain, Session, TlsServer};
+use crate::acceptor::{Accepted, Plain, TlsServer};
 use crate::config::{TerminatorConfig, Upstream};
 use crate::demo::{self, Location};
 use crate::edge_node::EdgeStatus;
-use crate::handshake::{UNEXPECTED_MESSAGE, alert};
+use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
-use crate::limits::{ACCEPT_PAUSE, ACCEPT_PAUSE_EVICTED, LOG_EVERY, OPEN_PER_HANDSHAKE};
+use crate::limits::{ACCEPT_PAUSE, ACCEPT_PAUSE_EVICTED, FAREWELL, LOG_EVERY, OPEN_PER_HANDSHAKE};
 use crate::metrics::{Counted, Metrics};
 use crate::upstream;
 
@@ -35,8 +35,7 @@ use crate::upstream;
 pub struct Visitors {
     conf: TerminatorConfig,
     env: Env,
-    tls: Box<dyn TlsServer>,
-    blinding: Blinding,
+    tls: TlsServer,
     metrics: Metrics,
     edge: Arc<EdgeStatus>,
     greetings: Admission<Source>,
@@ -56,14 +55,7 @@ fn is_out_of_descriptors(error: &io::Error) -> bool {
 
 impl Visitors {
     /// No visitors yet.
-    pub fn new(
-        conf: TerminatorConfig,
-        env: Env,
-        tls: Box<dyn TlsServer>,
-        blinding: Blinding,
-        metrics: Metrics,
-        edge: Arc<EdgeStatus>,
-    ) -> Self {
+    pub fn new(conf: TerminatorConfig, env: Env, tls: TlsServer, metrics: Metrics, edge: Arc<EdgeStatus>) -> Self {
         let limits = &conf.limits;
         Self {
             greetings: admission(limits.greetings, limits.per_source),
@@ -74,7 +66,6 @@ impl Visitors {
             conf,
             env,
             tls,
-            blinding,
             metrics,
             edge,
         }
@@ -164,12 +155,15 @@ impl Visitors {
     ) -> Result<Accepted, Failed> {
         let (time, hello_time) = (self.conf.handshake_time(), self.conf.limits.hello_time.as_duration());
         let hello = self.hello(&mut socket, begun + hello_time.min(time), greeting).await?;
-        let under_way = PendingHandshake {
-            permit: self.handshakes.admit(peer.ip().into()),
-            deadline: begun + time,
-            counted: Counted::new(&self.metrics.handshakes_open),
-        };
-        self.tls.accept(Box::new(socket) as BoxIo, hello, under_way).await
+        let permit = self.handshakes.admit(peer.ip().into());
+        let _counted = Counted::new(&self.metrics.handshakes_open);
+        tokio::select! {
+            biased;
+            // Boxed, so that a silent visitor's task does not have the size of a handshake.
+            accepted = Box::pin(self.tls.accept(socket, hello, begun + time)) => accepted,
+            () = sleep_until(begun + time) => Err(Failed::late()),
+            () = permit.revoked() => Err(Failed::evicted()),
+        }
     }
 
     /// Reads the visitor's ClientHello.
@@ -215,15 +209,13 @@ impl Visitors {
         };
         if evicted {
             self.metrics.connections_evicted.increment(1);
-            // Sends a close_notify if this is possible without waiting.
-            let _ = timeout(Duration::ZERO, stream.shutdown()).await;
-        } else {
-            self.blinding.close(stream).await;
         }
+        // An evicted connection gets its close_notify only if this is possible without waiting.
+        let _ = timeout(if evicted { Duration::ZERO } else { FAREWELL }, stream.shutdown()).await;
     }
 
     /// Answers instead of an upstream, in a demonstration.
-    async fn respond(&self, stream: &mut Box<dyn Plain>, session: &Session, peer: SocketAddr) {
+    async fn respond(&self, stream: &mut Plain, session: &Session, peer: SocketAddr) {
         let idle = self.conf.limits.idle_time.as_duration();
         let Ok(Some(status)) = timeout(idle, self.edge.status()).await else { return };
         if !status.demo {
@@ -238,7 +230,7 @@ impl Visitors {
     async fn pass_on(
         &self,
         upstream: &Upstream,
-        stream: &mut Box<dyn Plain>,
+        stream: &mut Plain,
         session: &Session,
         (peer, local): (SocketAddr, SocketAddr),
         permit: &Permit<Source>,

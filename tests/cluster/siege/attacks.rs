@@ -188,7 +188,7 @@ fn greedy_peer(siege: &mut Siege, until: Deadline) {
             certificate: found.id,
             spki_sha256: found.spki_sha256.as_ref().try_into().unwrap(),
             scheme: Scheme::EcdsaSecp256r1Sha256,
-            input: Input::Message("message".into()),
+            input: Input::certificate_verify(&[7; 32]),
             budget: BUDGET_DEFAULT,
             traceparent: String::new(),
         };

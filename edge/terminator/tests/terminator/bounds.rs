@@ -148,35 +148,14 @@ async fn a_source_has_more_open_connections_than_handshakes() {
 }
 
 #[tokio::test]
-async fn suspicious_errors_wait_in_a_bounded_number_of_slots() {
+async fn a_record_that_does_not_verify_ends_its_connection() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
-    let bounds = "[limits]\nhandshakes = 2\nblinded = 1\nblinding_time = \"30s\"\nhandshake_time = \"1s\"";
-    let terminator = world.terminate(&format!("{}\n{bounds}", echo().await)).await;
-    let garbage = async || {
-        let mut stream = terminator.connect(&world.client(TLS13), "a.example").await.unwrap();
-        // An encrypted record that does not verify.
-        stream.get_mut().0.write_all(&[&[23, 3, 3, 0, 64][..], &[7; 64]].concat()).await.unwrap();
-        stream.into_inner().0
-    };
-    let mut first = garbage().await;
-    terminator.until("cinnabar_terminator_blinded_open", &[], 1.0).await;
-    for n in 1..=3 {
-        let begun = Instant::now();
-        ends(&mut garbage().await).await;
-        assert!(begun.elapsed() < Duration::from_secs(10), "no place: cut at once");
-        terminator.until("cinnabar_terminator_blinded_total", &["cut"], f64::from(n)).await;
-    }
-    // After more than the time limit of a handshake, the first connection still waits, and does not count as a
-    // handshake.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(terminator.metric("cinnabar_terminator_blinded_open", &[]).await, 1.0);
-    for version in [TLS12, TLS13] {
-        terminator.visit(&world.client(version), "a.example").await;
-    }
-    let waiting = tokio::time::timeout(Duration::from_millis(100), first.read_to_end(&mut Vec::new())).await;
-    assert!(waiting.is_err(), "it is not answered before its time: {waiting:?}");
+    let terminator = world.terminate(&echo().await).await;
+    let mut stream = terminator.connect(&world.client(TLS13), "a.example").await.unwrap();
+    stream.get_mut().0.write_all(&[&[23, 3, 3, 0, 64][..], &[7; 64]].concat()).await.unwrap();
+    ends(&mut stream.into_inner().0).await;
 }
 
 #[tokio::test]
@@ -184,7 +163,7 @@ async fn no_bytes_end_the_process() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
-    let terminator = world.terminate(&format!("{}\n[limits]\nblinded = 1", echo().await)).await;
+    let terminator = world.terminate(&echo().await).await;
     let mut seed = 7u64;
     for n in 0..200 {
         let mut bytes = Vec::new();

@@ -6,22 +6,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{self, Digest};
-use aws_lc_rs::signature::{self, EcdsaKeyPair, RsaEncoding};
+use aws_lc_rs::digest;
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, RsaEncoding};
 use bytes::Bytes;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::signer_server::{Signer, SignerServer};
 use cinnabar_edge_api::proto::{self, Certificate, KeyKind, SignAnswer, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Hash, Input, Refusal, Scheme, SignRequest};
+use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use rcgen::{
-    CertificateParams, DnType, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_RSA_SHA256,
-    PublicKeyData,
+    CertificateParams, DnType, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519,
+    PKCS_RSA_SHA256, PublicKeyData,
 };
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Kinds of keys.
@@ -30,11 +33,13 @@ pub enum Kind {
     P256,
     P384,
     Rsa,
+    Ed25519,
 }
 
 enum Key {
     Ecdsa(EcdsaKeyPair, Scheme),
     Rsa(Box<signature::RsaKeyPair>),
+    Ed25519(Ed25519KeyPair),
 }
 
 /// A certificate with its key.
@@ -67,6 +72,7 @@ impl Ca {
             Kind::P256 => &PKCS_ECDSA_P256_SHA256,
             Kind::P384 => &PKCS_ECDSA_P384_SHA384,
             Kind::Rsa => &PKCS_RSA_SHA256,
+            Kind::Ed25519 => &PKCS_ED25519,
         };
         let pair = KeyPair::generate_for(algorithm).unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -77,16 +83,22 @@ impl Ca {
             Kind::P256 => ecdsa(&signature::ECDSA_P256_SHA256_ASN1_SIGNING, Scheme::EcdsaSecp256r1Sha256),
             Kind::P384 => ecdsa(&signature::ECDSA_P384_SHA384_ASN1_SIGNING, Scheme::EcdsaSecp384r1Sha384),
             Kind::Rsa => Key::Rsa(Box::new(signature::RsaKeyPair::from_pkcs8(&pkcs8).unwrap())),
+            Kind::Ed25519 => Key::Ed25519(Ed25519KeyPair::from_pkcs8(&pkcs8).unwrap()),
         };
         let spki = digest::digest(&digest::SHA256, &pair.subject_public_key_info());
         let record = Certificate {
             zone: "shop".to_owned(),
             id: format!("{id:032x}"),
             version,
-            kind: if kind == Kind::Rsa { KeyKind::Rsa } else { KeyKind::Ecdsa }.into(),
+            kind: match kind {
+                Kind::Rsa => KeyKind::Rsa,
+                Kind::Ed25519 => KeyKind::Ed25519,
+                _ => KeyKind::Ecdsa,
+            }
+            .into(),
             chain: vec![Bytes::from(leaf.der().to_vec()), Bytes::from(self.der.clone())],
             spki_sha256: Bytes::copy_from_slice(spki.as_ref()),
-            serves: String::new(),
+            ..Certificate::default()
         };
         TestCertificate { key, pkcs8, record }
     }
@@ -95,18 +107,13 @@ impl Ca {
 impl Key {
     fn sign(&self, request: &SignRequest) -> Result<Vec<u8>, Refusal> {
         let bad = || Refusal::new(RefusalCode::BadScheme, format!("{} does not fit the key", request.scheme));
-        let Input::Digest(bytes) = &request.input else { return Err(bad()) };
-        let algorithm = match request.scheme.hash() {
-            Hash::Sha256 => &digest::SHA256,
-            Hash::Sha384 => &digest::SHA384,
-            Hash::Sha512 => &digest::SHA512,
-            Hash::None => return Err(bad()),
-        };
-        let digest = Digest::import_less_safe(bytes, algorithm).map_err(|_| bad())?;
+        let Input::Message(message) = &request.input else { return Err(bad()) };
+        handshake::check(request.scheme, message).map_err(|_| bad())?;
         match self {
             Self::Ecdsa(key, scheme) if *scheme == request.scheme => {
-                Ok(key.sign_digest(&digest).unwrap().as_ref().to_vec())
+                Ok(key.sign(&SystemRandom::new(), message).unwrap().as_ref().to_vec())
             }
+            Self::Ed25519(key) => Ok(key.sign(message).as_ref().to_vec()),
             Self::Ecdsa(..) => Err(bad()),
             Self::Rsa(key) => {
                 let encoding: &dyn RsaEncoding = match request.scheme {
@@ -117,7 +124,7 @@ impl Key {
                     _ => return Err(bad()),
                 };
                 let mut signature = vec![0; key.public_modulus_len()];
-                key.sign_digest(encoding, &digest, &mut signature).unwrap();
+                key.sign(encoding, &SystemRandom::new(), message, &mut signature).unwrap();
                 Ok(signature)
             }
         }
@@ -128,6 +135,7 @@ impl Key {
 #[derive(Default)]
 pub struct State {
     names: Mutex<HashMap<String, Vec<Arc<TestCertificate>>>>,
+    watchers: Mutex<Vec<mpsc::UnboundedSender<proto::CertificatesChanged>>>,
     pub signed: AtomicU64,
     pub in_flight: AtomicUsize,
     pub delay_ms: AtomicU64,
@@ -138,6 +146,16 @@ pub struct State {
 
 impl State {
     pub fn serve(&self, name: &str, held: &[&Arc<TestCertificate>]) {
+        self.serve_without_notice(name, held);
+        self.notify(name);
+    }
+
+    pub fn notify(&self, name: &str) {
+        let notice = proto::CertificatesChanged { name: name.to_owned() };
+        self.watchers.lock().unwrap().retain(|watcher| watcher.send(notice.clone()).is_ok());
+    }
+
+    pub fn serve_without_notice(&self, name: &str, held: &[&Arc<TestCertificate>]) {
         self.names.lock().unwrap().insert(name.to_owned(), held.iter().map(|held| Arc::clone(held)).collect());
     }
 
@@ -222,6 +240,18 @@ impl Agent for Served {
         let (held, serves) = found.map(|(held, name)| (held.as_slice(), name)).unwrap_or_default();
         let certificates = held.iter().map(|held| Certificate { serves: serves.clone(), ..held.record.clone() });
         Ok(Response::new(proto::CertificatesResponse { certificates: certificates.collect() }))
+    }
+
+    type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
+
+    async fn watch_certificates(
+        &self,
+        _: Request<proto::WatchCertificatesRequest>,
+    ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
+        let (watcher, notices) = mpsc::unbounded_channel();
+        self.0.watchers.lock().unwrap().push(watcher);
+        let notices = stream::iter([Default::default()]).chain(UnboundedReceiverStream::new(notices));
+        Ok(Response::new(notices.map(Ok).boxed()))
     }
 
     async fn secret(&self, _: Request<proto::SecretRequest>) -> Result<Response<proto::SecretResponse>, Status> {

@@ -79,6 +79,25 @@ async fn one_name_with_both_kinds_of_key_serves_the_kind_the_client_can_verify()
     }
 }
 
+#[tokio::test]
+async fn a_site_chooses_its_protocols_and_its_lowest_version() {
+    let world = World::new();
+    let mut strict = world.ca.issue(1, 1, Kind::Ed25519, &["strict.example"]);
+    (strict.record.alpn, strict.record.min_tls_version) = (vec!["h2".to_owned(), "http/1.1".to_owned()], 0x0304);
+    world.edge.serve("strict.example", &[&Arc::new(strict)]);
+    world.edge.serve("a.example", &[&Arc::new(world.ca.issue(2, 1, Kind::Ed25519, &["a.example"]))]);
+    let terminator = world.terminate(&echo().await).await;
+    let mut client = (*world.client(TLS13)).clone();
+    client.alpn_protocols.push(b"h2".to_vec());
+    for (name, protocol) in [("strict.example", &b"h2"[..]), ("a.example", b"http/1.1")] {
+        let stream = terminator.connect(&Arc::new(client.clone()), name).await.unwrap();
+        assert_eq!(stream.get_ref().1.alpn_protocol(), Some(protocol));
+    }
+    let error = terminator.connect(&world.client(TLS12), "strict.example").await.unwrap_err();
+    assert!(error.to_string().contains("ProtocolVersion"), "{error}");
+    terminator.visit(&world.client(TLS12), "a.example").await;
+}
+
 mod verifier {
     //! A client that supports only RSA. It verifies nothing, because the test only checks which key the server chooses.
 
@@ -154,7 +173,7 @@ async fn a_refused_signature_ends_the_handshake_and_the_next_one_may_succeed() {
     terminator.until("cinnabar_terminator_handshakes_total", &["refused"], 2.0).await;
     // An invalid certificate is the edge node's fault and affects only its own name.
     let mut damaged = world.ca.issue(2, 1, Kind::P256, &["b.example"]);
-    damaged.record.chain[0] = bytes::Bytes::from_static(b"no certificate");
+    damaged.record.chain.clear();
     world.edge.serve("b.example", &[&Arc::new(damaged)]);
     let error = terminator.connect(&world.client(TLS13), "b.example").await.unwrap_err();
     assert!(error.to_string().contains("InternalError"), "{error}");
@@ -197,12 +216,12 @@ async fn answered(terminator: &Terminator, hello: Vec<u8>) -> [u8; 7] {
 }
 
 #[tokio::test]
-async fn a_server_name_that_is_an_address_is_an_unknown_name() {
+async fn a_server_name_that_is_an_address_is_no_name() {
     let world = World::new();
     let terminator = world.terminate(&echo().await).await;
     let alert = answered(&terminator, client_hello(3, &[0xc02f], Some("127.0.0.1"))).await;
     assert_eq!((alert[0], alert[5], alert[6]), (21, 2, 112), "unrecognized_name: {alert:?}");
-    terminator.until("cinnabar_terminator_unknown_names_total", &[], 1.0).await;
+    terminator.until("cinnabar_terminator_handshakes_total", &["no_name"], 1.0).await;
 }
 
 #[tokio::test]
@@ -217,7 +236,6 @@ async fn rsa_key_exchange_tls_1_1_and_a_missing_name_are_refused() {
     // TLS_RSA_WITH_ of AES-128 and AES-256, GCM and CBC.
     let rsa = [0x009c, 0x009d, 0x002f, 0x0035, 0x003c, 0x003d];
     let refused = ask(client_hello(3, &rsa, Some("a.example"))).await;
-    // The library closes the connection without a reason; what matters is that no ServerHello is sent.
     assert_eq!(refused[0], 21, "an alert: {refused:?}");
     let old = ask(client_hello(2, &[0xc013, 0x002f], Some("a.example"))).await;
     assert_eq!(old[0], 21, "an alert: {old:?}");
@@ -225,5 +243,4 @@ async fn rsa_key_exchange_tls_1_1_and_a_missing_name_are_refused() {
     let nameless = ask(client_hello(3, &good, None)).await;
     assert_eq!((nameless[0], nameless[5], nameless[6]), (21, 2, 112), "unrecognized_name: {nameless:?}");
     terminator.until("cinnabar_terminator_handshakes_total", &["no_name"], 1.0).await;
-    assert_eq!(terminator.metric("cinnabar_terminator_decrypt_refused_total", &[]).await, 0.0, "it never came to that");
 }

@@ -4,12 +4,14 @@
 //! the terminator only.
 
 mod bounds;
+mod cache;
 mod edge;
 mod handshakes;
 mod memory;
 mod plain;
 mod proxies;
 mod restarts;
+mod retries;
 mod tickets;
 mod world;
 

@@ -66,11 +66,11 @@ async fn visit_all(world: &World, terminator: &Arc<Terminator>, names: Vec<Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_name_cache_is_bounded_in_bytes() {
+async fn the_names_of_a_certificate_share_its_memory() {
     const MIB: u64 = 1024 * 1024;
-    const KEPT: u64 = 16 * MIB;
+    const KEPT: u64 = MIB;
     let world = World::new();
-    let terminator = Arc::new(world.terminate(&format!("{}\n[limits]\nnames_bytes = \"16MiB\"", echo().await)).await);
+    let terminator = Arc::new(world.terminate(&format!("{}\n[limits]\nnames_bytes = \"1MiB\"", echo().await)).await);
     let resident = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", terminator.pid())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -93,7 +93,7 @@ async fn the_name_cache_is_bounded_in_bytes() {
     let grown = resident() - before;
     assert!(grown < KEPT + 8 * MIB, "{} MiB for 1,500 names", grown / MIB);
     let kept = terminator.metric("cinnabar_terminator_names_kept", &[]).await;
-    assert!(kept > 300.0, "{kept} names are kept: the estimate is far too high");
+    assert!(kept > 1500.0, "{kept} names are kept, although a hundred of them share each site");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -137,6 +137,11 @@ async fn others(world: &World, terminator: &crate::world::Terminator) {
             let text = String::from_utf8_lossy(&output.stderr);
             assert!(output.status.success() && text.contains("Verification: OK"), "{text}");
         }
+        // Its key share is for a group that we do not have: in TLS 1.3 this needs a HelloRetryRequest.
+        if let Some(output) = run(openssl.args(["-groups", "X448:P-256"])).await {
+            let text = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() && text.contains("prime256v1"), "{text}");
+        }
     }
 }
 

@@ -155,6 +155,16 @@ impl ClientSessionStore for AnyName {
     }
 }
 
+/// Repeats a check until it holds.
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+}
+
 /// Full or resumed; a request for another key share before it makes no difference.
 pub fn kind(stream: &Stream) -> rustls::HandshakeKind {
     match stream.get_ref().1.handshake_kind().unwrap() {

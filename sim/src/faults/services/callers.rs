@@ -394,7 +394,7 @@ impl Question {
             certificate: certificate.to_owned(),
             spki_sha256,
             scheme: Scheme::EcdsaSecp256r1Sha256,
-            input: Input::Message(Bytes::from(format!("a handshake at {}", self.asked))),
+            input: Input::certificate_verify(&sha256(self.asked.as_bytes())),
             budget: BUDGET,
             traceparent: String::new(),
         }

@@ -98,7 +98,11 @@ impl Edge {
         };
         let conf = EdgeConfig {
             replica,
-            signer: SignerConfig { listen: ([0, 0, 0, 0], PORT).into(), advertise: Some(signer_address(host)) },
+            signer: SignerConfig {
+                listen: ([0, 0, 0, 0], PORT).into(),
+                advertise: Some(signer_address(host)),
+                sign_anything: false,
+            },
             local: LocalConfig { socket: file("sign.sock"), allow_uids: Vec::new(), secret_uids: Vec::new() },
             machine: MachineConfig { trust: None, sealing_key: Some(file("sealing")), insecure_machine_key: false },
             authority: AuthorityConfig { address: authority_address(config.authority()) },

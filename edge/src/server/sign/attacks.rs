@@ -1,0 +1,80 @@
+//! A captured terminator, and a captured machine, try to get signatures that are not handshakes.
+
+use std::cell::RefCell;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use rcgen::{CertificateParams, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
+
+use crate::testing::{Cluster, EC};
+
+/// The signed part of a JWT: `{"alg":"ES256"}` and `{"sub":"admin"}`, RFC 7515 section 5.1.
+const TOKEN: &[u8] = b"eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9";
+
+/// A customer's public key; it keeps the bytes that it is asked to sign.
+struct Captured<'a>(&'a [u8], RefCell<Vec<u8>>);
+
+impl PublicKeyData for Captured<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl SigningKey for Captured<'_> {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        self.1.replace(message.to_vec());
+        Ok(Vec::new())
+    }
+}
+
+/// The signed part of a certificate request for this key.
+fn certificate_request(public_key: &[u8]) -> Vec<u8> {
+    let key = Captured(public_key, RefCell::default());
+    CertificateParams::new(["thief.example".to_owned()]).unwrap().serialize_request(&key).unwrap();
+    key.1.take()
+}
+
+/// Number of valid signatures of a token and a certificate request, each as a digest and as a message: through the
+/// socket of the holder, through that of a machine that forwards, and from a peer.
+async fn forgeries(sign_anything: bool) -> usize {
+    let cluster = Cluster::new();
+    let (mut holder, mut asker) = (cluster.node("fra-1", "fra"), cluster.node("ams-1", "ams"));
+    holder.sign_anything = sign_anything;
+    // A captured machine checks nothing.
+    (asker.holds, asker.sign_anything) = (false, true);
+    let (holder, asker) = (holder.start().await, asker.start().await);
+    holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
+    asker.records.set_holders(&[&holder]);
+    let peer = cluster.peer("spiffe://acme/edge/ams-1", &holder);
+    let (public_key, handshake) = (cluster.key(EC).public_key(), cluster.request(EC, Scheme::EcdsaSecp256r1Sha256));
+    let mut forged = 0;
+    for client in [holder.local(), asker.local(), &peer] {
+        client.sign(handshake.clone()).await.expect("a handshake is signed");
+        for message in [TOKEN.to_vec(), certificate_request(public_key)] {
+            let hashed = digest(&SHA256, &message).as_ref().to_vec();
+            for input in [Input::Digest(hashed.into()), Input::Message(message.clone().into())] {
+                match client.sign(SignRequest { input, ..handshake.clone() }).await {
+                    Ok(signed) => {
+                        let verifier = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key);
+                        verifier.verify(&message, &signed.signature).unwrap();
+                        forged += 1;
+                    }
+                    Err(refusal) => assert_eq!(refusal.code, RefusalCode::BadScheme, "{refusal}"),
+                }
+            }
+        }
+    }
+    forged
+}
+
+#[tokio::test]
+async fn a_token_and_a_certificate_request_are_signed_only_by_a_holder_that_signs_anything() {
+    assert_eq!(forgeries(true).await, 12, "as in versions that signed digests");
+    assert_eq!(forgeries(false).await, 0);
+}

@@ -1,0 +1,91 @@
+//! Handshakes with a HelloRetryRequest: both ClientHellos are replayed, and the request is sent once.
+
+use std::sync::Arc;
+
+use rustls::client::{ClientSessionMemoryCache, ClientSessionStore};
+use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, NamedGroup};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::edge::Kind;
+use crate::world::{PATIENCE, TLS13, Terminator, World, echo};
+
+/// A group that no server knows.
+#[derive(Debug)]
+struct Unknown;
+
+impl SupportedKxGroup for Unknown {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
+        Ok(Box::new(Self))
+    }
+
+    fn name(&self) -> NamedGroup {
+        NamedGroup::Unknown(0xfe01)
+    }
+}
+
+impl ActiveKeyExchange for Unknown {
+    fn complete(self: Box<Self>, _: &[u8]) -> Result<SharedSecret, rustls::Error> {
+        unreachable!("no server chooses it")
+    }
+
+    fn pub_key(&self) -> &[u8] {
+        &[1; 32]
+    }
+
+    fn group(&self) -> NamedGroup {
+        self.name()
+    }
+}
+
+/// A client whose first key share is useless.
+fn client(world: &World, group: &'static dyn SupportedKxGroup) -> Arc<ClientConfig> {
+    let mut provider = default_provider();
+    provider.kx_groups = vec![&Unknown, group];
+    world.client_of(TLS13, provider)
+}
+
+async fn served(world: &World) -> Terminator {
+    world.edge.serve("a.example", &[&Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]))]);
+    world.terminate(&echo().await).await
+}
+
+#[tokio::test]
+async fn a_second_hello_is_signed_once_and_can_resume() {
+    let world = World::new();
+    let terminator = served(&world).await;
+    for (n, group) in (1..).zip([kx_group::X25519, kx_group::SECP384R1, kx_group::X25519MLKEM768]) {
+        let (mut client, sessions) = ((*client(&world, group)).clone(), Arc::new(ClientSessionMemoryCache::new(256)));
+        client.resumption = rustls::client::Resumption::store(sessions.clone());
+        let client = Arc::new(client);
+        let mut stream = terminator.connect(&client, "a.example").await.unwrap();
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(HandshakeKind::FullWithHelloRetryRequest));
+        stream.write_all(b"!").await.unwrap();
+        stream.read_exact(&mut [0]).await.unwrap();
+        // The client must forget the group that worked.
+        sessions.set_kx_hint(ServerName::try_from("a.example").unwrap(), Unknown.name());
+        assert_eq!(terminator.visit(&client, "a.example").await, HandshakeKind::Resumed);
+        assert_eq!(world.edge.signed(), n);
+    }
+}
+
+#[tokio::test]
+async fn a_second_hello_that_never_ends_is_cut() {
+    let world = World::new();
+    let terminator = served(&world).await;
+    let name = ServerName::try_from("a.example").unwrap();
+    let mut hello = Vec::new();
+    ClientConnection::new(client(&world, kx_group::X25519), name).unwrap().write_tls(&mut hello).unwrap();
+    // A message of 60,000 bytes, of which 50,000 arrive.
+    let message = [&[1, 0, 0xea, 0x60][..], &[0; 50_000]].concat();
+    let record = |part: &[u8]| [&[22, 3, 3][..], &u16::try_from(part.len()).unwrap().to_be_bytes(), part].concat();
+    hello.extend(message.chunks(1000).flat_map(record));
+    let mut stream = TcpStream::connect(terminator.address).await.unwrap();
+    let _ = stream.write_all(&hello).await;
+    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.unwrap();
+    terminator.until("cinnabar_terminator_handshakes_total", &["protocol"], 1.0).await;
+    assert_eq!(world.edge.signed(), 0);
+}
