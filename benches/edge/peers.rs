@@ -27,6 +27,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, SupportedProtocolVersion};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
 
 use crate::stream::clean;
@@ -95,11 +96,19 @@ fn nginx(at: SocketAddr, folder: &Path) -> String {
 fn haproxy(at: SocketAddr, folder: &Path) -> String {
     let sites = [false, true].map(host).map(|host| format!(" crt {}/{host}.pem", folder.display()));
     format!(
-        "global\n  maxconn 1000\n  ssl-load-extra-del-ext\ndefaults\n  mode http\n  timeout connect 5s\n  \
+        "global\n  maxconn 1000\ndefaults\n  mode http\n  timeout connect 5s\n  \
          timeout client 30s\n  timeout server 30s\nfrontend all\n  bind {at} ssl{}\n  \
          http-request return status 200 content-type text/plain string ok\n",
         sites.concat()
     )
+}
+
+/// The processes that a process has started.
+fn children(parent: u32) -> impl Iterator<Item = u32> {
+    let pids =
+        fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let line = format!("PPid:\t{parent}\n");
+    pids.filter(move |pid| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains(&line)))
 }
 
 /// Starts another server with the same certificates; none if it is not installed.
@@ -109,10 +118,12 @@ fn other(rig: &EdgeRig, name: &'static str, args: &[&str], config: fn(SocketAddr
     fs::write(&file, config(address, rig.rig.folder.path())).ok()?;
     let args = args.iter().map(Path::new).chain([file.as_path()]);
     let process = Program::other(&program, args, file.with_extension("log")).start();
-    eventually(READY_MAX, name, || rig.visitor().visit(host(false), address).ok());
-    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.id())).unwrap_or_default();
-    let pids = children.split_whitespace().filter_map(|pid| pid.parse().ok()).chain([process.id()]).collect();
-    Some(Server { name, address, pids, signer: None, process: Some(process) })
+    let pid = process.id();
+    let mut server = Server { name, address, pids: vec![pid], signer: None, process: Some(process) };
+    let client = client(rig, CASES[0]).ok()?;
+    eventually(READY_MAX, name, || Handle::current().block_on(visit(&client, address, host(false))).ok());
+    server.pids.extend(children(pid));
+    Some(server)
 }
 
 fn client(rig: &EdgeRig, (_, _, version, resumes): Case) -> Fallible<TlsConnector> {
@@ -213,6 +224,9 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
         for rsa in [false, true] {
             rig.upload(host(rsa), &[host(rsa)], rsa, "country: DE");
             rig.await_served(host(rsa));
+            // haproxy looks for the key under this name.
+            let [key, copy] = ["key", "pem.key"].map(|ending| rig.rig.folder.join(format!("{}.{ending}", host(rsa))));
+            fs::copy(key, copy).expect("the key was just written");
         }
         let ours = |name, id, signer| {
             let edge = rig.edge(id);
