@@ -216,6 +216,7 @@ impl Certificates {
             created_ms: self.maker.env.clock.unix_ms(),
             uploaded_ms: self.maker.env.clock.unix_ms(),
             sent: EchoedOptions::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let public = PolicyPublicKey::from_bytes(policy.public_key)?;

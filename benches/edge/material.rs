@@ -132,6 +132,7 @@ impl Material {
             created_ms: 1,
             uploaded_ms: 1,
             sent: Default::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let shown = Certificate {

@@ -410,6 +410,7 @@ impl World {
             created_ms: NOW_MS,
             uploaded_ms: NOW_MS,
             sent: Default::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let pkcs8 = cinnabar_abe::SecretBytes::new(wrapped.serialize_der());

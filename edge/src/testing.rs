@@ -112,6 +112,7 @@ impl Cluster {
             created_ms: 1,
             uploaded_ms: 1,
             sent: Default::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let served_by = served_by.map(|text| Policy::parse(text).unwrap());

@@ -2,7 +2,7 @@
 //! and in `bad` some that are refused, named after their reason.
 //!
 //! `cargo run -p cinnabar-authority-api --example golden_records`. Run it for a new format only: old files stay
-//! readable.
+//! readable. Keep only the files of kinds that the format changed or added.
 
 use std::fs;
 use std::num::NonZeroU32;
@@ -88,7 +88,7 @@ fn secrets(golden: &Golden) {
         id: "00112233445566778899aabbccddeeff".parse().expect("an id"),
         chain: vec![Bytes::from_static(b"the leaf"), Bytes::from_static(b"its issuer")],
         hostnames: vec!["shop.example".parse().expect("a name"), "*.shop.example".parse().expect("a name")],
-        key_type: KeyType::P256,
+        key_type: KeyType::Ed25519,
         spki_sha256: [3; 32],
         policy,
         policy_text: "(region: EU) and (not country: FR)".to_owned(),
@@ -97,6 +97,7 @@ fn secrets(golden: &Golden) {
         created_ms: TIME_MS,
         uploaded_ms: TIME_MS + 1,
         sent: EchoedOptions { bundle_method: BundleMethod::Force, policy_by_label: false },
+        tls: TlsOptions { http2: true, min_tls_version: TlsVersion::Tls13 },
         earlier: vec![PolicyRef { id: PolicyIdField(PolicyId::from_bytes([4; 32])), version: policy.version }],
     };
     let key = b"a private key";
@@ -131,7 +132,7 @@ fn secrets(golden: &Golden) {
     });
     golden.good(Undo { cert: cert.clone(), until_ms: TIME_MS + 1 });
     let older = "00112233445566778899aabbccddee00".parse().expect("an id");
-    let may_serve = |id: &CertId| SniCert { kind: KeyKind::Ecdsa, zone: cert.zone.clone(), id: id.clone() };
+    let may_serve = |id: &CertId| SniCert { kind: KeyKind::Ed25519, zone: cert.zone.clone(), id: id.clone() };
     golden.good(Sni { hostname: cert.hostnames[0].clone(), certs: vec![may_serve(&cert.id), may_serve(&older)] });
     let signer = Signer { cluster: &golden.cluster, key: &golden.key };
     let end = signer.sign_end::<Cert>(cert.key(), 3, TIME_MS).expect("a certificate ends");

@@ -51,7 +51,7 @@ pub const CERT_HOSTNAMES_MAX: usize = 100;
 /// Certificates that may serve one hostname with one kind of key: those that are valid longer than every later upload.
 pub const SNI_CERTS_PER_KIND_MAX: usize = 4;
 /// Certificates that may serve one hostname.
-pub const SNI_CERTS_MAX: usize = 2 * SNI_CERTS_PER_KIND_MAX;
+pub const SNI_CERTS_MAX: usize = 3 * SNI_CERTS_PER_KIND_MAX;
 /// Bytes of an address, `host:port`.
 pub const ADDRESS_BYTES_MAX: usize = 256;
 /// Bytes of the reason of a revocation.

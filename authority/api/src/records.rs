@@ -28,8 +28,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::ca::{CaChange, CaStep};
 pub use self::certs::{
-    BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, Undo,
-    wrapped_before,
+    BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, TlsOptions,
+    TlsVersion, Undo, wrapped_before,
 };
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
@@ -43,7 +43,7 @@ use crate::limits::RECORD_BYTES_MAX;
 
 /// Newest format of records that this build reads: their first byte. Formats count from 1. The authority writes a new
 /// one only once every machine reads it, so a build that brings one can still write the format before.
-pub const FORMAT: u8 = 2;
+pub const FORMAT: u8 = 3;
 /// The domain of a record's signature.
 pub const DOMAIN: &str = "cinnabar record v1";
 
@@ -64,6 +64,16 @@ pub trait Content: Serialize + DeserializeOwned + Clone + fmt::Debug + Send + Sy
     /// # Errors
     /// Description of the error, with the field's name.
     fn check(&self, cluster: &ClusterId) -> Result<(), String>;
+
+    /// The oldest format whose readers understand this content.
+    fn format_least(&self) -> u8 {
+        1
+    }
+
+    /// The fields that format 3 appends to a certificate. Other kinds have none.
+    fn appended(&mut self) -> Option<&mut TlsOptions> {
+        None
+    }
 }
 
 /// A content as format 1 has it.
@@ -113,12 +123,28 @@ impl<T: Content> Body<T> {
     pub(crate) fn encode(&self, format: u8) -> Vec<u8> {
         match format {
             1 => codec::encode(format, &self.clone().map(T::First::of)),
+            3.. if T::KIND == Kind::Cert => {
+                let split = |mut content: T| {
+                    let appended = content.appended().copied().unwrap_or_default();
+                    (content, appended)
+                };
+                codec::encode(format, &self.clone().map(split))
+            }
             _ => codec::encode(format, self),
         }
     }
 
     pub(crate) fn decode(format: u8, bytes: &[u8]) -> Result<Self, CodecError> {
         let kind = T::KIND.as_str();
+        if format >= 3 && T::KIND == Kind::Cert {
+            let join = |(mut content, appended): (T, TlsOptions)| {
+                if let Some(fields) = content.appended() {
+                    *fields = appended;
+                }
+                content
+            };
+            return Ok(codec::decode::<Body<(T, TlsOptions)>, RECORD_BYTES_MAX>(kind, format, bytes)?.map(join));
+        }
         if format != 1 {
             return codec::decode::<Self, RECORD_BYTES_MAX>(kind, format, bytes);
         }
@@ -191,6 +217,7 @@ impl Signer<'_> {
         time_ms: u64,
     ) -> Result<Bytes, SignError> {
         let checked = match &content {
+            Some(content) if format < content.format_least() => Err(format!("format {format} cannot represent it")),
             Some(content) => content.check(self.cluster),
             None if T::ENDS && key.kind() == T::KIND && previous > 0 => Ok(()),
             None => Err("there is nothing to end".to_owned()),

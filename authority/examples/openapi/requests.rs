@@ -58,6 +58,8 @@ fn customers() -> Vec<(&'static str, Value)> {
     let shared = [
         ("policy", policy()),
         ("served_by", text("a policy over the machines that may ask for signatures")),
+        ("http2", flag()),
+        ("min_tls_version", json!({ "enum": ["1.2", "1.3"] })),
         ("acknowledge", acknowledge()),
     ];
     let both = [("certificate", chain()), ("private_key", key())];

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, wrap};
-use cinnabar_authority_api::records::{BundleMethod, PolicyRef, Zone};
+use cinnabar_authority_api::records::{BundleMethod, PolicyRef, TlsVersion, Zone};
 use cinnabar_authority_api::{DataCenterId, Kind, RecordKey, ZoneId};
 use cinnabar_daemon::id::ClusterId;
 use cinnabar_daemon::random::generator;
@@ -54,6 +54,10 @@ pub struct Upload {
     /// The policy that limits which machines may request signatures, as the customer wrote it; an empty one allows
     /// every machine.
     pub served_by: Option<String>,
+    /// Should terminators offer HTTP/2?
+    pub http2: Option<bool>,
+    /// The oldest TLS version that visitors may use.
+    pub min_tls_version: Option<TlsVersion>,
     /// Warnings that the customer has acknowledged.
     pub acknowledge: Vec<String>,
     /// Could somebody else know the key or the secret that is replaced? Then the new one must be different.

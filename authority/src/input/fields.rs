@@ -115,9 +115,17 @@ impl Fields {
     /// # Errors
     /// `invalid-field` if it has another type.
     pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
+        Ok(self.optional_flag(name)?.unwrap_or(false))
+    }
+
+    /// Takes a boolean that may be absent.
+    ///
+    /// # Errors
+    /// `invalid-field` if it has another type.
+    pub fn optional_flag(&mut self, name: &str) -> Result<Option<bool>, Problem> {
         match self.take(name) {
-            None => Ok(false),
-            Some(Value::Bool(flag)) => Ok(flag),
+            None => Ok(None),
+            Some(Value::Bool(flag)) => Ok(Some(flag)),
             Some(_) => Err(self.wrong(name, "true or false")),
         }
     }

@@ -178,6 +178,7 @@ impl Fixture {
             created_ms: NOW,
             uploaded_ms: NOW,
             sent: Default::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let wrapped = wrap(random, &public, &cert.context(&cluster()), b"key").unwrap();

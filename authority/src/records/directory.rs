@@ -19,7 +19,7 @@ use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
     Accepted, CaChange, Cert, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked, Signers, Sni,
-    State, System, Token, Zone,
+    State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
@@ -64,6 +64,8 @@ pub struct CertInfo {
     pub hostnames: Vec<Hostname>,
     /// Kind of its key.
     pub key_type: KeyType,
+    /// Its TLS settings.
+    pub tls: TlsOptions,
     /// SHA-256 of its public key.
     pub spki_sha256: [u8; 32],
     /// The policy key that its private key is wrapped to.
@@ -83,6 +85,7 @@ impl From<&Cert> for CertInfo {
         Self {
             hostnames: cert.hostnames.clone(),
             key_type: cert.key_type,
+            tls: cert.tls,
             spki_sha256: cert.spki_sha256,
             policy: cert.policy,
             earlier: cert.earlier.clone(),

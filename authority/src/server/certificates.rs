@@ -1,5 +1,6 @@
 //! The native calls for certificates.
 
+use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
@@ -17,7 +18,7 @@ use crate::input::fields::Fields;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
 use crate::records::directory::CertInfo;
-use crate::server::shapes::Paging;
+use crate::server::shapes::{Paging, word};
 
 /// Seconds of a day.
 const DAY_S: u64 = 24 * 3600;
@@ -66,6 +67,12 @@ fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
         policy: fields.text("policy")?,
         policy_pointer: "/policy",
         served_by: fields.text("served_by")?,
+        http2: fields.optional_flag("http2")?,
+        min_tls_version: word(
+            &mut fields,
+            "min_tls_version",
+            &[("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)],
+        )?,
         acknowledge: fields.texts("acknowledge")?,
         compromised: replaces && fields.flag("compromised")?,
         ..Upload::default()

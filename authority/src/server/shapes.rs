@@ -120,7 +120,7 @@ impl EditRequest {
 }
 
 /// Takes a field whose value is one of `words`.
-fn word<T: Copy>(fields: &mut Fields, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
+pub(super) fn word<T: Copy>(fields: &mut Fields, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
     let Some(text) = fields.text(name)? else { return Ok(None) };
     if let Some((_, meaning)) = words.iter().find(|(word, _)| *word == text) {
         return Ok(Some(*meaning));

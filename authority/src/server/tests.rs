@@ -21,6 +21,7 @@ mod sharing;
 mod signers;
 mod store;
 mod strangers;
+mod tls;
 mod tokens;
 mod undo;
 mod watch;

@@ -104,6 +104,7 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
     let kind = match record.key_type.kind() {
         KeyKind::Ecdsa => proto::KeyKind::Ecdsa,
         KeyKind::Rsa => proto::KeyKind::Rsa,
+        KeyKind::Ed25519 => proto::KeyKind::Ed25519,
     };
     proto::Certificate {
         zone: record.zone.to_string(),

@@ -450,7 +450,7 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
         }
         EcdsaSecp256r1Sha256 => matches!(key, KeyType::P256),
         EcdsaSecp384r1Sha384 => matches!(key, KeyType::P384),
-        Ed25519 => false,
+        Ed25519 => matches!(key, KeyType::Ed25519),
     }
 }
 

@@ -8,7 +8,8 @@ use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{
-    self, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, KeyPair, RsaEncoding,
+    self, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair,
+    RsaEncoding,
 };
 use cinnabar_authority_api::records::KeyType;
 use cinnabar_edge_api::{Hash, Input, Scheme};
@@ -40,6 +41,9 @@ pub enum SigningKey {
     /// ECDSA on P-384.
     #[debug("SigningKey(P-384)")]
     P384(EcdsaKeyPair),
+    /// Ed25519.
+    #[debug("SigningKey(Ed25519)")]
+    Ed25519(Ed25519KeyPair),
 }
 
 impl SigningKey {
@@ -60,6 +64,7 @@ impl SigningKey {
             }
             KeyType::P256 => ecdsa(&ECDSA_P256_SHA256_ASN1_SIGNING).map(Self::P256),
             KeyType::P384 => ecdsa(&ECDSA_P384_SHA384_ASN1_SIGNING).map(Self::P384),
+            KeyType::Ed25519 => Ed25519KeyPair::from_pkcs8(pkcs8).map(Self::Ed25519).map_err(|_| KeyError::Malformed),
         }
     }
 
@@ -68,12 +73,13 @@ impl SigningKey {
         matches!(self, Self::Rsa(_))
     }
 
-    /// The public half as the library encodes it: RSAPublicKey in DER (RFC 8017 appendix A.1.1), or an uncompressed
-    /// point (SEC 1 section 2.3.3).
+    /// The public half as the library encodes it: RSAPublicKey in DER (RFC 8017 appendix A.1.1), an uncompressed
+    /// point (SEC 1 section 2.3.3), or 32 bytes (RFC 8032 section 5.1.5).
     pub fn public_key(&self) -> &[u8] {
         match self {
             Self::Rsa(key) => key.public_key().as_ref(),
             Self::P256(key) | Self::P384(key) => key.public_key().as_ref(),
+            Self::Ed25519(key) => key.public_key().as_ref(),
         }
     }
 
@@ -85,6 +91,7 @@ impl SigningKey {
         let der: Result<PublicKeyX509Der<'_>, _> = match self {
             Self::Rsa(key) => key.public_key().as_der(),
             Self::P256(key) | Self::P384(key) => key.public_key().as_der(),
+            Self::Ed25519(key) => key.public_key().as_der(),
         };
         Ok(der.map_err(|_| KeyError::Library)?.as_ref().to_vec())
     }
@@ -119,6 +126,10 @@ impl SigningKey {
                 };
                 Ok(signature.map_err(library)?.as_ref().to_vec())
             }
+            (Self::Ed25519(key), Scheme::Ed25519) => match input {
+                Input::Message(message) => Ok(key.try_sign(message).map_err(library)?.as_ref().to_vec()),
+                Input::Digest(_) => Err(KeyError::Scheme),
+            },
             _ => Err(KeyError::Scheme),
         }
     }

@@ -75,6 +75,7 @@ impl Weights {
             created_ms: 1_800_000_000_000,
             uploaded_ms: 1_800_000_000_000,
             sent: EchoedOptions::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let wrapped = wrap(&mut random, &key.public_key(), &certificate.context(&cluster), &customer_key)?;

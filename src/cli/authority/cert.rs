@@ -90,6 +90,12 @@ pub struct Upload {
     /// Policy for the machines that may request signatures; left out, all machines.
     #[arg(long, value_name = "POLICY")]
     served_by: Option<String>,
+    /// Offer HTTP/2 to visitors; left out of a new certificate, false.
+    #[arg(long, value_name = "BOOL")]
+    http2: Option<bool>,
+    /// The oldest TLS version that visitors may use; left out of a new certificate, 1.2.
+    #[arg(long, value_name = "VERSION", value_parser = ["1.2", "1.3"])]
+    min_tls_version: Option<String>,
     /// Accept this warning: few-holders.
     #[arg(long, value_name = "WARNING")]
     acknowledge: Vec<String>,
@@ -164,9 +170,12 @@ impl Upload {
         if let Some(source) = &self.key_file {
             body.insert("private_key".to_owned(), text_of(source)?.into());
         }
-        for (name, text) in [("policy", &self.policy), ("served_by", &self.served_by)] {
+        for (name, text) in
+            [("policy", &self.policy), ("served_by", &self.served_by), ("min_tls_version", &self.min_tls_version)]
+        {
             body.extend(text.as_ref().map(|text| (name.to_owned(), text.as_str().into())));
         }
+        body.extend(self.http2.map(|http2| ("http2".to_owned(), http2.into())));
         if !self.acknowledge.is_empty() {
             body.insert("acknowledge".to_owned(), json!(self.acknowledge));
         }
@@ -270,10 +279,12 @@ fn brought_back(answer: &Value) -> String {
     format!("brought back {}, entry {}\n{}", text_in(answer, "id"), answer["index"], serves(answer))
 }
 
-/// Names, kind of key and expiry of a certificate.
+/// Names, kind of key, TLS settings and expiry of a certificate.
 pub fn serves(answer: &Value) -> String {
     let (kind, end) = (text_in(answer, "key_type"), people::value("not_after", &answer["not_after"]));
-    format!("Serves   {} with {kind}, expires {end}\n", names(&answer["hostnames"]))
+    let http2 = if answer["http2"] == true { ", HTTP/2" } else { "" };
+    let version = if answer["min_tls_version"] == "1.3" { ", TLS 1.3 only" } else { "" };
+    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n", names(&answer["hostnames"]))
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.

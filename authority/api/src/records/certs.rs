@@ -28,14 +28,18 @@ pub enum KeyType {
     /// ECDSA on P-384.
     #[display("P-384")]
     P384,
+    /// Ed25519; from format 3 on.
+    #[display("Ed25519")]
+    Ed25519,
 }
 
 impl KeyType {
-    /// RSA or elliptic.
+    /// RSA, ECDSA or Ed25519.
     pub fn kind(self) -> KeyKind {
         match self {
             Self::Rsa(_) => KeyKind::Rsa,
             Self::P256 | Self::P384 => KeyKind::Ecdsa,
+            Self::Ed25519 => KeyKind::Ed25519,
         }
     }
 }
@@ -82,6 +86,39 @@ pub struct Cert {
     pub sent: EchoedOptions,
     /// Policy keys that the private key was wrapped to before: see [`wrapped_before`].
     pub earlier: Vec<PolicyRef>,
+    /// TLS settings of its names. Format 3 appends them: see [`Content::appended`].
+    #[serde(skip)]
+    pub tls: TlsOptions,
+}
+
+/// A customer's TLS settings for the names of a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct TlsOptions {
+    /// Do terminators offer HTTP/2, if their upstream speaks it?
+    pub http2: bool,
+    /// The oldest TLS version that visitors may use.
+    pub min_tls_version: TlsVersion,
+}
+
+/// A version of TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema, derive_more::Display)]
+pub enum TlsVersion {
+    /// TLS 1.2.
+    #[default]
+    #[serde(rename = "1.2")]
+    #[display("1.2")]
+    Tls12,
+    /// TLS 1.3.
+    #[serde(rename = "1.3")]
+    #[display("1.3")]
+    Tls13,
+}
+
+impl TlsOptions {
+    /// The oldest format that can represent them.
+    pub fn format_least(self) -> u8 {
+        if self == Self::default() { 1 } else { 3 }
+    }
 }
 
 /// Options of a customer that change nothing here: they are returned as they were sent.
@@ -148,6 +185,14 @@ impl Content for Cert {
         check_earlier(&self.earlier)?;
         check_key(&self.hostnames, &self.policy_text, self.served_by.as_ref(), &self.wrapped_key)
     }
+
+    fn format_least(&self) -> u8 {
+        self.key_type.kind().format_least().max(self.tls.format_least())
+    }
+
+    fn appended(&mut self) -> Option<&mut TlsOptions> {
+        Some(&mut self.tls)
+    }
 }
 
 /// Earlier policy keys of a secret, which format 1 leaves out. The secret may have been under any version of its
@@ -207,6 +252,7 @@ impl First<Cert> for FirstCert {
             uploaded_ms: time_ms,
             sent: EchoedOptions { policy_by_label: true, ..EchoedOptions::default() },
             earlier: first_version(self.policy),
+            tls: TlsOptions::default(),
         }
     }
 }
@@ -267,7 +313,7 @@ impl Content for CertRequest {
 /// A certificate as it was before it was replaced, kept for some days so that its owner can go back to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undo {
-    /// The whole certificate; its private key is still wrapped.
+    /// The certificate without its TLS settings; its private key is still wrapped.
     pub cert: Cert,
     /// Last moment to go back, in milliseconds since 1970.
     pub until_ms: u64,
@@ -378,17 +424,26 @@ impl First<Secret> for FirstSecret {
 pub struct Sni {
     /// The name.
     pub hostname: Hostname,
-    /// Elliptic ones first; of each kind the latest upload first. Of each kind, readers serve the first that is valid.
+    /// In the order of [`KeyKind`], then the latest upload first. Of each kind, readers serve the first that is valid.
     pub certs: Vec<SniCert>,
 }
 
 /// Kinds of keys that TLS clients distinguish: of each kind, one certificate at a time serves a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum KeyKind {
-    /// On an elliptic curve.
+    /// ECDSA on any curve.
     Ecdsa,
     /// RSA.
     Rsa,
+    /// Ed25519.
+    Ed25519,
+}
+
+impl KeyKind {
+    /// The oldest format that has this kind.
+    pub fn format_least(self) -> u8 {
+        if self == Self::Ed25519 { 3 } else { 1 }
+    }
 }
 
 /// A certificate that may serve a name.
@@ -414,13 +469,17 @@ impl Content for Sni {
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("certificates", 1, SNI_CERTS_MAX, self.certs.len())?;
         if !self.certs.windows(2).all(|pair| pair[0].kind <= pair[1].kind) {
-            return Err("certificates: those with elliptic keys come first".to_owned());
+            return Err("certificates: their order is ECDSA, RSA, Ed25519".to_owned());
         }
         let ids: BTreeSet<&CertId> = self.certs.iter().map(|cert| &cert.id).collect();
         if ids.len() < self.certs.len() {
             return Err("certificates: duplicate entry".to_owned());
         }
         Ok(())
+    }
+
+    fn format_least(&self) -> u8 {
+        self.certs.iter().map(|cert| cert.kind.format_least()).max().unwrap_or(1)
     }
 }
 

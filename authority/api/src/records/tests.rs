@@ -106,6 +106,10 @@ fn every_kind_has_a_golden_file_that_is_read_and_written_alike() {
             kinds.insert(found.key().kind());
             assert_eq!((found.format(), signed_again(&found)), (format, record.into()), "{name}");
         }
+        if format == 3 {
+            assert!(kinds.is_superset(&[Kind::Cert, Kind::Sni].into()), "the kinds that format 3 changed");
+            continue;
+        }
         // Kinds that came with a later format have no file of an earlier one.
         let later = |kind: &&Kind| {
             let kinds = [
@@ -168,6 +172,28 @@ fn format_1_names_the_latest_certificate_of_each_kind_of_key() {
 }
 
 #[test]
+fn an_older_format_never_drops_a_setting_and_never_names_an_unknown_key() {
+    let (cluster, authority) = (cluster(), authority());
+    let signer = Signer { cluster: &cluster, key: &authority };
+    let (key, record) = golden("records/2")["cert"].clone();
+    let read = |record: &[u8]| verifier().read::<Cert>(&key, record).unwrap().into_content().unwrap();
+    let plain = read(&record);
+    let with = |http2, min_tls_version| Cert { tls: TlsOptions { http2, min_tls_version }, ..plain.clone() };
+    assert_eq!(plain, with(false, TlsVersion::Tls12));
+    let ed25519 = Cert { key_type: KeyType::Ed25519, ..plain.clone() };
+    for cert in [with(true, TlsVersion::Tls12), with(false, TlsVersion::Tls13), ed25519] {
+        let sign = |format| signer.sign_in(format, cert.key(), Some(cert.clone()), 0, 5);
+        assert!(sign(1).is_err() && sign(2).is_err(), "{:?}", cert.tls);
+        let record = sign(3).unwrap();
+        assert_eq!(read(&record), cert);
+        assert!(verifier().reading(2).read::<Cert>(&key, &record).is_err());
+    }
+    let certs = vec![SniCert { kind: KeyKind::Ed25519, zone: plain.zone, id: plain.id }];
+    let sni = Sni { hostname: "shop.example".parse().unwrap(), certs };
+    assert!(signer.sign_in(2, sni.key(), Some(sni), 0, 5).is_err());
+}
+
+#[test]
 fn of_each_earlier_policy_the_first_version_is_kept() {
     let policy = |id, version| {
         let version = crate::PolicyKeyVersion(std::num::NonZeroU32::new(version).unwrap());
@@ -202,7 +228,7 @@ fn a_build_reads_the_formats_up_to_its_newest() {
 
 #[test]
 fn no_flipped_bit_and_no_cut_record_is_taken() {
-    for (name, (key, record)) in golden("records/2") {
+    for (name, (key, record)) in golden("records/2").into_iter().chain(golden("records/3")) {
         // The large ones by samples, prime so that no field is passed over in step.
         let step = if record.len() > 4_000 { 97 } else { 1 };
         for at in (0..record.len()).step_by(step) {

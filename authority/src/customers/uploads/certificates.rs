@@ -5,6 +5,7 @@
 //! to the store as one log entry.
 
 pub mod deploy;
+mod tls;
 pub mod undo;
 
 use std::sync::Arc;
@@ -13,7 +14,9 @@ use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
-use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, EchoedOptions, PolicyIdField, PolicyRef, Zone};
+use cinnabar_authority_api::records::{
+    Cert, CompiledPolicy, Content, EchoedOptions, PolicyIdField, PolicyRef, TlsOptions, Zone,
+};
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -70,6 +73,9 @@ pub struct CertView {
     pub sent: EchoedOptions,
     /// The compiled policy of the machines that may request signatures; none for all machines.
     pub served_by: Option<String>,
+    /// Its TLS settings.
+    #[serde(flatten)]
+    pub tls: TlsOptions,
     /// Actions that its owner should or can take.
     #[serde(flatten)]
     pub outlook: Outlook,
@@ -112,6 +118,7 @@ struct CheckedUpload {
     key: Option<PolicyKey>,
     served_by: Option<CompiledPolicy>,
     sent: EchoedOptions,
+    tls: TlsOptions,
     /// Did this request contain the chain?
     is_new_chain: bool,
 }
@@ -146,6 +153,8 @@ impl Uploads {
         let now_s = self.env.clock.unix_ms() / 1_000;
         let checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
         self.check_names(zone, &checked.hostnames)?;
+        let tls = tls::changed(TlsOptions::default(), upload);
+        tls::check_format(self.publisher.directory().read().format(), checked.key_type, tls)?;
         let decision = self.decide(zone, upload, policy)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
@@ -156,7 +165,7 @@ impl Uploads {
             bundle_method: upload.bundle_method.unwrap_or_default(),
             policy_by_label: upload.policy_by_label,
         };
-        Ok(CheckedUpload { checked, decision, key, served_by, sent, is_new_chain: true })
+        Ok(CheckedUpload { checked, decision, key, served_by, sent, tls, is_new_chain: true })
     }
 
     /// Stores a new certificate of a zone. `actor` is the caller.
@@ -204,6 +213,7 @@ impl Uploads {
         let ready = self.blocking(move |this| {
             let mut ready = this.ready(&owner, &kept.id, &upload, &policy)?;
             ready.is_new_chain = is_new_chain;
+            ready.tls = tls::changed(kept.tls, &upload);
             let may_return = this.may_return(&upload, &kept, &ready)?;
             if upload.served_by.is_none() {
                 ready.served_by = kept.served_by;
@@ -237,11 +247,11 @@ impl Uploads {
         mut old: Option<StoredCert>,
         dry_run: bool,
     ) -> Result<Uploaded, Problem> {
-        let CheckedUpload { checked, mut decision, key, served_by, sent, is_new_chain } = ready;
+        let CheckedUpload { checked, mut decision, key, served_by, sent, tls, is_new_chain } = ready;
         let now_ms = self.env.clock.unix_ms();
         let old_policy = old.as_ref().map(|old| old.content.policy);
         let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
-        view.sent = sent;
+        (view.sent, view.tls) = (sent, tls);
         view.served_by = served_by.as_ref().map(ToString::to_string);
         if let Some(old) = &old {
             (view.created_ms, view.version) = (old.content.created_ms, old.version + 1);
@@ -266,6 +276,7 @@ impl Uploads {
                 // The final value is set inside the change, later than every other upload for its names.
                 uploaded_ms: old.as_ref().filter(|_| !is_new_chain).map_or(0, |old| old.content.uploaded_ms),
                 sent,
+                tls,
                 earlier: Vec::new(),
                 chain,
             };
@@ -274,6 +285,8 @@ impl Uploads {
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
             let (policy, spki) = (decision.compiled.canonical.as_str(), view.key_fingerprint.as_str());
             let details = [("names", names.as_str()), ("policy", policy), ("served_by", &served_by), ("key", spki)];
+            let settings = format!("http2={} min_tls_version={}", tls.http2, tls.min_tls_version);
+            let details = [&details[..], &[("tls", settings.as_str())]].concat();
             tell(&self.audit, actor, act, &fresh.key(), &details).await?;
             let secret = checked.private_key_pkcs8.as_ref();
             index = self.publish_settled(zone, &fresh, secret, (&mut decision, key), &mut old).await?;
@@ -440,6 +453,7 @@ impl Uploads {
             version,
             policy: shown(&content.policy_text).to_owned(),
             sent: content.sent,
+            tls: content.tls,
             served_by: content.served_by.as_ref().map(ToString::to_string),
             outlook: self.outlook(zone, id),
             active_on: None,
@@ -513,6 +527,7 @@ fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, n
         policy: decision.shown_text().to_owned(),
         sent: EchoedOptions::default(),
         served_by: None,
+        tls: TlsOptions::default(),
         outlook: Outlook::default(),
         active_on: None,
     }

@@ -279,7 +279,7 @@ impl CertificateError {
             Self::NoHostnames => "have it issued with its names as subject alternative names; a common name is ignored",
             Self::KeyEncrypted => "remove the passphrase: openssl pkey -in encrypted.pem -out key.pem",
             Self::KeyMismatch => "send the key that the request for this certificate was made with",
-            Self::UnsupportedKey { .. } => "use ECDSA on P-256 or P-384, or RSA of 2048 to 8192 bits",
+            Self::UnsupportedKey { .. } => "use ECDSA on P-256 or P-384, Ed25519, or RSA of 2048 to 8192 bits",
             Self::KeyTooSmall { .. } => "use RSA of 2048 bits or more, or ECDSA on P-256",
             _ => return None,
         })

@@ -8,7 +8,8 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1, ECDSA_P384_SHA384_ASN1_SIGNING,
-    EcdsaKeyPair, KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, UnparsedPublicKey,
+    ED25519, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256,
+    UnparsedPublicKey,
 };
 use cinnabar_abe::SecretBytes;
 use x509_parser::asn1_rs::{Any, FromDer as _, Oid, Tag};
@@ -27,6 +28,8 @@ const PROOF: &[u8] = b"cinnabar: does this key belong to this certificate?";
 /// Length of an uncompressed point: the first byte and two coordinates.
 const P256_POINT_BYTES: usize = 65;
 const P384_POINT_BYTES: usize = 97;
+/// Length of an Ed25519 public key, RFC 8032 section 5.1.5.
+const ED25519_KEY_BYTES: usize = 32;
 
 const CANNOT_READ: CertificateError = CertificateError::KeyMalformed("its DER is damaged or its parts do not fit");
 
@@ -47,6 +50,11 @@ pub(super) fn of_certificate(leaf: &X509Certificate<'_>) -> Result<KeyType, Cert
         let bits = check_rsa(rsa.modulus, rsa.exponent, field)?;
         return Ok(KeyType::Rsa(u16::try_from(bits).expect("below the bound that was checked")));
     };
+    if curve == KeyType::Ed25519 {
+        // RFC 8410 section 3: the algorithm has no parameters.
+        let is_plain = key.len() == ED25519_KEY_BYTES && spki.algorithm.parameters().is_none();
+        return if is_plain { Ok(curve) } else { Err(malformed("its Ed25519 key cannot be read")) };
+    }
     let point_bytes = if curve == KeyType::P256 { P256_POINT_BYTES } else { P384_POINT_BYTES };
     if key.len() != point_bytes || key[0] != 4 {
         return Err(malformed("its key is not an uncompressed point of its curve"));
@@ -65,7 +73,7 @@ fn of_algorithm(algorithm: &AlgorithmIdentifier<'_>, field: Field) -> Result<Opt
         }
         "1.2.840.113549.1.1.10" => unsupported("RSA for PSS only"),
         "1.2.840.10040.4.1" => unsupported("DSA"),
-        "1.3.101.112" => unsupported("Ed25519"),
+        "1.3.101.112" => Ok(Some(KeyType::Ed25519)),
         "1.3.101.113" => unsupported("Ed448"),
         number => unsupported(&crate::problem::echo(number)),
     }
@@ -125,6 +133,7 @@ pub(super) fn matching(
 enum PrivateKey {
     Rsa(Box<rsa::KeyPair>),
     Ec(KeyType, Box<EcdsaKeyPair>),
+    Ed25519(Box<Ed25519KeyPair>),
 }
 
 impl PrivateKey {
@@ -138,6 +147,9 @@ impl PrivateKey {
         let Some(curve) = curve else {
             return Self::read_rsa(format, der);
         };
+        if curve == KeyType::Ed25519 {
+            return Ok(Self::Ed25519(Box::new(Ed25519KeyPair::from_pkcs8(der).map_err(|_| CANNOT_READ)?)));
+        }
         let algorithm =
             if curve == KeyType::P256 { &ECDSA_P256_SHA256_ASN1_SIGNING } else { &ECDSA_P384_SHA384_ASN1_SIGNING };
         let pair = match format {
@@ -178,15 +190,24 @@ impl PrivateKey {
                     UnparsedPublicKey::new(verifier, public).verify(PROOF, signature.as_ref()).is_ok()
                 })
             }
+            (Self::Ed25519(pair), KeyType::Ed25519) if pair.public_key().as_ref() == public => {
+                pair.try_sign(PROOF).is_ok_and(|signature| {
+                    UnparsedPublicKey::new(&ED25519, public).verify(PROOF, signature.as_ref()).is_ok()
+                })
+            }
             _ => false,
         }
     }
 
     fn to_pkcs8(&self) -> Result<SecretBytes, CertificateError> {
-        // Both wipe their own buffers when they are dropped.
+        // All wipe their own buffers when they are dropped.
         match self {
             Self::Rsa(pair) => {
                 let der: Pkcs8V1Der<'_> = pair.as_der().map_err(|_| CANNOT_READ)?;
+                Ok(SecretBytes::new(der.as_ref().to_vec()))
+            }
+            Self::Ed25519(pair) => {
+                let der = pair.to_pkcs8v1().map_err(|_| CANNOT_READ)?;
                 Ok(SecretBytes::new(der.as_ref().to_vec()))
             }
             Self::Ec(_, pair) => {

@@ -175,6 +175,16 @@ fn every_format_of_one_key_gives_the_same_stored_key() {
 }
 
 #[test]
+fn an_ed25519_certificate_is_taken_with_its_own_key_only() {
+    let [key, other] = [(); 2].map(|()| KeyPair::generate_for(&PKCS_ED25519).unwrap());
+    let certificate = leaf_params(&["www.example.com"]).self_signed(&key).unwrap().pem();
+    assert_eq!(taken(&certificate, &key.serialize_pem()).key_type, KeyType::Ed25519);
+    refused(&certificate, &other.serialize_pem(), Code::KeyMismatch);
+    refused(&certificate, fixture!("p256.key"), Code::KeyMismatch);
+    refused(fixture!("p256.pem"), &key.serialize_pem(), Code::KeyMismatch);
+}
+
+#[test]
 fn keys_of_any_kind_that_clients_verify_may_have_signed() {
     for algorithm in [&PKCS_ED25519, &PKCS_ECDSA_P521_SHA512, &PKCS_ECDSA_P384_SHA384] {
         let authority = Authority::from(params("root"), KeyPair::generate_for(algorithm).unwrap(), None);
@@ -523,13 +533,11 @@ fn weak_and_foreign_keys_are_refused_on_either_side() {
         assert_eq!(refused(certificate, key, code).field(), Field::Certificate);
         assert_eq!(refused(fixture!("rsa2048.pem"), key, code).field(), Field::PrivateKey);
     }
-    for algorithm in [&PKCS_ED25519, &PKCS_ECDSA_P521_SHA512] {
-        let key = KeyPair::generate_for(algorithm).unwrap();
-        let certificate = leaf_params(&["www.example.com"]).self_signed(&key).unwrap().pem();
-        let key = key.serialize_pem();
-        assert_eq!(refused(&certificate, &key, Code::UnsupportedKey).field(), Field::Certificate);
-        assert_eq!(refused(fixture!("rsa2048.pem"), &key, Code::UnsupportedKey).field(), Field::PrivateKey);
-    }
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512).unwrap();
+    let certificate = leaf_params(&["www.example.com"]).self_signed(&key).unwrap().pem();
+    let key = key.serialize_pem();
+    assert_eq!(refused(&certificate, &key, Code::UnsupportedKey).field(), Field::Certificate);
+    assert_eq!(refused(fixture!("rsa2048.pem"), &key, Code::UnsupportedKey).field(), Field::PrivateKey);
     refused(fixture!("p256.pem"), fixture!("dsa.key"), Code::UnsupportedKey);
     refused(fixture!("p256.pem"), fixture!("p256-explicit.key"), Code::KeyMalformed);
 }

@@ -91,11 +91,11 @@ impl Names {
     }
 }
 
-/// The certificates that `sni/` lists for a name: elliptic-curve keys first, and for each kind of key the latest upload
+/// The certificates that `sni/` lists for a name: ECDSA, RSA, then Ed25519, and for each kind of key the latest upload
 /// first. A certificate that does not outlive a later upload is never served, and is not listed.
 pub fn listed<'a>(candidates: impl Iterator<Item = &'a Candidate> + Clone) -> Vec<SniCert> {
     let mut certs = Vec::new();
-    for kind in [KeyKind::Ecdsa, KeyKind::Rsa] {
+    for kind in [KeyKind::Ecdsa, KeyKind::Rsa, KeyKind::Ed25519] {
         let mut listed: Vec<&Candidate> = Vec::new();
         let mut covered_s = 0;
         for candidate in candidates.clone().filter(|candidate| candidate.kind == kind) {

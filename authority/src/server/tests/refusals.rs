@@ -1,7 +1,7 @@
 //! Tests of refused uploads: each has its code and leaves no data anywhere.
 
 use axum::body::Body;
-use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, KeyPair, PKCS_ECDSA_P521_SHA512, PKCS_ED25519};
+use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, KeyPair, PKCS_ECDSA_P521_SHA512};
 use serde_json::{Value, json};
 use time::Duration;
 
@@ -47,7 +47,6 @@ fn bad_certificates() -> Vec<(&'static str, Value)> {
         ("key-mismatch", pair((one.0.clone(), two.1.clone()))),
         ("key-too-small", pair((fixture!("rsa1024.pem"), fixture!("rsa1024.key")))),
         ("key-too-small", pair((fixture!("rsa2047.pem"), fixture!("rsa2047.key")))),
-        ("unsupported-key", of_key(&KeyPair::generate_for(&PKCS_ED25519).unwrap())),
         ("unsupported-key", of_key(&KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512).unwrap())),
         ("unsupported-key", pair((fixture!("secp256k1.pem"), fixture!("secp256k1.key")))),
         ("certificate-expired", changed(|params| params.not_after = params.not_before + Duration::hours(1))),

@@ -96,10 +96,10 @@ async fn every_wrong_request_of_a_local_service_is_refused_for_its_reason() {
 
 #[test]
 fn a_scheme_fits_one_kind_of_key() {
-    let kinds = [KeyType::Rsa(2048), KeyType::P256, KeyType::P384];
+    let kinds = [KeyType::Rsa(2048), KeyType::P256, KeyType::P384, KeyType::Ed25519];
     for scheme in Scheme::ALL {
         let fitting = kinds.into_iter().filter(|kind| fits(*kind, scheme)).count();
-        assert_eq!(fitting, usize::from(scheme != Scheme::Ed25519), "{scheme}");
+        assert_eq!(fitting, 1, "{scheme}");
     }
 }
 

@@ -78,6 +78,7 @@ impl Uploads {
         let fresh = fresh.await?;
         let found = find(&self.publisher.directory().read(), zone, &fresh);
         let is_changed = upload.policy.is_some() || upload.served_by.is_some();
+        let is_changed = is_changed || upload.http2.is_some() || upload.min_tls_version.is_some();
         match found {
             ExistingCert::Same(id) if !is_changed => {
                 let certificate = self.get(zone, &id).await?;

@@ -207,7 +207,7 @@ impl Uploads {
     }
 
     /// Brings back the certificate that the last replacement removed. No copy is kept of the certificate that it
-    /// replaces.
+    /// replaces. The TLS settings stay as they are.
     ///
     /// # Errors
     /// `not-found` if there is none that can be brought back; `hostname-outside-zone` if the zone no longer owns one of
@@ -260,6 +260,8 @@ impl Uploads {
         let present = present.ok_or_else(|| not_found("certificate"))?;
         self.check_names(owner, &cert.hostnames)?;
         check_room(directory, &cert)?;
+        // An undo must not lower the site's minimum TLS version.
+        cert.tls = present.tls;
         if present.spki_sha256 == cert.spki_sha256 {
             // The same private key has been wrapped to these policy keys since.
             let since = present.earlier.iter().chain([&present.policy]);
