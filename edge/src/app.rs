@@ -17,6 +17,7 @@ use cinnabar_daemon::local::{LocalListener, bind};
 use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::threads::{self, blocking};
 use cinnabar_daemon::{AcceptorLimits, Env, ProcessError, Role, Shutdown, Tls, descriptors, memory};
+use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_kv::node::Node;
 use cinnabar_kv::process::EmbeddedReplica;
 use cinnabar_kv::replica::Replica;
@@ -309,7 +310,9 @@ impl SigningSetup {
     /// Waits until this machine's data centre and keys are known, and signs from then on.
     async fn start(self, peers: BoxListener, local: LocalListener) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
-        let metrics = SignMetrics::new();
+        let mut metrics = SignMetrics::new();
+        let traced = Service { name: "cinnabar-edge", machine: Some(self.directory.me().to_string()) };
+        metrics.tracer = Tracer::start(self.conf.trace_collector, traced, &self.env);
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
         // This is the only place that sets it.

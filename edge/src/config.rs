@@ -15,6 +15,9 @@ use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, ROUTE_DEADLINE, 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EdgeConfig {
+    /// OTLP/HTTP port of the collector that receives the spans of sampled handshakes.
+    #[serde(default)]
+    pub trace_collector: Option<SocketAddr>,
     /// The embedded copy of the store: every key of `cinnabar replica`.
     pub replica: ReplicaConfig,
     /// The port on which this machine signs for its peers.

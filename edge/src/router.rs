@@ -26,6 +26,7 @@ use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_daemon::{Env, Shutdown, Tls};
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
+use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Refusal, SignRequest, micros};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -231,11 +232,12 @@ impl Router {
         let patience = self.patience(target, round_trip, left);
         // An answer after our time limit is useless. So the peer gets this limit, less the round trip.
         let budget = patience.timeout.saturating_sub(round_trip.min(WAY_MAX)).max(Duration::from_millis(1));
-        let traceparent = self.next_span(&request.traceparent);
-        let request = SignRequest { budget, traceparent, ..request.clone() };
+        let mut request = SignRequest { budget, ..request.clone() };
+        let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, "");
         let attempted = target.attempt(request, patience, &*self.env.clock).await;
         let result = attempted.answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         self.metrics.attempt(result);
+        span.end(if attempted.answer.is_ok() { Ok(result) } else { Err(result) });
         let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
         // Neither a failed connection nor a visitor's short time limit measures the distance.
         if matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
@@ -335,15 +337,6 @@ impl Router {
     /// A uniformly distributed random number, not secret: SplitMix64.
     fn draw(&self) -> u64 {
         split_mix(self.random.fetch_add(SPLIT_MIX_STEP, Ordering::Relaxed))
-    }
-
-    /// The same trace with a new span: W3C Trace Context section 3.2.2.4.
-    fn next_span(&self, traceparent: &str) -> String {
-        match (traceparent.get(..36), traceparent.get(52..)) {
-            // An id of zeros is invalid.
-            (Some(trace), Some(flags)) => format!("{trace}{:016x}{flags}", self.draw().max(1)),
-            _ => String::new(),
-        }
     }
 }
 

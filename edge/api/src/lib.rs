@@ -4,6 +4,7 @@
 //! - [`refusal`]: the reason why there is no signature, the same for a call and a stream.
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
+//! - [`trace`]: traces of sampled requests, and their export.
 //! - [`limits`]: all limits.
 //!
 //! Invariant: this contract transmits signatures, but never a key, and no type here can contain a key.
@@ -14,6 +15,7 @@ pub mod limits;
 pub mod refusal;
 pub mod request;
 pub mod scheme;
+pub mod trace;
 
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]

@@ -10,6 +10,18 @@ pub const INPUT_BYTES_MAX: usize = 16 * 1024;
 pub const SPKI_SHA256_BYTES: usize = 32;
 /// Length of a `traceparent`, in bytes; W3C Trace Context section 3.2.
 pub const TRACEPARENT_BYTES: usize = 55;
+/// Spans of a process that are open or wait for their export.
+pub const SPANS_MAX: usize = 4096;
+/// The share of one peer, or of this machine, in these spans.
+pub const SPANS_PER_SOURCE_MAX: usize = 512;
+/// Spans in one request to the collector.
+pub const EXPORT_SPANS_MAX: usize = 512;
+/// Pause between two requests to the collector. So a process exports at most 2,048 spans a second.
+pub const EXPORT_PAUSE: Duration = Duration::from_millis(250);
+/// Longest time for one request to the collector.
+pub const EXPORT_TIME_MAX: Duration = Duration::from_secs(5);
+/// Largest head of the collector's answer, in bytes.
+pub const EXPORT_ANSWER_BYTES_MAX: usize = 16 * 1024;
 /// Longest time budget of a request.
 pub const BUDGET_MAX: Duration = Duration::from_secs(30);
 /// Budget of a request that does not set one.

@@ -128,7 +128,7 @@ impl From<SignRequest> for proto::SignRequest {
 
 /// Is this a `traceparent`: `00-<32 hex>-<16 hex>-<2 hex>`, W3C Trace Context section 3.2.2? Later versions may be
 /// longer and are not accepted.
-fn is_traceparent(text: &str) -> bool {
+pub(crate) fn is_traceparent(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() == TRACEPARENT_BYTES
         && bytes.iter().enumerate().all(|(n, byte)| match n {

@@ -25,6 +25,7 @@ use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Refusal, Scheme, SignRequest, micros};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -255,16 +256,19 @@ impl SignService {
     async fn sign_for(
         &self,
         caller: &Caller,
-        message: proto::SignRequest,
+        mut message: proto::SignRequest,
         arrived: Instant,
         permit: &mut RequestPermit,
     ) -> Result<Signature, Refusal> {
         let scheme = Scheme::from_code(message.scheme);
         let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
+        let source = if let Caller::Peer(peer) = caller { peer.as_str() } else { "" };
+        let span = self.params.metrics.tracer.child("sign", Kind::Server, &mut message.traceparent, source);
         let answer = match caller {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
         };
+        span.end(answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
         let took = self.params.clock.now().saturating_duration_since(arrived);
         self.params.metrics.answered(
             place,

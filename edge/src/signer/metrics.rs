@@ -3,6 +3,7 @@
 
 use cinnabar_edge_api::Scheme;
 use cinnabar_edge_api::refusal::{CODES, RefusalCode, word};
+use cinnabar_edge_api::trace::Tracer;
 use metrics::{Counter, Histogram, counter, histogram};
 
 cinnabar_daemon::metric_names! {
@@ -69,6 +70,8 @@ pub struct SignMetrics {
     pub(crate) probes_answered: Counter,
     pub(crate) probes_failed: Counter,
     pub(crate) closed: Counter,
+    /// Begins the spans of sampled requests; off until it is replaced.
+    pub(crate) tracer: Tracer,
 }
 
 impl SignMetrics {
@@ -101,6 +104,7 @@ impl SignMetrics {
             probes_answered: started(counter!(PROBES, "result" => "answered")),
             probes_failed: started(counter!(PROBES, "result" => "failed")),
             closed: started(counter!(CLOSED)),
+            tracer: Tracer::default(),
         }
     }
 

@@ -97,6 +97,7 @@ impl Edge {
             in_memory: false,
         };
         let conf = EdgeConfig {
+            trace_collector: None,
             replica,
             signer: SignerConfig { listen: ([0, 0, 0, 0], PORT).into(), advertise: Some(signer_address(host)) },
             local: LocalConfig { socket: file("sign.sock"), allow_uids: Vec::new(), secret_uids: Vec::new() },
