@@ -49,6 +49,7 @@ cinnabar_daemon::metric_names! {
         describe_gauge("Policies in use that lost holders since they were accepted, counted for each zone");
     SILENT = "cinnabar_authority_machines_silent",
         describe_gauge("Machines in service that have not reported for a minute");
+    DRAINING = "cinnabar_authority_machines_draining", describe_gauge("Machines of drained data centres");
     CHANGED = "cinnabar_authority_machines_changed",
         describe_gauge("Machines whose key attributes differ from the inventory");
     /// Messages to the webhook by `result` (`sent`, `failed`).

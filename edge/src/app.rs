@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use cinnabar_authority_api::client::MachineClient;
+use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{DataCenterId, MachineId, Verifier};
 use cinnabar_daemon::env::BoxListener;
@@ -255,6 +256,8 @@ async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Ar
     loop {
         let trust = directory.trust();
         metrics::look(trust.head_age_ms, trust.is_trusted(), directory.refused(), keyring.open_policies());
+        let own = directory.machine(directory.me());
+        metrics::draining(own.is_some_and(|own| own.machine.state == MachineState::Draining));
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [
             ("data_center", directory.data_center().map(|center| center.to_string()).unwrap_or_default()),

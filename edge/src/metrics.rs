@@ -11,6 +11,7 @@ cinnabar_daemon::metric_names! {
     HEAD_AGE = "cinnabar_signed_head_age_seconds", describe_gauge(Seconds, "Age of the newest signed head");
     TRUSTED = "cinnabar_edge_records_trusted",
         describe_gauge("1 while a signed head covers the copy of the store and none contradicts it");
+    DRAINING = "cinnabar_edge_draining", describe_gauge("1 while the data centre of this machine is drained");
     REFUSED = "cinnabar_edge_records_refused", describe_gauge("Keys whose records are refused now");
     POLICIES_OPEN = "cinnabar_edge_policies_open", describe_gauge("Policies whose keys are open");
     INSECURE = "cinnabar_edge_insecure_machine_key", describe_gauge("1 while the attribute keys are in a plain file");
@@ -25,6 +26,11 @@ pub fn policy_opened(ok: bool) {
 /// Sets whether the attribute keys are stored unencrypted.
 pub fn insecure_machine_key(plain: bool) {
     gauge!(INSECURE).set(f64::from(u8::from(plain)));
+}
+
+/// Sets whether this machine's record says that it is drained.
+pub fn draining(is_draining: bool) {
+    gauge!(DRAINING).set(f64::from(u8::from(is_draining)));
 }
 
 /// Counts a report.

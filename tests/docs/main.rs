@@ -144,6 +144,8 @@ fn every_metric_of_the_edge_node_has_its_row() {
         agent::POLICIES_OPENED,
         agent::HEAD_AGE,
         agent::TRUSTED,
+        agent::DRAINING,
+        cinnabar_edge_api::trace::SPANS,
         agent::REFUSED,
         agent::POLICIES_OPEN,
         agent::INSECURE,

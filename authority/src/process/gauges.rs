@@ -56,6 +56,7 @@ fn look(app: &App, newest: NewestHead) -> NewestHead {
         let age = Duration::from_millis(now_ms.saturating_sub(head.time_ms)).max(now.duration_since(since));
         gauge!(metrics::HEAD_AGE).set(age.as_secs_f64());
     }
+    gauge!(metrics::DRAINING).set((directory.trusted().count() - directory.live().count()) as f64);
     gauge!(metrics::TO_WRAP).set(pending(&directory).customer_keys as f64);
     newest
 }
