@@ -291,7 +291,8 @@ impl EdgeRig {
         self.certificate_for(file, names, &KeyPair::from_pem(&key).unwrap()).0
     }
 
-    fn certificate_for(&self, file: &str, names: &[&str], key: &KeyPair) -> (String, String) {
+    /// Creates a certificate for this key; returns the paths of certificate and key.
+    pub fn certificate_for(&self, file: &str, names: &[&str], key: &KeyPair) -> (String, String) {
         self.certificate_valid(LONG, file, names, key)
     }
 
@@ -322,7 +323,8 @@ impl EdgeRig {
         self.store(&certificate, &key, policy)
     }
 
-    fn store(&self, certificate: &str, key: &str, policy: &str) -> String {
+    /// Uploads the files of a certificate and its key under a policy; returns its id.
+    pub fn store(&self, certificate: &str, key: &str, policy: &str) -> String {
         let args = ["cert", "add", ZONE, "--certificate", certificate, "--key-file", key, "--policy", policy];
         let stored = self.customer(&[&args[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
         stored["id"].as_str().unwrap().to_owned()
