@@ -217,7 +217,9 @@ impl Signer<'_> {
         time_ms: u64,
     ) -> Result<Bytes, SignError> {
         let checked = match &content {
-            Some(content) if format < content.format_least() => Err(format!("format {format} cannot represent it")),
+            Some(content) if (1..content.format_least()).contains(&format) => {
+                Err(format!("format {format} cannot represent it"))
+            }
             Some(content) => content.check(self.cluster),
             None if T::ENDS && key.kind() == T::KIND && previous > 0 => Ok(()),
             None => Err("there is nothing to end".to_owned()),
