@@ -42,7 +42,11 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     let signed = block_on(async {
         let edge = command.local.client();
         let found = command.local.answer(edge.certificates(&command.hostname)).await?;
-        let kind = if command.scheme.as_str().starts_with("rsa") { proto::KeyKind::Rsa } else { proto::KeyKind::Ecdsa };
+        let kind = match command.scheme {
+            Scheme::Ed25519 => proto::KeyKind::Ed25519,
+            Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp384r1Sha384 => proto::KeyKind::Ecdsa,
+            _ => proto::KeyKind::Rsa,
+        };
         let certificate = found.into_iter().find(|certificate| certificate.kind() == kind).ok_or_else(|| {
             CliError::Conflict(format!("no certificate of {} has a key for {}", command.hostname, command.scheme))
         })?;

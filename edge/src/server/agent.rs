@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::records::KeyKind;
+use cinnabar_authority_api::records::{KeyKind, TlsVersion};
 use cinnabar_authority_api::{Hostname, SecretName, ZoneId};
 use cinnabar_daemon::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
@@ -120,8 +120,11 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
         chain: record.chain.clone(),
         spki_sha256: record.spki_sha256.to_vec().into(),
         serves: serves.to_string(),
-        alpn: Vec::new(),
-        min_tls_version: 0,
+        alpn: Vec::from_iter(record.tls.http2.then(|| "h2".to_owned())),
+        min_tls_version: match record.tls.min_tls_version {
+            TlsVersion::Tls12 => 0x0303,
+            TlsVersion::Tls13 => 0x0304,
+        },
     }
 }
 

@@ -33,7 +33,7 @@ use crate::limits::{HELLO_READ_BYTES, OPENING_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::replay::{self, Tape, Wanted};
 use crate::resolver::Resolver;
-use crate::site::Site;
+use crate::site::{HTTP2, Site};
 use crate::tickets::{TicketKeys, Tickets};
 
 /// The cipher suites, the preferred one first, with their names in OpenSSL.
@@ -69,6 +69,7 @@ pub struct TlsServer {
     ticket_keys: Arc<TicketKeys>,
     both_versions: ServerConfig,
     only_tls13: ServerConfig,
+    has_http2_upstream: bool,
 }
 
 /// A connection whose first flight is ready to be sent.
@@ -89,7 +90,16 @@ impl TlsServer {
         (resolver, ticket_keys): (Arc<Resolver>, Arc<TicketKeys>),
     ) -> Self {
         let (both_versions, only_tls13) = (base(conf, &[&TLS13, &TLS12]), base(conf, &[&TLS13]));
-        Self { edge, env, metrics, resolver, ticket_keys, both_versions, only_tls13 }
+        Self {
+            edge,
+            env,
+            metrics,
+            resolver,
+            ticket_keys,
+            both_versions,
+            only_tls13,
+            has_http2_upstream: conf.upstream_http2.is_some(),
+        }
     }
 
     /// Performs the handshake. `hello` contains the bytes that were already read. The caller enforces the deadline.
@@ -136,8 +146,8 @@ impl TlsServer {
         let mut config = if site.needs_tls13 { &self.only_tls13 } else { &self.both_versions }.clone();
         let tickets = self.ticket_keys.for_connection(site.id);
         (config.cert_resolver, config.ticketer) = (site.clone(), tickets.clone());
-        if !site.alpn.is_empty() {
-            config.alpn_protocols.clone_from(&site.alpn);
+        if site.wants_http2 && self.has_http2_upstream {
+            config.alpn_protocols.insert(0, HTTP2.to_vec());
         }
         let config = Arc::new(config);
         let (mut tape, mut connection) = (Tape::default(), ServerConnection::new(config.clone())?);

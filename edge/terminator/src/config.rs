@@ -24,6 +24,9 @@ pub struct TerminatorConfig {
     /// Server that receives the decrypted connections. May be omitted only with `demo_responder`.
     #[serde(default)]
     pub upstream: Option<Upstream>,
+    /// Server that receives the connections for which HTTP/2 was negotiated. With it, sites can ask for HTTP/2.
+    #[serde(default)]
+    pub upstream_http2: Option<Upstream>,
     /// Send a PROXY protocol header, version 2, to the upstream.
     #[serde(default)]
     pub proxy_protocol: bool,
@@ -164,6 +167,12 @@ impl TerminatorConfig {
             (None, true) if self.proxy_protocol => return invalid("proxy_protocol", "needs an `upstream`"),
             _ => {}
         }
+        if self.upstream_http2.is_some() && self.alpn.is_empty() {
+            return invalid(
+                "alpn",
+                "is empty; with `upstream_http2`, list the protocol of `upstream`, such as http/1.1",
+            );
+        }
         if self.alpn.len() > limits::ALPN_MAX {
             return invalid("alpn", format!("has {} protocols, at most {}", self.alpn.len(), limits::ALPN_MAX));
         }
@@ -212,6 +221,7 @@ mod tests {
             listen: vec!["127.0.0.1:8443".parse().unwrap()],
             edge_socket: "/run/edge.sock".into(),
             upstream: Some("127.0.0.1:8080".parse().unwrap()),
+            upstream_http2: None,
             proxy_protocol: true,
             alpn: alpn(),
             demo_responder: false,
@@ -235,6 +245,7 @@ mod tests {
         assert_eq!(field(&|c| c.demo_responder = true), "demo_responder");
         assert_eq!(field(&|c| (c.upstream, c.demo_responder) = (None, true)), "proxy_protocol");
         assert_eq!(field(&|c| c.alpn = vec![String::new()]), "alpn");
+        assert_eq!(field(&|c| (c.upstream_http2, c.alpn) = (c.upstream.clone(), Vec::new())), "alpn");
         assert_eq!(field(&|c| c.limits.handshakes = 0), "limits.handshakes");
         assert_eq!(field(&|c| c.limits.greetings = 0), "limits.greetings");
         assert_eq!(field(&|c| c.limits.handshake_time.0 = 31_000), "limits.handshake_time");

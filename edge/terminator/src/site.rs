@@ -12,8 +12,11 @@ use rustls::sign::{CertifiedKey, Signer, SigningKey};
 use rustls::{ProtocolVersion, SignatureAlgorithm, SignatureScheme};
 
 use crate::handshake::HandshakeError;
-use crate::limits::{ALPN_BYTES_MAX, ALPN_MAX, CERTIFICATES_MAX, CHAIN_MAX, SITE_BYTES};
+use crate::limits::{CERTIFICATES_MAX, CHAIN_MAX, SITE_BYTES};
 use crate::replay::{self, Wanted};
+
+/// The name of HTTP/2 in ALPN, RFC 9113 section 3.2.
+pub const HTTP2: &[u8] = b"h2";
 
 /// AlgorithmIdentifier of a key on P-384: id-ecPublicKey, secp384r1; RFC 5480 section 2.1.1.
 const P384: &[u8] =
@@ -40,8 +43,8 @@ pub struct Site {
     pub id: SiteId,
     /// The certificates, the preferred one first.
     pub certificates: Vec<SiteCertificate>,
-    /// Application protocols, the preferred one first; empty for those of the terminator.
-    pub alpn: Vec<Vec<u8>>,
+    /// Does it ask for HTTP/2?
+    pub wants_http2: bool,
     /// Is TLS 1.2 refused?
     pub needs_tls13: bool,
     /// Approximate memory, in bytes.
@@ -92,13 +95,12 @@ impl Site {
             let bad = |problem| HandshakeError::Certificate { id: certificate.id.clone(), problem };
             SiteCertificate::new(position, certificate).map_err(bad)
         });
-        let alpn = found.iter().map(|certificate| &certificate.alpn).find(|alpn| !alpn.is_empty());
         let tls13 = u32::from(u16::from(ProtocolVersion::TLSv1_3));
         let chains = found.iter().flat_map(|certificate| &certificate.chain);
         Ok(Self {
             id,
             certificates: checked.collect::<Result<_, _>>()?,
-            alpn: alpn.into_iter().flatten().map(|name| name.clone().into_bytes()).collect(),
+            wants_http2: found.iter().flat_map(|certificate| &certificate.alpn).any(|name| name.as_bytes() == HTTP2),
             needs_tls13: found.iter().any(|certificate| certificate.min_tls_version >= tls13),
             bytes: SITE_BYTES + chains.map(|der| der.len() as u64).sum::<u64>(),
         })
@@ -119,10 +121,6 @@ impl SiteCertificate {
         let leaf = certificate.chain.first().filter(|_| certificate.chain.len() <= CHAIN_MAX);
         let leaf = leaf.ok_or_else(|| format!("a chain of {} certificates", certificate.chain.len()))?;
         let spki_sha256 = certificate.spki_sha256.as_ref().try_into().map_err(|_| "SPKI: not 32 bytes")?;
-        let is_protocol = |name: &String| (1..=ALPN_BYTES_MAX).contains(&name.len());
-        if certificate.alpn.len() > ALPN_MAX || !certificate.alpn.iter().all(is_protocol) {
-            return Err(format!("alpn: at most {ALPN_MAX} protocols of 1 to {ALPN_BYTES_MAX} bytes"));
-        }
         let is_p384 = leaf.windows(P384.len()).any(|window| window == P384);
         let (algorithm, schemes): (_, &[Scheme]) = match certificate.kind() {
             KeyKind::Rsa => (SignatureAlgorithm::RSA, RSA),

@@ -29,6 +29,7 @@ use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
 use crate::limits::{ACCEPT_PAUSE, ACCEPT_PAUSE_EVICTED, FAREWELL, LOG_EVERY, OPEN_PER_HANDSHAKE};
 use crate::metrics::{Counted, Metrics};
+use crate::site::HTTP2;
 use crate::upstream;
 
 /// All visitors' connections, and the parts that serve them.
@@ -196,8 +197,9 @@ impl Visitors {
     async fn serve(&self, accepted: Accepted, peer: SocketAddr, local: SocketAddr) {
         let Accepted { mut stream, session } = accepted;
         let permit = self.connections.admit(peer.ip().into());
+        let of_http2 = self.conf.upstream_http2.as_ref().filter(|_| session.alpn.as_deref() == Some(HTTP2));
         let served = async {
-            match &self.conf.upstream {
+            match of_http2.or(self.conf.upstream.as_ref()) {
                 Some(upstream) => self.pass_on(upstream, &mut stream, &session, (peer, local), &permit).await,
                 None => self.respond(&mut stream, &session, peer).await,
             }

@@ -83,13 +83,21 @@ async fn one_name_with_both_kinds_of_key_serves_the_kind_the_client_can_verify()
 async fn a_site_chooses_its_protocols_and_its_lowest_version() {
     let world = World::new();
     let mut strict = world.ca.issue(1, 1, Kind::Ed25519, &["strict.example"]);
-    (strict.record.alpn, strict.record.min_tls_version) = (vec!["h2".to_owned(), "http/1.1".to_owned()], 0x0304);
+    (strict.record.alpn, strict.record.min_tls_version) = (vec!["h2".to_owned()], 0x0304);
     world.edge.serve("strict.example", &[&Arc::new(strict)]);
     world.edge.serve("a.example", &[&Arc::new(world.ca.issue(2, 1, Kind::Ed25519, &["a.example"]))]);
-    let terminator = world.terminate(&echo().await).await;
+    let upstream = echo().await;
+    let terminator = world.terminate(&format!("{upstream}\nupstream_http2 = \"unix:/missing\"")).await;
+    let without_http2 = world.terminate(&upstream).await;
+    // A client without HTTP/2 reaches the usual upstream.
+    terminator.visit(&world.client(TLS13), "strict.example").await;
     let mut client = (*world.client(TLS13)).clone();
     client.alpn_protocols.push(b"h2".to_vec());
-    for (name, protocol) in [("strict.example", &b"h2"[..]), ("a.example", b"http/1.1")] {
+    for (terminator, name, protocol) in [
+        (&terminator, "strict.example", &b"h2"[..]),
+        (&terminator, "a.example", b"http/1.1"),
+        (&without_http2, "strict.example", b"http/1.1"),
+    ] {
         let stream = terminator.connect(&Arc::new(client.clone()), name).await.unwrap();
         assert_eq!(stream.get_ref().1.alpn_protocol(), Some(protocol));
     }
