@@ -9,11 +9,13 @@
 //! only suites with ECDHE and AEAD: nothing is ever decrypted with a customer's key.
 
 use std::io;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use cinnabar_daemon::Env;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
@@ -70,6 +72,8 @@ pub struct TlsServer {
     both_versions: ServerConfig,
     only_tls13: ServerConfig,
     has_http2_upstream: bool,
+    tracer: Tracer,
+    trace_one_in: NonZeroU32,
 }
 
 /// A connection whose first flight is ready to be sent.
@@ -90,6 +94,8 @@ impl TlsServer {
         (resolver, ticket_keys): (Arc<Resolver>, Arc<TicketKeys>),
     ) -> Self {
         let (both_versions, only_tls13) = (base(conf, &[&TLS13, &TLS12]), base(conf, &[&TLS13]));
+        let tracer = Tracer::start(conf.trace_collector, Service { name: "cinnabar-terminator", machine: None }, &env);
+        let (has_http2_upstream, trace_one_in) = (conf.upstream_http2.is_some(), conf.trace_one_in);
         Self {
             edge,
             env,
@@ -98,7 +104,9 @@ impl TlsServer {
             ticket_keys,
             both_versions,
             only_tls13,
-            has_http2_upstream: conf.upstream_http2.is_some(),
+            has_http2_upstream,
+            tracer,
+            trace_one_in,
         }
     }
 
@@ -107,7 +115,15 @@ impl TlsServer {
     /// # Errors
     /// [`Failed`]; the visitor has received an alert if this was possible without waiting.
     pub async fn accept(&self, socket: TcpStream, hello: Vec<u8>, deadline: Instant) -> Result<Accepted, Failed> {
-        let mut wire = Wire { socket, received: hello, sent: 0 };
+        let span = self.tracer.root("handshake", self.trace_one_in);
+        let wire = Wire { socket, received: hello, sent: 0, traceparent: span.traceparent() };
+        let accepted = self.handshake(wire, deadline).await;
+        let word = |accepted: &Accepted| if accepted.session.resumed { "resumed" } else { "done" };
+        span.end(accepted.as_ref().map(word).map_err(|failed| failed.result));
+        accepted
+    }
+
+    async fn handshake(&self, mut wire: Wire, deadline: Instant) -> Result<Accepted, Failed> {
         let flight = self.first_flight(&mut wire, deadline).await;
         let Flight { connection, config, tickets, signed } =
             flight.inspect_err(|error| error.alert().iter().for_each(|alert| wire.send_last(alert)))?;
@@ -165,7 +181,7 @@ impl TlsServer {
             wire.await_second_hello(&mut connection).await?;
         };
         drop(connection);
-        let (signature, signed) = self.sign(&site, wanted, deadline).await?;
+        let (signature, signed) = self.sign(&site, wanted, wire.traceparent.clone(), deadline).await?;
         let mut connection = ServerConnection::new(config.clone())?;
         let processed = tape.replay(signature, || feed(&mut connection, &wire.received));
         wire.take_over(&mut connection, wire.sent, processed)?;
@@ -176,6 +192,7 @@ impl TlsServer {
         &self,
         site: &Site,
         wanted: &Wanted,
+        traceparent: String,
         deadline: Instant,
     ) -> Result<(Vec<u8>, SignedBy), HandshakeError> {
         let (certificate, asked) = (&site.certificates[wanted.certificate], self.env.clock.now());
@@ -187,7 +204,7 @@ impl TlsServer {
             scheme: Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes"),
             input: Input::Message(wanted.message.clone().into()),
             budget: deadline.saturating_duration_since(asked),
-            traceparent: String::new(),
+            traceparent,
         };
         let answer = self.edge.sign_through_restarts(request).await;
         let waited = self.env.clock.now().saturating_duration_since(asked);
@@ -230,6 +247,8 @@ struct Wire {
     received: Vec<u8>,
     /// Length of the HelloRetryRequest in bytes, if one was sent.
     sent: usize,
+    /// The span of the handshake; empty if it is not sampled.
+    traceparent: String,
 }
 
 impl Wire {

@@ -1,6 +1,7 @@
 //! Configuration of a terminator: one TOML file. Every key is documented here, and unknown keys are refused.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -42,6 +43,12 @@ pub struct TerminatorConfig {
     /// Loopback address of `/livez`, `/readyz` and `/metrics`.
     #[serde(default)]
     pub admin_listen: Option<SocketAddr>,
+    /// OTLP/HTTP port of the collector that receives the spans of sampled handshakes.
+    #[serde(default)]
+    pub trace_collector: Option<SocketAddr>,
+    /// One of this many handshakes is traced, if there is a collector.
+    #[serde(default = "trace_one_in")]
+    pub trace_one_in: NonZeroU32,
     /// Format and level of the log on standard error.
     #[serde(default)]
     pub log: LogConfig,
@@ -93,6 +100,10 @@ impl Default for LimitsConfig {
             ticket_key_life: DurationMs(limits::TICKET_KEY_LIFE_MS),
         }
     }
+}
+
+const fn trace_one_in() -> NonZeroU32 {
+    limits::TRACE_ONE_IN
 }
 
 fn alpn() -> Vec<String> {
@@ -227,6 +238,8 @@ mod tests {
             demo_responder: false,
             user: None,
             admin_listen: None,
+            trace_collector: None,
+            trace_one_in: trace_one_in(),
             log: LogConfig::default(),
             limits: LimitsConfig::default(),
         }

@@ -1,6 +1,7 @@
 //! All limits of the terminator. Names end with the unit. The limits that an operator can set are in [`crate::config`],
 //! their defaults are here.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use cinnabar_edge_api::limits::{BUDGET_MAX, STREAM_OPEN_MAX};
@@ -71,6 +72,8 @@ pub const TICKET_KEY_LIFE_MS_MAX: u64 = 3 * 24 * 3_600_000;
 /// Maximum time after a signature for which tickets continue a TLS 1.3 session, unless ticket keys live longer.
 pub const SESSION_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// By default, one of this many handshakes is traced.
+pub const TRACE_ONE_IN: NonZeroU32 = NonZeroU32::new(1000).expect("it is not zero");
 /// Maximum number of certificates of one name: one for each kind of key.
 pub const CERTIFICATES_MAX: usize = 3;
 /// Maximum number of certificates in a chain.
