@@ -90,6 +90,7 @@ impl Visitors {
                 }
             }
         }
+        self.metrics.draining.set(1.0);
         // Closing the listener resets the connections in its queue. Only the kernel knows all of them.
         let Ok(listener) = listener.into_std() else { return };
         for _ in 0..=LISTEN_BACKLOG {

@@ -39,6 +39,17 @@ async fn a_handshake_outlives_its_edge_node() {
 }
 
 #[tokio::test]
+async fn a_terminator_that_waits_for_its_last_visitor_says_so() {
+    let world = World::new();
+    let terminator = world.terminate(&format!("{}\n[limits]\nhello_time = \"10s\"", echo().await)).await;
+    let _silent = TcpStream::connect(terminator.address).await.unwrap();
+    terminator.until("cinnabar_terminator_connections_open", &[], 1.0).await;
+    assert!(terminator.metric("cinnabar_terminator_draining", &[]).await < 1.0);
+    terminator.signal(Signal::TERM);
+    terminator.until("cinnabar_terminator_draining", &[], 1.0).await;
+}
+
+#[tokio::test]
 async fn visitors_in_the_backlog_are_served_at_the_end() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
