@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use cinnabar_authority_api::client::MachineClient;
+use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{DataCenterId, MachineId, Verifier};
 use cinnabar_daemon::env::BoxListener;
@@ -17,6 +18,7 @@ use cinnabar_daemon::local::{LocalListener, bind};
 use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::threads::{self, blocking};
 use cinnabar_daemon::{AcceptorLimits, Env, ProcessError, Role, Shutdown, Tls, descriptors, memory};
+use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_kv::node::Node;
 use cinnabar_kv::process::EmbeddedReplica;
 use cinnabar_kv::replica::Replica;
@@ -254,6 +256,8 @@ async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Ar
     loop {
         let trust = directory.trust();
         metrics::look(trust.head_age_ms, trust.is_trusted(), directory.refused(), keyring.open_policies());
+        let own = directory.machine(directory.me());
+        metrics::draining(own.is_some_and(|own| own.machine.state == MachineState::Draining));
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [
             ("data_center", directory.data_center().map(|center| center.to_string()).unwrap_or_default()),
@@ -309,7 +313,9 @@ impl SigningSetup {
     /// Waits until this machine's data centre and keys are known, and signs from then on.
     async fn start(self, peers: BoxListener, local: LocalListener) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
-        let metrics = SignMetrics::new();
+        let mut metrics = SignMetrics::new();
+        let traced = Service { name: "cinnabar-edge", machine: Some(self.directory.me().to_string()) };
+        metrics.tracer = Tracer::start(self.conf.trace_collector, traced, &self.env);
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
         // This is the only place that sets it.

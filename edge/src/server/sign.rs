@@ -27,6 +27,7 @@ use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake, micros};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -259,16 +260,19 @@ impl SignService {
     async fn sign_for(
         &self,
         caller: &Caller,
-        message: proto::SignRequest,
+        mut message: proto::SignRequest,
         arrived: Instant,
         permit: &mut RequestPermit,
     ) -> Result<Signature, Refusal> {
         let scheme = Scheme::from_code(message.scheme);
         let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
+        let source = if let Caller::Peer(peer) = caller { peer.as_str() } else { "" };
+        let span = self.params.metrics.tracer.child("sign", Kind::Server, &mut message.traceparent, source);
         let answer = match caller {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
         };
+        span.end(answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
         let took = self.params.clock.now().saturating_duration_since(arrived);
         self.params.metrics.answered(
             place,
@@ -470,7 +474,7 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
         }
         EcdsaSecp256r1Sha256 => matches!(key, KeyType::P256),
         EcdsaSecp384r1Sha384 => matches!(key, KeyType::P384),
-        Ed25519 => false,
+        Ed25519 => matches!(key, KeyType::Ed25519),
     }
 }
 
