@@ -193,7 +193,7 @@ struct IssueArgs {
     /// Folder with the sealed keys.
     #[arg(long)]
     dir: PathBuf,
-    /// Role of the holder: voter, replica, authority, operator, scraper or provisioner. Edge machines enrol
+    /// Role of the holder: voter, replica, authority, operator, service, scraper or provisioner. Edge machines enrol
     /// instead.
     #[arg(long)]
     role: Role,

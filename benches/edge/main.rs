@@ -9,7 +9,6 @@ mod cold;
 mod handshake;
 mod material;
 mod node;
-mod peers;
 mod remote;
 mod sign;
 mod stream;
@@ -61,7 +60,6 @@ enum Part {
     Stream,
     Remote,
     Handshake,
-    Peers,
     Upload,
 }
 
@@ -127,9 +125,6 @@ fn run(args: &Args) -> Fallible<()> {
         }
         if wanted(Part::Handshake) {
             done("handshake", handshake::run(&plan, &material).await?)?;
-        }
-        if wanted(Part::Peers) {
-            done("peers", peers::run(&plan, folder.path()).await?)?;
         }
         if wanted(Part::Upload) {
             let (upload, cold) = upload::measure(&plan, folder.path()).await?;

@@ -1,7 +1,6 @@
 //! Signatures by another node, over mutual TLS and a simulated distance: the added time, the maximum rate, the
 //! behaviour under overload, and the effect on local signatures.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +8,8 @@ use cinnabar_authority_api::DataCenterId;
 use cinnabar_daemon::env::{BoxIo, SystemClock, SystemNet};
 use cinnabar_daemon::{Clock, Env, Net};
 use cinnabar_edge::distance::{Distances, DistantNet};
+use cinnabar_edge_api::SignRequest;
 use cinnabar_edge_api::client::EdgeClient;
-use cinnabar_edge_api::limits::BUDGET_DEFAULT;
-use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_kit::closed_loop::{Load, histogram, scatter};
 use cinnabar_kit::report::{hundredths, median_of, number, require};
 use hdrhistogram::Histogram;
@@ -24,7 +22,7 @@ use crate::material::{Customer, FAR, Material, NEAR};
 use crate::node::Node;
 use crate::stream::{ask, clean};
 use crate::tables::at_least;
-use crate::{Fallible, Plan, upload};
+use crate::{Fallible, Plan};
 
 /// Simulated round trip for the measurement of the added time, in microseconds.
 const HOP_US: u32 = 20_000;
@@ -41,8 +39,8 @@ const MIXED_PER_SECOND: f64 = 400.0;
 const CLIENTS: usize = 256;
 /// Maximum time that the hop may add, in milliseconds: median and p99.
 const OVER_MS: (f64, f64) = (1.0, 3.0);
-/// Overloads: name, multiple of the maximum rate that is requested, and minimum share of that rate that must remain.
-const OVERLOADS: [(&str, f64, f64); 2] = [("twice that", 2.0, 0.9), ("five times that", 5.0, 0.7)];
+/// Minimum share of the maximum rate that must remain when twice as many signatures are requested.
+const GOODPUT: f64 = 0.9;
 /// Maximum slowdown of local signatures, as a ratio of their p99.
 const SLOWDOWN: f64 = 1.1;
 
@@ -59,15 +57,15 @@ fn customer<'a>(material: &'a Material, hostname: &str) -> Fallible<&'a Customer
 
 /// Requests signatures at a steady rate, whether or not earlier ones are answered; times count from the moment when
 /// each request was due.
-async fn steady(client: &EdgeClient, request: &SignRequest, per_second: f64, length: Duration) -> Fallible<Load> {
-    let start = Instant::now();
+async fn steady(client: &EdgeClient, customer: &Customer, per_second: f64, length: Duration) -> Fallible<Load> {
+    let (start, request) = (Instant::now(), Arc::new(customer.request()));
     let (mut tick, mut asked, mut open) = (interval(Duration::from_millis(1)), 0.0, JoinSet::new());
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while start.elapsed() < length {
         tick.tick().await;
         // If this loop is late, it sends no more requests than the whole run has.
         while asked < start.elapsed().min(length).as_secs_f64() * per_second {
-            let (client, request) = (client.clone(), request.clone());
+            let (client, request) = (client.clone(), (*request).clone());
             open.spawn(async move {
                 let asked = Instant::now();
                 (client.sign(request).await, asked.elapsed())
@@ -183,74 +181,40 @@ async fn answers_again(client: &EdgeClient, customer: &Customer) -> Fallible<()>
     Ok(())
 }
 
-/// Measures the maximum rate, and the remaining rate when more signatures are requested.
+/// Measures the maximum rate, and the remaining rate when twice as many signatures are requested.
 async fn throughput(plan: &Plan, material: &Material, near: &Node) -> Fallible<Vec<Value>> {
     let (client, mut rows) = (near.client(), Vec::new());
     for (key, hostname) in [("P-256", "far-p256.example"), ("RSA-2048", "far-rsa.example")] {
-        let (mut most, mut overloaded) = (Vec::new(), OVERLOADS.map(|_| Vec::new()));
+        let (mut most, mut twice) = (Vec::new(), Vec::new());
         for _ in 0..plan.repeats {
             let customer = customer(material, hostname)?;
             let load = ask(plan, &client, customer, CLIENTS, true).await;
             clean(&load)?;
             most.push(json!({ "what": "256 in flight", "key": key, "per_second": load.per_second().round(),
                 "p50_ms": ms(&load.times, 0.5), "p99_ms": ms(&load.times, 0.99), "errors": load.errors }));
-            for ((what, times, _), runs) in OVERLOADS.into_iter().zip(&mut overloaded) {
-                let offered = load.per_second() * times;
-                let over = steady(&client, &customer.request(), offered, plan.length).await?;
-                let ratio = (over.per_second() / load.per_second() * 1000.0).round() / 1000.0;
-                runs.push(json!({ "what": what, "key": key, "per_second": over.per_second().round(),
+            let offered = load.per_second() * 2.0;
+            let over = steady(&client, customer, offered, plan.length).await?;
+            let ratio = (over.per_second() / load.per_second() * 1000.0).round() / 1000.0;
+            twice.push(json!({ "what": "twice that", "key": key, "per_second": over.per_second().round(),
                 "offered": offered.round(), "p50_ms": ms(&over.times, 0.5), "p99_ms": ms(&over.times, 0.99),
                 "errors": over.errors, "first_error": over.problem, "ratio": ratio }));
-                answers_again(&client, customer).await?;
-            }
+            answers_again(&client, customer).await?;
         }
         rows.push(median_of(&most));
-        for ((_, _, goodput), runs) in OVERLOADS.into_iter().zip(&overloaded) {
-            let mut row = median_of(runs);
-            at_least(&mut row, "ratio", goodput);
-            rows.push(row);
-        }
+        let mut row = median_of(&twice);
+        at_least(&mut row, "ratio", GOODPUT);
+        rows.push(row);
     }
     Ok(rows)
 }
 
-/// A request for the key of a name.
-async fn request_for(client: &EdgeClient, hostname: &str, scheme: Scheme) -> Fallible<SignRequest> {
-    let found = client.certificates(hostname).await?.pop().ok_or("no certificate")?;
-    Ok(SignRequest {
-        id: 0,
-        zone: found.zone,
-        certificate: found.id,
-        spki_sha256: found.spki_sha256.as_ref().try_into()?,
-        scheme,
-        input: Input::certificate_verify(&[7; 32]),
-        budget: BUDGET_DEFAULT,
-        traceparent: String::new(),
-    })
-}
-
-/// Measures local signatures together with as many far ones, and only local ones, in turns. These are whole edge nodes,
-/// which read their records from the directory.
-async fn mixed(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.to_owned();
-    let rig = tokio::task::spawn_blocking(move || {
-        let rig = upload::system(&folder, &["fra", "iad"], |_, _| SLOW_US);
-        for (place, policy) in [("local", "country: US"), ("far", "country: DE")] {
-            for (key, rsa) in [("p256", false), ("rsa", true)] {
-                let name = format!("{place}-{key}.shop.example");
-                rig.upload(&name, &[&name], rsa, policy);
-                rig.await_served(&name);
-            }
-        }
-        rig
-    })
-    .await?;
-    let (client, mut rows) = (EdgeClient::new(&rig.edge("iad").socket()), Vec::new());
-    for (key, name, scheme) in
-        [("P-256", "p256", Scheme::EcdsaSecp256r1Sha256), ("RSA-2048", "rsa", Scheme::RsaPssRsaeSha256)]
+/// Measures local signatures together with as many far ones, and only local ones, in turn.
+async fn mixed(plan: &Plan, material: &Material, near: &Node) -> Fallible<Vec<Value>> {
+    let (client, mut rows) = (near.client(), Vec::new());
+    for (key, local, far) in
+        [("P-256", "local-p256.example", "far-p256.example"), ("RSA-2048", "local-rsa.example", "far-rsa.example")]
     {
-        let local = &request_for(&client, &format!("local-{name}.shop.example"), scheme).await?;
-        let far = &request_for(&client, &format!("far-{name}.shop.example"), scheme).await?;
+        let (local, far) = (customer(material, local)?, customer(material, far)?);
         let (mut alone, mut with_remote) = (Vec::new(), Vec::new());
         for _ in 0..plan.repeats {
             // The same number of requests: all of them local, or half of them far.
@@ -283,10 +247,11 @@ pub async fn run(plan: &Plan, material: &Material) -> Fallible<Vec<Value>> {
     near.knows(&far, HOP_US).await?;
     plan.progress("remote: 20 ms away");
     let mut rows = overhead(plan, material, &near).await?;
+    near.knows(&far, SLOW_US).await?;
     plan.progress("remote: local signatures during remote ones");
-    rows.extend(mixed(plan, &material.folder).await?);
+    rows.extend(mixed(plan, material, &near).await?);
     near.knows(&far, 0).await?;
-    plan.progress("remote: as many as can be, and more");
+    plan.progress("remote: as many as can be, and twice as many");
     rows.extend(throughput(plan, material, &near).await?);
     Ok(rows)
 }

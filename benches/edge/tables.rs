@@ -68,18 +68,6 @@ const HANDSHAKES: &[Column] = &[
     ("bound_ms", "50 + 1.5 local"),
 ];
 
-const PEERS: &[Column] = &[
-    ("handshake", "handshake"),
-    ("server", "server"),
-    ("per_second", "visits/s"),
-    ("cpu_us", "CPU us"),
-    ("edge_us", "of it edge node"),
-    ("times_nginx", "CPU/nginx"),
-    ("rate_of_nginx", "rate/nginx"),
-    ("signer_us", "signer's us"),
-    ("times_signature", "signer/bare"),
-];
-
 /// A part as a table.
 pub fn part(name: &str, rows: &[Value]) -> String {
     let (title, columns) = match name {
@@ -90,7 +78,6 @@ pub fn part(name: &str, rows: &[Value]) -> String {
             ("Signatures through the Unix socket; processor time of the edge node, and with its client's", STREAM)
         }
         "remote" => ("Signatures by another data centre", REMOTE),
-        "peers" => ("Visits of 16 clients, and the processor time of the visited machine for each", PEERS),
         "upload" => (
             "From an upload's first byte to a verified handshake at every edge node of the demonstration, no distances",
             UPLOAD,

@@ -67,12 +67,12 @@ impl Issuer {
     }
 }
 
-/// Starts some of the data centres in `sites`, at these distances.
-pub fn system(folder: &Path, data_centers: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> EdgeRig {
+/// Starts six of the data centres in `sites`, with all distances set to zero.
+fn system(folder: &Path) -> EdgeRig {
     let setup = Setup { demo: true, inventory: &sites::inventory(), schema: None };
     let mut rig = Rig::prepared_with(Cluster::measured(3, Folder::within(folder)), &setup);
     rig.start();
-    let rig = EdgeRig::over(rig, data_centers, round_trip_us);
+    let rig = EdgeRig::over(rig, &WHERE, |_, _| 0);
     rig.upload("known", &["shop.example"], false, KNOWN);
     rig
 }
@@ -136,7 +136,7 @@ fn unheard_of(n: usize) -> String {
 /// Returns the rows of both parts that need a complete system.
 pub async fn measure(plan: &Plan, folder: &Path) -> Fallible<(Vec<Value>, Vec<Value>)> {
     plan.progress("upload: starting the system");
-    let mut rig = system(folder, &WHERE, |_, _| 0);
+    let mut rig = system(folder);
     let shop = Arc::new(Shop::new(&rig)?);
     let (issuer, customer) = (Arc::new(Issuer::new()?), shop.customer());
     let visitor = visitor(issuer.0.der())?;

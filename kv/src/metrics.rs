@@ -22,7 +22,7 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_kv_watch_resyncs_total", &[("reason", &["gone", "slow"])], "Watches that had to be restarted"),
     (
         "cinnabar_kv_denied_total",
-        &[("role", &["none", "voter", "replica", "edge", "authority", "operator"])],
+        &[("role", &["none", "voter", "replica", "edge", "authority", "operator", "service"])],
         "Calls refused by the access table",
     ),
     ("cinnabar_kv_cache_misses_total", &[], "Reads that reached the storage engine"),

@@ -5,6 +5,7 @@ pub mod access;
 mod cluster;
 mod history;
 mod kv;
+mod quota;
 mod raft;
 mod replication;
 pub mod resp;

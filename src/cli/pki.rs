@@ -47,7 +47,7 @@ pub enum Command {
         /// Folder with ca.pem and ca.key.
         #[arg(long)]
         ca: PathBuf,
-        /// Role of the holder: voter, replica, edge, authority, operator, scraper or provisioner.
+        /// Role of the holder: voter, replica, edge, authority, operator, service, scraper or provisioner.
         #[arg(long)]
         role: Role,
         /// The holder's name in the cluster.

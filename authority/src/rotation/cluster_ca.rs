@@ -490,7 +490,7 @@ impl ClusterCa {
             renewed: next.is_some_and(|next| is_issued_by(certificate, next)),
         };
         let counts = match caller.role {
-            Role::Operator => false,
+            Role::Operator | Role::Service => false,
             // A thief of the old CA's key can make a certificate for any name.
             Role::Edge => is_enrolled(&self.deps.publisher.directory().read(), caller, certificate),
             _ => true,

@@ -18,10 +18,10 @@ use crate::metrics;
 
 const MACHINES: &[Role] = &[Role::Edge];
 /// Roles that renew their certificates here. Machines have a separate call, which also checks the inventory.
-pub const RENEWERS: &[Role] = &[Role::Voter, Role::Replica, Role::Authority, Role::Operator];
+pub const RENEWERS: &[Role] = &[Role::Voter, Role::Replica, Role::Authority, Role::Operator, Role::Service];
 
 /// Roles that report the CAs that they trust. Processes of the authority read the records themselves.
-pub const REPORTERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Operator];
+pub const REPORTERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Operator, Role::Service];
 
 /// The table.
 pub const ACCESS: &[Rule] = &[

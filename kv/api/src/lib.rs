@@ -33,6 +33,11 @@ pub use frame::{Checkpoint, Entry, Frame, SignedCheckpoint};
 pub use history::{History, HistoryError, SignedHistory};
 pub use op::{COMMAND_FORMAT, ClientId, Command, Condition, Key, NodeId, Op, Write};
 
+/// The README, so that its example is compiled.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {

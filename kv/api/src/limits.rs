@@ -44,6 +44,17 @@ pub const SESSION_ANSWERS_MAX: usize = 256;
 pub const OPERATOR_PREFIX: &[u8] = b"operator/";
 /// Prefix of the store's own records, which only calls of its service `Cluster` write.
 pub const CLUSTER_PREFIX: &[u8] = b"cluster/";
+/// Prefix of the services' records: the service `NAME` reads and writes under `service/NAME/`.
+pub const SERVICE_PREFIX: &[u8] = b"service/";
+/// Bytes of one service's records above which it can only delete.
+pub const SERVICE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Bytes that each of these records counts in addition to its key and value.
+pub const SERVICE_RECORD_OVERHEAD_BYTES: usize = 256;
+/// Bytes of one service's writes that a voter accepts in a second; the last write may end above it.
+pub const SERVICE_BYTES_PER_SECOND: usize = 1024 * 1024;
+/// Bytes that each of these writes counts in addition to its own. So one service needs more than half a minute to
+/// replace all [`SESSIONS_MAX`] sessions, which is longer than a client's usual deadline.
+pub const SERVICE_WRITE_OVERHEAD_BYTES: usize = 16 * 1024;
 /// Identities with revoked certificates.
 pub const REVOCATIONS_MAX: usize = 1000;
 /// Bytes of the value of a revocation's record.
@@ -59,6 +70,7 @@ pub const ADDRESS_BYTES_MAX: usize = 256;
 
 const _: () = assert!(KEY_BYTES_MAX < RECORD_BYTES_MAX && RECORD_BYTES_MAX < BATCH_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX > BATCH_BYTES_MAX + BATCH_CONDITIONS_MAX * (KEY_BYTES_MAX + 16));
+const _: () = assert!(30 * VOTERS_MAX * (SERVICE_BYTES_PER_SECOND / SERVICE_WRITE_OVERHEAD_BYTES) < SESSIONS_MAX);
 const _: () = assert!(FRAME_BYTES_MAX < MESSAGE_BYTES_MAX);
 const _: () =
     assert!(SNAPSHOT_CHUNK_BYTES < MESSAGE_BYTES_MAX && SCAN_BYTES_MAX + RECORD_BYTES_MAX < MESSAGE_BYTES_MAX);

@@ -47,7 +47,7 @@ pub enum IdError {
         problem: &'static str,
     },
     /// Not one of the roles.
-    #[error("unknown role; one of voter, replica, edge, authority, operator, scraper, provisioner is expected")]
+    #[error("unknown role; one of voter, replica, edge, authority, operator, service, scraper, provisioner is expected")]
     Role,
     /// Not `spiffe://` and exactly three parts.
     #[error("not of the form spiffe://<cluster>/<role>/<name>")]
@@ -122,6 +122,8 @@ pub enum Role {
     Authority,
     /// A person or a script at the administrative interface.
     Operator,
+    /// A program of the network with its own data in the store: it reads and writes only under `service/NAME/`.
+    Service,
     /// A collector of metrics, such as Prometheus. It is not a member: every port but `metrics_listen` refuses it.
     Scraper,
     /// A system that sets up machines at night: it asks the authority for their enrolment tokens. Every other process
@@ -131,10 +133,10 @@ pub enum Role {
 
 impl Role {
     /// Every role, in declaration order.
-    pub const ALL: [Self; 7] =
-        [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Scraper, Self::Provisioner];
+    pub const ALL: [Self; 8] =
+        [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Service, Self::Scraper, Self::Provisioner];
     /// The roles that take part in the system: all but the scraper and the provisioner.
-    pub const MEMBERS: [Self; 5] = [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator];
+    pub const MEMBERS: [Self; 6] = [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Service];
 
     /// The lower-case word used in identities.
     #[must_use]
@@ -145,6 +147,7 @@ impl Role {
             Self::Edge => "edge",
             Self::Authority => "authority",
             Self::Operator => "operator",
+            Self::Service => "service",
             Self::Scraper => "scraper",
             Self::Provisioner => "provisioner",
         }

@@ -99,7 +99,7 @@ mod tests {
             held.extend([members.try_admit(caller.clone()).unwrap(), members.try_admit(caller.clone()).unwrap()]);
             assert_eq!(members.try_admit(caller).unwrap_err(), Full::Source);
         }
-        for role in [Role::Edge, Role::Replica, Role::Scraper] {
+        for role in [Role::Edge, Role::Replica, Role::Service, Role::Scraper] {
             assert_eq!(members.try_admit(member(role, "late")).unwrap_err(), Full::Total, "{role}");
         }
         for role in [Role::Voter, Role::Authority, Role::Operator] {

@@ -78,8 +78,8 @@ const ALPN: &[u8] = b"h2";
 const SCRAPERS_ALPN: &[u8] = b"http/1.1";
 
 /// Roles whose certificates the authority's port accepts.
-const AUTHORITYS_CALLERS: [Role; 6] =
-    [Role::Voter, Role::Replica, Role::Edge, Role::Authority, Role::Operator, Role::Provisioner];
+const AUTHORITYS_CALLERS: [Role; 7] =
+    [Role::Voter, Role::Replica, Role::Edge, Role::Authority, Role::Operator, Role::Service, Role::Provisioner];
 
 /// Purpose of a port, which decides whose certificates it accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,7 +19,8 @@ use futures::Stream;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
-use super::access::{caller, check_keys};
+use super::access::{caller, check_keys, check_read};
+use super::quota::Quotas;
 use crate::budget::Hold;
 use crate::changes::After;
 use crate::limits::{TICK_MS, WATCHES};
@@ -50,13 +51,14 @@ pub struct KvService {
     node: Arc<Node>,
     started: u64,
     watches: Members,
+    quotas: Quotas,
 }
 
 impl KvService {
     /// Creates the service for this node.
     pub fn new(node: Arc<Node>) -> Self {
         let started = node.env.clock.unix_ms();
-        Self { node, started, watches: Members::new(WATCHES) }
+        Self { node, started, watches: Members::new(WATCHES), quotas: Quotas::default() }
     }
 
     #[allow(clippy::result_large_err)]
@@ -218,6 +220,7 @@ type WatchStream = Pin<Box<dyn Stream<Item = Result<proto::WatchResponse, Status
 impl Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let started = self.node.env.clock.now();
+        check_read(&request, &request.get_ref().key)?;
         let core = self.core()?;
         let request = request.into_inner();
         if request.linearizable {
@@ -244,6 +247,7 @@ impl Kv for KvService {
     }
 
     async fn scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<proto::ScanResponse>, Status> {
+        check_read(&request, &request.get_ref().prefix)?;
         let core = self.core()?;
         let (caller, request) = (Caller::of(&request), request.into_inner());
         check_prefix(&request.prefix)?;
@@ -302,6 +306,9 @@ impl Kv for KvService {
         let write =
             Write::try_from(request.into_inner()).map_err(|error| Status::invalid_argument(error.to_string()))?;
         check_keys(&caller, &write)?;
+        if caller.role == Role::Service {
+            self.quotas.admit(&caller, &write, &core.local, &self.node.env.clock).await?;
+        }
         let result = write_as(&self.node, voter, &caller, write).await;
         let metrics = &self.node.metrics;
         metrics.write_seconds.record(self.node.env.clock.now().duration_since(started).as_secs_f64());
@@ -320,6 +327,7 @@ impl Kv for KvService {
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<WatchStream>, Status> {
+        check_read(&request, &request.get_ref().prefix)?;
         let core = self.core()?;
         let (caller, request) = (Caller::of(&request), request.into_inner());
         check_prefix(&request.prefix)?;

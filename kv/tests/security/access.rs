@@ -50,14 +50,14 @@ fn the_table_names_every_call_of_every_service_and_nothing_else() {
 
 #[test]
 fn the_table_matches_the_specified_permissions() {
-    use Role::{Authority, Edge, Operator, Replica, Voter};
+    use Role::{Authority, Edge, Operator, Replica, Service, Voter};
     let decided = |path: &str| -> (&[Role], bool) {
         match path.rsplit_once('/').expect("a path has a method") {
-            ("/cinnabar.kv.v1.Kv", "Write") => (&[Authority, Operator], false),
-            ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator], true),
+            ("/cinnabar.kv.v1.Kv", "Write") => (&[Authority, Operator, Service], false),
+            ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
-            ("/cinnabar.kv.v1.Replication", "History") => (&[Voter, Replica, Edge, Authority, Operator], false),
+            ("/cinnabar.kv.v1.Replication", "History") => (&[Voter, Replica, Edge, Authority, Operator, Service], false),
             ("/cinnabar.kv.v1.Cluster", "Init" | "Restore") => (&[Operator], false),
             ("/cinnabar.kv.v1.Cluster", "Revoke") => (&[Operator, Authority], false),
             ("/cinnabar.kv.v1.Cluster", "PublishHistory") => (&[Voter, Authority], false),
@@ -165,7 +165,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_voter() {
     let (refused, admitted) = try_every_cell(&pki, &node).await;
     let rows = ACCESS.len();
     let allowed_cells: usize = ACCESS.iter().map(|rule| rule.roles.len() + usize::from(rule.local)).sum();
-    assert_eq!((refused, admitted), (rows * 44 - allowed_cells, allowed_cells));
+    assert_eq!((refused, admitted), (rows * 50 - allowed_cells, allowed_cells));
     for role in Role::MEMBERS {
         let denied = ACCESS.iter().filter(|rule| !rule.roles.contains(&role)).count();
         let metric = format!("cinnabar_kv_denied_total{{role=\"{role}\"}}");

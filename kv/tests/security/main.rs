@@ -5,8 +5,8 @@
 //! alters what it passes on (`frames`, `relays`, `snapshots`, `fetches`), a wrong state (`integrity`), an old state
 //! (`rollback`), a restored store (`restores`), a caller that asks for too much (`limits`, `slow`), certificates that
 //! are replaced (`reload`) or revoked (`revoked`), nodes that join (`joining`), and bytes that follow no format
-//! (`fuzzed`). `fixture`, `outsider`, `forge` and `hostile` are their tools. Invariant: a refused request leaves no
-//! trace.
+//! (`fuzzed`), and a service that leaves its prefix (`services`). `fixture`, `outsider`, `forge` and `hostile` are
+//! their tools. Invariant: a refused request leaves no trace.
 
 mod access;
 #[path = "../../fuzz/bodies.rs"]
@@ -29,6 +29,7 @@ mod revoked;
 mod rollback;
 #[path = "../../fuzz/seeds.rs"]
 mod seeds;
+mod services;
 mod sessions;
 mod slow;
 mod snapshots;
