@@ -47,7 +47,9 @@ pub enum IdError {
         problem: &'static str,
     },
     /// Not one of the roles.
-    #[error("unknown role; one of voter, replica, edge, authority, operator, service, scraper, provisioner is expected")]
+    #[error(
+        "unknown role; one of voter, replica, edge, authority, operator, service, scraper, provisioner is expected"
+    )]
     Role,
     /// Not `spiffe://` and exactly three parts.
     #[error("not of the form spiffe://<cluster>/<role>/<name>")]
@@ -133,10 +135,19 @@ pub enum Role {
 
 impl Role {
     /// Every role, in declaration order.
-    pub const ALL: [Self; 8] =
-        [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Service, Self::Scraper, Self::Provisioner];
+    pub const ALL: [Self; 8] = [
+        Self::Voter,
+        Self::Replica,
+        Self::Edge,
+        Self::Authority,
+        Self::Operator,
+        Self::Service,
+        Self::Scraper,
+        Self::Provisioner,
+    ];
     /// The roles that take part in the system: all but the scraper and the provisioner.
-    pub const MEMBERS: [Self; 6] = [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Service];
+    pub const MEMBERS: [Self; 6] =
+        [Self::Voter, Self::Replica, Self::Edge, Self::Authority, Self::Operator, Self::Service];
 
     /// The lower-case word used in identities.
     #[must_use]

@@ -57,7 +57,9 @@ fn the_table_matches_the_specified_permissions() {
             ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
-            ("/cinnabar.kv.v1.Replication", "History") => (&[Voter, Replica, Edge, Authority, Operator, Service], false),
+            ("/cinnabar.kv.v1.Replication", "History") => {
+                (&[Voter, Replica, Edge, Authority, Operator, Service], false)
+            }
             ("/cinnabar.kv.v1.Cluster", "Init" | "Restore") => (&[Operator], false),
             ("/cinnabar.kv.v1.Cluster", "Revoke") => (&[Operator, Authority], false),
             ("/cinnabar.kv.v1.Cluster", "PublishHistory") => (&[Voter, Authority], false),
