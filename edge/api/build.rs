@@ -7,7 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         // A derived Debug would print the secret.
-        .skip_debug(["cinnabar.edge.v1.SecretResponse"])
+        .skip_debug(["cinnabar.edge.v1.SecretResponse", "cinnabar.edge.v1.TicketKeys", "cinnabar.edge.v1.TicketKey"])
         .compile_fds(descriptors)?;
     Ok(())
 }

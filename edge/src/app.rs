@@ -36,8 +36,10 @@ use crate::server::agent::{AgentParams, AgentService};
 use crate::server::local::users;
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
-use crate::server::{peer_limits, serve_local, serve_peers, signer};
+use crate::server::tickets::TicketService;
+use crate::server::{peer_limits, serve_local, serve_peers_with, signer};
 use crate::signer::{SignMetrics, Signer};
+use crate::tickets::Tickets;
 
 /// Running parts of an edge node, for code in the same process.
 #[derive(Clone)]
@@ -328,13 +330,17 @@ impl SigningSetup {
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
         });
-        let grpc = Grpc::new(signer(service.clone())).add_service(agent);
+        let tickets = Tickets::new(self.directory.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
+        self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
+        let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());
+        let grpc = Grpc::new(signer(service.clone())).add_service(agent).add_service(tickets.clone());
         tracing::info!(machine = %self.directory.me(), %data_center, "signing");
         let stop = self.shutdown.clone();
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
         let local = serve_local(grpc, (local, listed), metrics.clone(), stop.clone());
-        let (local, peers) =
-            tokio::join!(local, serve_peers(service, self.tls.clone(), (peers, PEER_CONNECTIONS_MAX), metrics, stop));
+        let peers = (peers, PEER_CONNECTIONS_MAX);
+        let peers = serve_peers_with(Grpc::new(tickets), service, self.tls.clone(), peers, metrics, stop);
+        let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)
     }
 

@@ -18,6 +18,7 @@ mod generations;
 mod history;
 mod kept;
 mod notices;
+mod siblings;
 mod signers;
 mod standing;
 #[cfg(test)]

@@ -216,13 +216,18 @@ impl Store {
 
     /// A directory for the copy in its current state.
     pub fn directory(&self, dir: Option<&Path>) -> Directory {
+        self.directory_of("fra-1", dir)
+    }
+
+    /// The same for any machine.
+    pub fn directory_of(&self, me: &str, dir: Option<&Path>) -> Directory {
         let chain = self.chain.clone();
         Directory::open(DirectoryParams {
             verifier: self.verifier(),
             local: self.local.clone(),
             chain: Box::new(move |index| chain.lock().get(&index).copied()),
             clock: self.clock.clone(),
-            me: "fra-1".parse().unwrap(),
+            me: me.parse().unwrap(),
             dir: dir.map(Path::to_owned),
         })
         .unwrap()

@@ -26,3 +26,4 @@ pub mod server;
 pub mod signer;
 #[cfg(test)]
 mod testing;
+pub mod tickets;

@@ -167,6 +167,23 @@ const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis())
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
 
+// === Keys of session tickets ===
+
+/// Time for which a key encrypts, in milliseconds. It decrypts for the same time again.
+pub const TICKET_HOUR_MS: u64 = 3_600_000;
+/// Time before its hour at which a key is created, in milliseconds, so that all siblings have it when the hour begins.
+pub const TICKET_AHEAD_MS: u64 = 5 * 60 * 1000;
+/// Keys that are kept for each of the previous, the current and the next hour.
+pub const TICKET_KEYS_PER_HOUR_MAX: usize = cinnabar_edge_api::limits::TICKET_KEYS_MAX / 3;
+/// Interval at which a node with siblings checks whether one was revoked or has left.
+pub const ROSTER_LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Minimum time between two requests for a sibling's keys, and the first step of the pause after a change.
+pub const TICKET_FETCH_PAUSE_FIRST: Duration = Duration::from_millis(100);
+/// Last step of this pause while nothing changes.
+pub const TICKET_FETCH_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Maximum time for such a request, including the handshake.
+pub const TICKET_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
 // === Simulated distance ===
 
 /// Bytes in transit in one direction of a connection with a simulated distance.

@@ -13,6 +13,8 @@ cinnabar_daemon::metric_names! {
         describe_gauge("1 while a signed head covers the copy of the store and none contradicts it");
     REFUSED = "cinnabar_edge_records_refused", describe_gauge("Keys whose records are refused now");
     POLICIES_OPEN = "cinnabar_edge_policies_open", describe_gauge("Policies whose keys are open");
+    TICKET_FETCHES = "cinnabar_edge_ticket_fetches_total", describe_counter("Requests for a sibling's ticket keys");
+    TICKET_RESETS = "cinnabar_edge_ticket_resets_total", describe_counter("Times that all ticket keys were dropped");
     INSECURE = "cinnabar_edge_insecure_machine_key", describe_gauge("1 while the attribute keys are in a plain file");
     REPORTS = "cinnabar_edge_reports_total", describe_counter("Reports to the authority");
 }
@@ -25,6 +27,16 @@ pub fn policy_opened(ok: bool) {
 /// Sets whether the attribute keys are stored unencrypted.
 pub fn insecure_machine_key(plain: bool) {
     gauge!(INSECURE).set(f64::from(u8::from(plain)));
+}
+
+/// The counter of requests for a sibling's ticket keys.
+pub fn ticket_fetches(ok: bool) -> Counter {
+    counter!(TICKET_FETCHES, "result" => if ok { "fetched" } else { "failed" })
+}
+
+/// The counter of the times that all ticket keys were dropped.
+pub fn ticket_resets() -> Counter {
+    counter!(TICKET_RESETS)
 }
 
 /// Counts a report.
@@ -53,6 +65,9 @@ pub fn rejected(kind: &'static str, reason: &'static str) -> Counter {
 /// Describes all metrics, and starts every counter at zero.
 pub fn describe() {
     describe_names();
+    for counter in [ticket_fetches(true), ticket_fetches(false), ticket_resets()] {
+        counter.increment(0);
+    }
     for result in ["sent", "failed"] {
         counter!(REPORTS, "result" => result).increment(0);
     }

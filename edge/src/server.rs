@@ -8,6 +8,7 @@ pub mod local;
 pub mod peer;
 pub mod rates;
 pub mod sign;
+pub mod tickets;
 
 use std::sync::Arc;
 
@@ -61,6 +62,21 @@ pub fn peer_limits() -> AcceptorLimits {
 pub async fn serve_peers(
     service: Arc<SignService>,
     tls: Arc<Tls>,
+    listener: (BoxListener, usize),
+    metrics: SignMetrics,
+    shutdown: Shutdown,
+) -> Result<(), tonic::transport::Error> {
+    serve_peers_with(Routes::default(), service, tls, listener, metrics, shutdown).await
+}
+
+/// As [`serve_peers`], with further services.
+///
+/// # Errors
+/// An error of the transport.
+pub async fn serve_peers_with(
+    routes: Routes,
+    service: Arc<SignService>,
+    tls: Arc<Tls>,
     (listener, connections_max): (BoxListener, usize),
     metrics: SignMetrics,
     shutdown: Shutdown,
@@ -72,6 +88,7 @@ pub async fn serve_peers(
     grpc::server()
         .layer(InterceptorLayer::new(spread))
         .layer(AccessLayer::new(ACCESS, refuse(metrics)))
+        .add_routes(routes)
         .add_service(signer(service))
         .add_service(probes)
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })

@@ -146,6 +146,8 @@ fn every_metric_of_the_edge_node_has_its_row() {
         agent::TRUSTED,
         agent::REFUSED,
         agent::POLICIES_OPEN,
+        agent::TICKET_FETCHES,
+        agent::TICKET_RESETS,
         agent::INSECURE,
         agent::REPORTS,
     ]);

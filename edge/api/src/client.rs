@@ -25,6 +25,7 @@ use crate::limits::{MESSAGE_BYTES_MAX, STREAM_OPEN_MAX};
 use crate::proto::agent_client::AgentClient;
 use crate::proto::sign_answer::Outcome;
 use crate::proto::signer_client::SignerClient;
+use crate::proto::tickets_client::TicketsClient;
 use crate::proto::{self, SignAnswer, Signature};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::request::SignRequest;
@@ -100,6 +101,11 @@ impl EdgeClient {
         AgentClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// The calls for the keys of session tickets.
+    pub fn tickets(&self) -> TicketsClient<Channel> {
+        TicketsClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     fn signer(&self) -> SignerClient<Channel> {

@@ -7,7 +7,7 @@
 //! - [`client`]: the client for local services.
 //! - [`limits`]: all limits.
 //!
-//! Invariant: this contract transmits signatures, but never a key, and no type here can contain a key.
+//! Invariant: this contract transmits signatures, but never a customer's key, and no type here can contain one.
 #![forbid(unsafe_code)]
 
 pub mod client;

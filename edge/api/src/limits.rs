@@ -16,6 +16,12 @@ pub const BUDGET_MAX: Duration = Duration::from_secs(30);
 pub const BUDGET_DEFAULT: Duration = Duration::from_secs(3);
 /// Maximum number of open requests on one stream.
 pub const STREAM_OPEN_MAX: usize = 4096;
+/// Length of a key of session tickets, in bytes.
+pub const TICKET_KEY_BYTES: usize = 32;
+/// Keys of session tickets in one message.
+pub const TICKET_KEYS_MAX: usize = 24;
+/// Maximum time between two messages of a stream of these keys.
+pub const TICKET_KEYS_EVERY: Duration = Duration::from_secs(5);
 /// Longest simulated round trip.
 pub const DISTANCE_MAX: Duration = Duration::from_secs(2);
 

@@ -11,6 +11,8 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.edge.v1.Signer/Sign", EDGES, true),
     rule("/cinnabar.edge.v1.Signer/SignStream", EDGES, true),
     rule("/cinnabar.edge.v1.Peer/Probe", EDGES, false),
+    rule("/cinnabar.edge.v1.Tickets/Fetch", EDGES, false),
+    rule("/cinnabar.edge.v1.Tickets/Watch", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Certificates", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/WatchCertificates", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Secret", NOBODY, true),
@@ -30,13 +32,14 @@ mod tests {
     }
 
     #[test]
-    fn only_peers_may_call_and_only_sign_and_probe() {
+    fn only_peers_may_call_and_only_sign_probe_and_fetch_ticket_keys() {
         for rule in ACCESS {
-            let peers = rule.path.contains(".Signer/") || rule.path.contains(".Peer/");
+            let only_peers = rule.path.contains(".Peer/") || rule.path.ends_with(".Tickets/Fetch");
+            let peers = rule.path.contains(".Signer/") || only_peers;
             for role in Role::ALL {
                 assert_eq!(allowed(rule.path, Some(role)), peers && role == Role::Edge, "{} {role}", rule.path);
             }
-            assert_eq!(allowed(rule.path, None), !rule.path.contains(".Peer/"), "{}", rule.path);
+            assert_eq!(allowed(rule.path, None), !only_peers, "{}", rule.path);
         }
         for path in ["", "/", "/cinnabar.edge.v1.Signer/Decrypt", "/cinnabar.edge.v1.Signer/sign"] {
             assert!(!allowed(path, Some(Role::Edge)) && !allowed(path, None), "{path}");

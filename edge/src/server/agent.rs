@@ -121,6 +121,8 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
         serves: serves.to_string(),
         alpn: Vec::new(),
         min_tls_version: 0,
+        // With the shared keys, a machine that `served_by` leaves out could resume the certificate's sessions.
+        shares_tickets: view.served_by.is_none(),
     }
 }
 

@@ -104,6 +104,12 @@ impl Revocations {
         self.0.lock().is_revoked(&(role, name.clone()), issued_ms)
     }
 
+    /// The moment before which certificates of this identity are revoked; none if no certificate is.
+    #[must_use]
+    pub fn issued_before_ms(&self, role: Role, name: &NodeName) -> Option<u64> {
+        self.0.lock().issued_before_ms.get(&(role, name.clone())).copied()
+    }
+
     /// As [`Revocations::check`], for a connection that is open from now on.
     ///
     /// # Errors
