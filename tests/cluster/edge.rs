@@ -12,6 +12,7 @@ mod record_key;
 mod renewals;
 mod rolling;
 mod simulated;
+mod tickets;
 mod upgrade;
 mod visits;
 

@@ -10,6 +10,7 @@ mod keys;
 mod probe;
 mod proof;
 mod steps;
+mod tickets;
 mod world;
 
 use std::io::Write;
@@ -112,6 +113,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     steps::upload(&world, &visitor, curl)?;
     steps::visits(&world, &visitor, false)?;
     steps::visits(&world, &visitor, true)?;
+    tickets::resume(&world)?;
     steps::mistakes(&world)?;
     proof::cannot_open(&world)?;
     steps::lose(&mut world, &visitor)?;
