@@ -134,7 +134,7 @@ impl TlsServer {
 
     async fn attempt(&self, wire: &mut Wire, site: Arc<Site>, deadline: Instant) -> Result<Flight, HandshakeError> {
         let mut config = if site.needs_tls13 { &self.only_tls13 } else { &self.both_versions }.clone();
-        let tickets = self.ticket_keys.for_connection(site.id);
+        let tickets = self.ticket_keys.for_connection(site.id, site.shares_tickets);
         (config.cert_resolver, config.ticketer) = (site.clone(), tickets.clone());
         if !site.alpn.is_empty() {
             config.alpn_protocols.clone_from(&site.alpn);

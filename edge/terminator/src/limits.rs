@@ -60,6 +60,10 @@ pub const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
 pub const NOTICE_SLOTS: usize = 4096;
 /// Pause before the stream of notices is opened again.
 pub const WATCH_AGAIN: Duration = Duration::from_millis(500);
+/// Pause before the stream of ticket keys is opened again. It is short because visitors need full handshakes meanwhile.
+pub const TICKET_KEYS_AGAIN: Duration = Duration::from_millis(100);
+/// Silence of this stream after which its keys are dropped.
+pub const TICKET_KEYS_SILENCE_MAX: Duration = cinnabar_edge_api::limits::TICKET_KEYS_EVERY.saturating_mul(3);
 /// Maximum value of each of these numbers.
 pub const COUNT_MAX: usize = 1_000_000;
 /// Default time for which a ticket key makes tickets; it reads them for the same time again.

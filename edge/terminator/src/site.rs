@@ -44,6 +44,8 @@ pub struct Site {
     pub alpn: Vec<Vec<u8>>,
     /// Is TLS 1.2 refused?
     pub needs_tls13: bool,
+    /// May other machines of the data centre resume its sessions?
+    pub shares_tickets: bool,
     /// Approximate memory, in bytes.
     pub bytes: u64,
 }
@@ -73,6 +75,7 @@ impl Site {
             let numbers = [*version, (*min_tls_version).into(), chain.len() as u64, alpn.len() as u64];
             numbers.iter().for_each(|number| add(&number.to_be_bytes()));
             [zone, id].into_iter().chain(alpn).for_each(|text| add(text.as_bytes()));
+            add(&[certificate.shares_tickets.into()]);
             chain.iter().for_each(|der| add(der));
         }
         hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
@@ -100,6 +103,7 @@ impl Site {
             certificates: checked.collect::<Result<_, _>>()?,
             alpn: alpn.into_iter().flatten().map(|name| name.clone().into_bytes()).collect(),
             needs_tls13: found.iter().any(|certificate| certificate.min_tls_version >= tls13),
+            shares_tickets: found.iter().all(|certificate| certificate.shares_tickets),
             bytes: SITE_BYTES + chains.map(|der| der.len() as u64).sum::<u64>(),
         })
     }

@@ -7,7 +7,10 @@
 //! ticket opens only for the certificates and versions for which it was made, and rustls compares the server name. A
 //! client that offers another ticket gets a full handshake (RFC 8446 section 4.2.11, RFC 5077 section 3.4). Resumption
 //! never moves the end of a session. A TLS 1.2 ticket contains the secret of its whole connection, so its key never
-//! leaves this process, and its session ends after two lifetimes.
+//! leaves this process, and its session ends after two lifetimes. Tickets of TLS 1.3 use the keys of the data centre
+//! (`shared`), if the site allows this.
+
+mod shared;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -95,9 +98,15 @@ impl TicketKeys {
         self.keys.write().shared = keys;
     }
 
-    /// The tickets of one connection to a site.
-    pub fn for_connection(self: &Arc<Self>, site: SiteId) -> Arc<Tickets> {
-        Arc::new(Tickets { keys: self.clone(), site, is_tls13: AtomicBool::new(false), end_ms: u64::MAX.into() })
+    /// The tickets of one connection to a site. Without `shares`, they use only this process's own keys.
+    pub fn for_connection(self: &Arc<Self>, site: SiteId, shares: bool) -> Arc<Tickets> {
+        Arc::new(Tickets {
+            keys: self.clone(),
+            site,
+            shares,
+            is_tls13: AtomicBool::new(false),
+            end_ms: u64::MAX.into(),
+        })
     }
 }
 
@@ -107,6 +116,7 @@ impl TicketKeys {
 pub struct Tickets {
     keys: Arc<TicketKeys>,
     site: SiteId,
+    shares: bool,
     is_tls13: AtomicBool,
     /// End of the session that the client offered, in milliseconds since 1970.
     end_ms: AtomicU64,
@@ -136,7 +146,7 @@ impl ProducesTickets for Tickets {
         let mut salt = [0; NAME_BYTES];
         aws_lc_rs::rand::fill(&mut salt).ok()?;
         let keys = self.keys.keys.read();
-        let key = keys.shared.first().filter(|_| is_tls13).or(keys.own.first())?;
+        let key = keys.shared.first().filter(|_| is_tls13 && self.shares).or(keys.own.first())?;
         let (aead, nonce) = key.derive(&salt, &self.site)?;
         let mut ticket = [&key.name[..], &salt, &end_ms.to_be_bytes(), state].concat();
         let tag = aead.seal_in_place_separate_tag(nonce, Aad::empty(), &mut ticket[2 * NAME_BYTES..]).ok()?;
@@ -148,7 +158,7 @@ impl ProducesTickets for Tickets {
         let (name, rest) = ticket.split_first_chunk::<NAME_BYTES>()?;
         let (salt, sealed) = rest.split_first_chunk::<NAME_BYTES>()?;
         let keys = self.keys.keys.read();
-        let key = keys.own.iter().chain(&keys.shared).find(|key| key.name == *name)?;
+        let key = keys.own.iter().chain(keys.shared.iter().filter(|_| self.shares)).find(|key| key.name == *name)?;
         let (aead, nonce) = key.derive(salt, &self.site)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
         let (end_ms, state) = aead.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?.split_first_chunk()?;
@@ -168,7 +178,7 @@ mod tests {
     async fn a_key_encrypts_tickets_for_one_lifetime_and_decrypts_for_one_more() {
         let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
         tokio::spawn(keys.clone().rotate());
-        let tickets = keys.for_connection([1; 32]);
+        let tickets = keys.for_connection([1; 32], true);
         let first = tickets.encrypt(b"state").unwrap();
         tokio::time::sleep(LIFE * 3 / 2).await;
         let second = tickets.encrypt(b"state").unwrap();
@@ -181,9 +191,9 @@ mod tests {
     #[test]
     fn a_changed_ticket_and_that_of_another_site_do_not_open() {
         let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
-        let tickets = keys.for_connection([1; 32]);
+        let tickets = keys.for_connection([1; 32], true);
         let ticket = tickets.encrypt(b"state").unwrap();
-        assert!(keys.for_connection([2; 32]).decrypt(&ticket).is_none());
+        assert!(keys.for_connection([2; 32], true).decrypt(&ticket).is_none());
         for at in 0..ticket.len() {
             let mut changed = ticket.clone();
             changed[at] ^= 1;
@@ -194,7 +204,7 @@ mod tests {
     #[test]
     fn resumption_does_not_move_the_end_of_a_session() {
         let keys = TicketKeys::new(Env::system(), LIFE).unwrap();
-        let connection = || keys.for_connection([1; 32]);
+        let connection = || keys.for_connection([1; 32], true);
         let (first, second, third) = (connection(), connection(), connection());
         let end_ms = keys.env.clock.unix_ms() + 50_000;
         first.end_ms.store(end_ms, Ordering::Relaxed);
@@ -211,9 +221,13 @@ mod tests {
         for keys in [&one, &other] {
             keys.share(vec![TicketKey { name: [3; NAME_BYTES], secret: Zeroizing::new([4; 32]) }]);
         }
-        let (here, there) = (one.for_connection([1; 32]), other.for_connection([1; 32]));
+        let (here, there) = (one.for_connection([1; 32], true), other.for_connection([1; 32], true));
         assert!(there.decrypt(&here.encrypt(b"state").unwrap()).is_none());
         here.set_tls13();
         assert!(there.decrypt(&here.encrypt(b"state").unwrap()).is_some());
+        let local = other.for_connection([1; 32], false);
+        local.set_tls13();
+        assert!(local.decrypt(&here.encrypt(b"state").unwrap()).is_none(), "a sibling's ticket for a local site");
+        assert!(here.decrypt(&local.encrypt(b"state").unwrap()).is_none(), "a local site's ticket at a sibling");
     }
 }

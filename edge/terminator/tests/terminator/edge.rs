@@ -13,6 +13,7 @@ use bytes::Bytes;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::signer_server::{Signer, SignerServer};
+use cinnabar_edge_api::proto::tickets_server::{Tickets, TicketsServer};
 use cinnabar_edge_api::proto::{self, Certificate, KeyKind, SignAnswer, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake};
@@ -23,8 +24,8 @@ use rcgen::{
     PKCS_RSA_SHA256, PublicKeyData,
 };
 use tokio::net::UnixListener;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream, UnixListenerStream};
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream, UnixListenerStream, WatchStream};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Kinds of keys.
@@ -137,6 +138,8 @@ pub struct State {
     names: Mutex<HashMap<String, Vec<Arc<TestCertificate>>>>,
     watchers: Mutex<Vec<mpsc::UnboundedSender<proto::CertificatesChanged>>>,
     pub signed: AtomicU64,
+    /// Each byte stands for a ticket key that repeats it.
+    pub ticket_keys: watch::Sender<Vec<u8>>,
     pub in_flight: AtomicUsize,
     pub delay_ms: AtomicU64,
     pub demo: AtomicBool,
@@ -279,6 +282,21 @@ impl Agent for Served {
     }
 }
 
+#[tonic::async_trait]
+impl Tickets for Served {
+    async fn fetch(&self, _: Request<proto::FetchTicketKeysRequest>) -> Result<Response<proto::TicketKeys>, Status> {
+        Err(Status::unimplemented("fetch"))
+    }
+
+    type WatchStream = BoxStream<'static, Result<proto::TicketKeys, Status>>;
+
+    async fn watch(&self, _: Request<proto::WatchTicketKeysRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let key = |byte| proto::TicketKey { secret: vec![byte; 32].into(), ..Default::default() };
+        let message = move |bytes: Vec<u8>| proto::TicketKeys { keys: bytes.into_iter().map(key).collect() };
+        Ok(Response::new(WatchStream::new(self.0.ticket_keys.subscribe()).map(message).map(Ok).boxed()))
+    }
+}
+
 /// A server with its own threads: dropping it ends it as a crash would.
 pub struct Server(Option<tokio::runtime::Runtime>);
 
@@ -294,6 +312,7 @@ impl Server {
         let server = tonic::transport::Server::builder()
             .add_service(SignerServer::new(Served(state.clone())))
             .add_service(AgentServer::new(Served(state.clone())))
+            .add_service(TicketsServer::new(Served(state.clone())))
             .serve_with_incoming(UnixListenerStream::new(listener));
         runtime.spawn(server);
         Self(Some(runtime))

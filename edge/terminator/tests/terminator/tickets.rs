@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustls::HandshakeKind;
 
 use crate::edge::Kind;
-use crate::world::{TLS12, TLS13, World, echo, eventually};
+use crate::world::{TLS12, TLS13, Terminator, World, echo, eventually};
 
 #[tokio::test]
 async fn a_ticket_resumes_without_a_signature() {
@@ -53,6 +53,29 @@ async fn tickets_of_replaced_deleted_or_other_certificates_never_resume() {
         let is_unknown = |error: std::io::Error| error.to_string().contains("UnrecognisedName");
         eventually("deleted", async || terminator.connect(&client, "b.example").await.is_err_and(is_unknown)).await;
     }
+}
+
+#[tokio::test]
+async fn only_tls_1_3_sessions_resume_at_another_terminator_and_only_while_the_node_shares_keys() {
+    let mut world = World::new();
+    let mut held = world.ca.issue(1, 1, Kind::P256, &["a.example"]);
+    held.record.shares_tickets = true;
+    world.edge.serve("a.example", &[&Arc::new(held)]);
+    world.edge.ticket_keys.send_replace(vec![1, 2]);
+    let (one, other) = (world.terminate(&echo().await).await, world.terminate(&echo().await).await);
+    let resumes = async |client, first: &Terminator, second: &Terminator| {
+        first.visit(&client, "a.example").await;
+        second.visit(&client, "a.example").await == HandshakeKind::Resumed
+    };
+    eventually("shared", async || resumes(world.client(TLS13), &one, &other).await).await;
+    assert!(!resumes(world.client(TLS12), &one, &other).await && resumes(world.client(TLS12), &one, &one).await);
+
+    // The next node does not share keys.
+    world.kill_edge();
+    world.edge.ticket_keys.send_replace(Vec::new());
+    world.start_edge();
+    eventually("dropped", async || !resumes(world.client(TLS13), &one, &other).await).await;
+    eventually("its own key", async || resumes(world.client(TLS13), &one, &one).await).await;
 }
 
 #[tokio::test]
