@@ -135,13 +135,19 @@ fn callers(pki: &Pki, node: &TestNode) -> Vec<Caller> {
     callers
 }
 
+/// An empty request. Reads name a key or prefix (field 1) that the service `x` may read, too.
+fn request(rule: &Rule) -> Request<Bytes> {
+    let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| rule.path.ends_with(call));
+    Request::new(Bytes::from_static(if reads { b"\x0a\x0aservice/x/" } else { b"" }))
+}
+
 /// Tries every cell of the table; returns the numbers of refused and of admitted calls.
 async fn try_every_cell(pki: &Pki, node: &TestNode) -> (usize, usize) {
     let (mut refused, mut admitted) = (0, 0);
     let before = node.point();
     for caller in callers(pki, node) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, Request::new(Bytes::new())).await;
+            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
             let may = caller.sees.may(rule);
             let what = format!("{} by {}: {answer:?}", rule.path, caller.name);
             if may {
@@ -190,7 +196,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_replica_and_on_a_voter_witho
     let fresh = TestNode::start(&pki, Role::Voter, "v9");
     for caller in callers(&pki, &fresh) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, Request::new(Bytes::new())).await;
+            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
             let may = caller.sees.may(rule);
             assert_eq!(is_admitted(&answer), may, "{} by {}: {answer:?}", rule.path, caller.name);
             assert_eq!(is_refused(&answer), !may, "{} by {}: {answer:?}", rule.path, caller.name);

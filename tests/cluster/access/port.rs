@@ -36,6 +36,8 @@ const DENIED: &str = "7";
 const NO_ID: &str = "00112233445566778899aabbccddeeff";
 /// An empty gRPC message: not compressed, zero bytes long.
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
+/// A message with a key or prefix in field 1 that the test's service may read.
+const OWN_PREFIX: &[u8] = b"\0\0\0\0\x15\x0a\x13service/prometheus/";
 
 /// The point at which a call ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -214,7 +216,8 @@ impl Line {
 async fn request(channel: &Channel, row: &Row, caller: &Caller) -> Fallible<Outcome> {
     let Some((method, path)) = row.call.split_once(' ') else {
         let request = Request::post(format!("/{}", row.call)).header("content-type", "application/grpc");
-        let request = request.header("te", "trailers").body(body(EMPTY_MESSAGE))?;
+        let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| row.call.ends_with(call));
+        let request = request.header("te", "trailers").body(body(if reads { OWN_PREFIX } else { EMPTY_MESSAGE }))?;
         let answer = channel.clone().oneshot(request).await?;
         // A refusal has its status in the headers of the answer, as does an error of the call itself.
         let denied = answer.headers().get("grpc-status").is_some_and(|status| status == DENIED);
