@@ -13,6 +13,7 @@ mod renewals;
 mod rolling;
 mod simulated;
 mod sites;
+mod tickets;
 mod upgrade;
 mod visits;
 

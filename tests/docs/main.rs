@@ -148,6 +148,8 @@ fn every_metric_of_the_edge_node_has_its_row() {
         cinnabar_edge_api::trace::SPANS,
         agent::REFUSED,
         agent::POLICIES_OPEN,
+        agent::TICKET_FETCHES,
+        agent::TICKET_RESETS,
         agent::INSECURE,
         agent::REPORTS,
     ]);

@@ -8,7 +8,7 @@
 //! - [`trace`]: traces of sampled requests, and their export.
 //! - [`limits`]: all limits.
 //!
-//! Invariant: this contract transmits signatures, but never a key, and no type here can contain a key.
+//! Invariant: this contract transmits signatures, but never a customer's key, and no type here can contain one.
 #![forbid(unsafe_code)]
 
 pub mod client;

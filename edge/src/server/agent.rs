@@ -125,6 +125,8 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
             TlsVersion::Tls12 => 0x0303,
             TlsVersion::Tls13 => 0x0304,
         },
+        // With the shared keys, a machine that `served_by` leaves out could resume the certificate's sessions.
+        shares_tickets: view.served_by.is_none(),
     }
 }
 
