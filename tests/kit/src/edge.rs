@@ -61,7 +61,7 @@ const SITES: [Site; 6] = [
 
 /// One data centre: an edge node and a terminator.
 pub struct Edge {
-    /// Name of the data centre; its machine has this name with `-1`.
+    /// Name of the data centre, whose machine has this name with `-1`; or the name of a further machine, as `fra-2`.
     pub id: &'static str,
     /// Its folder, with everything except the sealing key.
     pub dir: PathBuf,
@@ -198,7 +198,7 @@ impl EdgeRig {
     }
 
     fn enrol_machine(&self, edge: &Edge, more: &[&str]) {
-        let granted = self.rig.operate(&["machine", "token", &format!("{}-1", edge.id)]).unwrap();
+        let granted = self.rig.operate(&["machine", "token", &edge.machine()]).unwrap();
         fs::write(edge.dir.join("token"), granted["token"].as_str().unwrap()).unwrap();
         self.use_token(edge, more).unwrap();
     }
@@ -248,9 +248,10 @@ impl EdgeRig {
     }
 
     fn distances(&self, from: &Edge) -> String {
-        let others = || self.edges.iter().filter(|edge| edge.id != from.id);
-        let trips = others().map(|edge| format!("{} = {}\n", edge.id, (self.round_trip_us)(from.id, edge.id)));
-        let places = others().map(|edge| format!("\"{}\" = \"{}\"\n", edge.signer, edge.id));
+        let others = || self.edges.iter().filter(|edge| edge.center() != from.center());
+        let centers = others().map(Edge::center).collect::<BTreeSet<_>>().into_iter();
+        let trips = centers.map(|center| format!("{center} = {}\n", (self.round_trip_us)(from.center(), center)));
+        let places = others().map(|edge| format!("\"{}\" = \"{}\"\n", edge.signer, edge.center()));
         format!("[round_trip_us]\n{}[addresses]\n{}", trips.collect::<String>(), places.collect::<String>())
     }
 
@@ -367,6 +368,16 @@ impl Edge {
         let programs = [program("edge", "edge.toml"), program("terminate", "terminate.toml")];
         let children = [None, None];
         Self { id, visitors, store, signer, admin, terminator_admin, programs, children, dir }
+    }
+
+    /// Name of its data centre.
+    pub fn center(&self) -> &'static str {
+        self.id.split_once('-').map_or(self.id, |(center, _)| center)
+    }
+
+    /// Name of its machine.
+    pub fn machine(&self) -> String {
+        if self.id == self.center() { format!("{}-1", self.id) } else { self.id.to_owned() }
     }
 
     /// Starts both processes.
