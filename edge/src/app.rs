@@ -375,6 +375,7 @@ impl SigningSetup {
         let times = RouterConfig {
             deadline: self.conf.router.deadline.as_duration(),
             attempt_timeout: self.conf.router.attempt.as_duration(),
+            pod_size: self.conf.router.pod_size,
             ..RouterConfig::default()
         };
         let me = self.directory.me().clone();

@@ -9,7 +9,7 @@ use cinnabar_kv::config::ReplicaConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::directory::Staleness;
-use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, ROUTE_DEADLINE, UIDS_MAX};
+use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, POD_MACHINES_MAX, ROUTE_DEADLINE, UIDS_MAX};
 
 /// Configuration of `cinnabar edge`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +110,9 @@ pub struct RouterConfig {
     pub deadline: DurationMs,
     /// Maximum time for one attempt. A distant peer gets at least two round trips, and six over a new connection.
     pub attempt: DurationMs,
+    /// Most machines of this data centre that share their connections to others; 1 for direct connections. Default: 1
+    /// below 50 data centres, otherwise 32.
+    pub pod_size: Option<usize>,
     /// Simulated distances to other data centres. Refused unless the system is a demonstration.
     pub distance: Option<PathBuf>,
 }
@@ -117,7 +120,7 @@ pub struct RouterConfig {
 impl Default for RouterConfig {
     fn default() -> Self {
         let ms = |time: Duration| DurationMs(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        Self { deadline: ms(ROUTE_DEADLINE), attempt: ms(ATTEMPT_TIMEOUT), distance: None }
+        Self { deadline: ms(ROUTE_DEADLINE), attempt: ms(ATTEMPT_TIMEOUT), pod_size: None, distance: None }
     }
 }
 
@@ -187,6 +190,9 @@ impl EdgeConfig {
         }
         if attempt.0 == 0 || attempt > deadline {
             return invalid("router.attempt", "must be more than 0 and at most router.deadline");
+        }
+        if self.router.pod_size.is_some_and(|size| !(1..=POD_MACHINES_MAX).contains(&size)) {
+            return invalid("router.pod_size", format!("must be 1 (direct connections) to {POD_MACHINES_MAX}"));
         }
         Ok(())
     }
@@ -260,5 +266,8 @@ address = "authority:7100"
         assert_eq!(problem(|conf| conf.staleness.head_max.0 = 1), "staleness.head_max");
         assert_eq!(problem(|conf| conf.router.deadline.0 = 20_000), "router.deadline");
         assert_eq!(problem(|conf| conf.router.attempt.0 = 5_000), "router.attempt");
+        for size in [0, 33] {
+            assert_eq!(problem(|conf| conf.router.pod_size = Some(size)), "router.pod_size");
+        }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Flow of a signature: `server/sign.rs` receives the request, [`directory`] returns the verified record, the keyring
 //! returns the key if this machine satisfies its policy, and [`signer`] signs. Otherwise the router sends the request
-//! to a peer's `server/sign.rs`, once.
+//! to a peer's `server/sign.rs`, directly or through an owner in this machine's pod.
 //!
 //! Invariant: only records that the authority signed are used, no key leaves this process, and no key is on disk
 //! unencrypted.

@@ -167,6 +167,44 @@ const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis())
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
 
+// === Pods and hedged requests ===
+
+/// Machines in a pod.
+pub const POD_MACHINES_MAX: usize = 32;
+/// Number of data centres from which pods are the default.
+pub const PODS_FROM_DATA_CENTERS: usize = 50;
+/// Machines of a pod that connect to one data centre.
+pub const OWNERS_PER_DATA_CENTER: usize = 2;
+/// An owner whose last probe took longer than this gets no requests.
+pub const OWNER_SLOW: Duration = Duration::from_millis(250);
+/// Time for the way to an owner and for its checks, and again for the way back.
+pub const OWNER_MARGIN: Duration = Duration::from_millis(100);
+/// Requests per second that an owner relays for one machine. A machine that needs more connects directly.
+pub const RELAYS_PER_SECOND: u32 = 500;
+/// Open requests that an owner relays for one machine.
+pub const RELAYS_OPEN_PER_MACHINE_MAX: usize = 96;
+/// The same for all machines together.
+pub const RELAYS_OPEN_MAX: usize = POD_MACHINES_MAX * RELAYS_OPEN_PER_MACHINE_MAX;
+/// Time for which an owner relays nothing to a data centre with a machine of a version without pods.
+pub const RELAY_PAUSE: Duration = Duration::from_secs(60);
+/// Time without a request after which direct connections to a data centre with usable owners are closed.
+pub const DIRECT_IDLE: Duration = Duration::from_secs(5);
+/// Requests for each hedge: a budget of 2 %.
+pub const REQUESTS_PER_HEDGE: u32 = 50;
+/// Unused hedges that are saved.
+pub const HEDGES_SAVED_MAX: u32 = 20;
+/// Percentile of a data centre's durations after which a request is hedged.
+pub const HEDGE_PERCENTILE: usize = 95;
+/// Recent durations that are kept for each data centre.
+pub const HEDGE_SAMPLES_MAX: usize = 200;
+/// Number of new durations after which the percentile is computed; also the fewest that have one.
+pub const HEDGE_SAMPLES_STEP: usize = 20;
+
+// A whole pod leaves its owner a part of the owner's share at a holder.
+const _: () = assert!(POD_MACHINES_MAX * (RELAYS_PER_SECOND as usize) < PEER_PER_SECOND as usize);
+const _: () = assert!(RELAYS_OPEN_MAX < PEER_REQUESTS_OPEN_MAX);
+const _: () = assert!(OWNER_MARGIN.as_millis() <= WAY_MAX.as_millis());
+
 // === Simulated distance ===
 
 /// Bytes in transit in one direction of a connection with a simulated distance.

@@ -3,15 +3,22 @@
 //!
 //! Flow: [`Router::sign`] runs in its caller's task. [`candidates`] chooses the machines, [`pool`] has the connections,
 //! [`latency`] the distances, and a [`breaker`] for each machine ejects it after failures. [`Router::run`] sends
-//! probes. Invariant: no queue contains a slow remote request in front of other requests. A request is forwarded once,
-//! and never by a peer. A request that no other machine can answer differently is not repeated on another machine.
+//! probes. In a [`pod`], `relay` sends an attempt through one of the `owners`. `hedge` adds a second request to a late
+//! first one.
+//! Invariant: no queue contains a slow remote request in front of other requests. A request makes one hop between data
+//! centres. A request that no other machine can answer differently is not repeated on another machine.
 //! Retries never multiply the load of overloaded peers: [`retries`] limits them, and a request that an overloaded peer
 //! refused is tried once more at most.
 
 pub mod breaker;
 pub mod candidates;
+mod hedge;
 pub mod latency;
+pub mod metrics;
+mod owners;
+pub mod pod;
 pub mod pool;
+mod relay;
 pub mod retries;
 #[cfg(test)]
 mod tests;
@@ -22,22 +29,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
+use cinnabar_daemon::admission::Admission;
 use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_daemon::{Env, Shutdown, Tls};
 use cinnabar_edge_api::proto::Signature;
+use cinnabar_edge_api::proto::relay::Hop;
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
 use cinnabar_edge_api::{Refusal, SignRequest, micros};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::candidates::Ranked;
+use self::hedge::Hedges;
 use self::latency::Latency;
+use self::metrics::RouterMetrics;
+use self::owners::Owners;
 use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
+use self::relay::{Forward, Way, relayed};
 use self::retries::RetryBudget;
 use crate::directory::{Holder, Holders};
 use crate::limits::{
-    ATTEMPT_ROUND_TRIPS, ATTEMPT_TIMEOUT, COLD_ROUND_TRIPS, NEAR_DATA_CENTERS, PROBE_EVERY, ROUTE_ATTEMPTS_MAX,
-    ROUTE_DEADLINE, SURVEY_AGAIN, SURVEY_EVERY, SURVEYED_AT_ONCE, WAY_MAX,
+    ATTEMPT_ROUND_TRIPS, ATTEMPT_TIMEOUT, COLD_ROUND_TRIPS, NEAR_DATA_CENTERS, PROBE_EVERY, RELAYS_OPEN_MAX,
+    RELAYS_OPEN_PER_MACHINE_MAX, ROUTE_ATTEMPTS_MAX, ROUTE_DEADLINE, SURVEY_AGAIN, SURVEY_EVERY, SURVEYED_AT_ONCE,
+    WAY_MAX,
 };
 use crate::signer::SignMetrics;
 use crate::signer::metrics::SIGNED;
@@ -57,11 +71,13 @@ pub struct RouterConfig {
     pub attempt_timeout: Duration,
     /// Average time between two probes.
     pub probe_every: Duration,
+    /// Most machines in a pod; none for the default, which depends on the number of data centres.
+    pub pod_size: Option<usize>,
 }
 
 impl Default for RouterConfig {
     fn default() -> Self {
-        Self { deadline: ROUTE_DEADLINE, attempt_timeout: ATTEMPT_TIMEOUT, probe_every: PROBE_EVERY }
+        Self { deadline: ROUTE_DEADLINE, attempt_timeout: ATTEMPT_TIMEOUT, probe_every: PROBE_EVERY, pod_size: None }
     }
 }
 
@@ -86,6 +102,11 @@ pub struct Router {
     pool: Pool,
     latency: Latency,
     retries: RetryBudget,
+    hedges: Hedges,
+    owners: Owners,
+    /// Requests that this node relays for the members of its pod.
+    open_relays: Admission<MachineId>,
+    counts: RouterMetrics,
     /// Time of the next measurement for each data centre without a connection.
     surveys: Mutex<HashMap<DataCenterId, Instant>>,
     random: AtomicU64,
@@ -109,19 +130,40 @@ impl Router {
         let pool = Pool::new(tls, env.net.clone(), me.clone(), metrics.clone());
         let random = AtomicU64::new(u64::from_le_bytes(seed));
         let (retries, latency, surveys) = (RetryBudget::new(env.clock.now()), Latency::default(), Mutex::default());
-        Arc::new(Self { config, me, data_center, env, peers, pool, latency, retries, surveys, random, metrics })
+        Arc::new(Self {
+            config,
+            me,
+            data_center,
+            env,
+            peers,
+            pool,
+            latency,
+            retries,
+            hedges: Hedges::default(),
+            owners: Owners::default(),
+            open_relays: Admission::new(RELAYS_OPEN_MAX, RELAYS_OPEN_PER_MACHINE_MAX),
+            counts: RouterMetrics::new(),
+            surveys,
+            random,
+            metrics,
+        })
     }
 
     /// The data centres that hold a key, in the order of requests.
     pub fn order(&self, holders: &Holders) -> Vec<Ranked> {
         let now = self.env.clock.now();
-        candidates::order(holders, &self.me, &self.data_center, &self.pool, &self.latency, now)
+        let mut order = candidates::order(holders, &self.me, &self.data_center, &self.pool, &self.latency, now);
+        for ranked in order.iter_mut().filter(|ranked| self.is_down_for_owners(&ranked.data_center, now)) {
+            ranked.healthy = 0;
+        }
+        order.sort_by_key(|ranked| ranked.healthy == 0);
+        order
     }
 
-    /// Measured round trips to other data centres, in microseconds, at least 1.
+    /// Round trips to other data centres that this node measures itself, in microseconds, at least 1.
     pub fn round_trips(&self) -> BTreeMap<DataCenterId, u32> {
-        let peers = self.peers.all_peers();
-        let others = peers.data_centers.keys().filter(|data_center| **data_center != self.data_center);
+        let (peers, shared) = (self.peers.all_peers(), self.shared());
+        let others = peers.data_centers.keys().filter(|name| **name != self.data_center && !shared.contains(*name));
         let measured = |name: &DataCenterId| Some((name.clone(), micros(self.latency.round_trip(name)?).max(1)));
         others.filter_map(measured).collect()
     }
@@ -150,16 +192,16 @@ impl Router {
     ) -> Result<Signature, Refusal> {
         let deadline = deadline.min(self.env.clock.now() + self.config.deadline);
         let order = self.order(holders);
-        let (mut asked, mut tried) = (Vec::with_capacity(ROUTE_ATTEMPTS_MAX), Vec::new());
+        let forward = Forward { request, holders, order: &order, deadline };
+        let (mut turn, mut tried) = (0, Vec::new());
         let mut last: Option<Refusal> = None;
         self.retries.earn(self.env.clock.now());
-        for turn in 0..ROUTE_ATTEMPTS_MAX {
+        while turn < ROUTE_ATTEMPTS_MAX {
             let now = self.env.clock.now();
-            let left = deadline.saturating_duration_since(now);
-            let Some(target) = self.next(&order, holders, turn, &asked).filter(|_| !left.is_zero()) else { break };
+            let Some(way) = self.next(&order, holders, turn, &tried).filter(|_| now < deadline) else { break };
             if let Some(refusal) = last.take().filter(|refusal| is_costly(refusal.code)) {
                 // Retries are limited: none is used for a machine that is known to be down.
-                if !target.is_usable(now) {
+                if !way.is_usable {
                     break;
                 }
                 if !self.retries.take(now) {
@@ -167,27 +209,23 @@ impl Router {
                     return Err(Refusal { tried, ..refusal });
                 }
             }
-            asked.push(target.machine.clone());
-            let (answer, took) = self.attempt(&target, request, left).await;
-            match answer {
-                Ok(signature) => {
-                    let (machine, data_center) = (target.machine.to_string(), target.data_center.to_string());
-                    return Ok(Signature { machine, data_center, remote: true, ..signature });
+            let answer = match turn {
+                0 => self.hedged(&forward, way).await,
+                _ => self.ask(&forward, way, &tried).await.map_err(|refusal| vec![refusal]),
+            };
+            let refusals = match answer {
+                Ok(signature) => return Ok(signature),
+                Err(refusals) => refusals,
+            };
+            // A hedge is one of the attempts.
+            turn += refusals.len();
+            for mut refusal in refusals {
+                let goes_on = may_retry(refusal.code, &tried);
+                tried.append(&mut refusal.tried);
+                if !goes_on {
+                    return Err(Refusal { tried, ..refusal });
                 }
-                Err(refusal) => {
-                    let goes_on = may_retry(refusal.code, &tried);
-                    tried.push(Attempt {
-                        machine: target.machine.to_string(),
-                        data_center: target.data_center.to_string(),
-                        code: refusal.code.into(),
-                        message: refusal.message.clone(),
-                        elapsed_us: micros(took),
-                    });
-                    if !goes_on {
-                        return Err(Refusal { tried, ..refusal });
-                    }
-                    last = Some(refusal);
-                }
+                last = Some(refusal);
             }
         }
         let late = self.env.clock.now() >= deadline;
@@ -201,22 +239,20 @@ impl Router {
 
     /// The next machine to try: one of the next data centre and, after the last data centre, another one of the first
     /// data centres. A machine that is known to be down is chosen only if all are down.
-    fn next(&self, order: &[Ranked], holders: &Holders, turn: usize, asked: &[MachineId]) -> Option<Arc<Target>> {
-        let now = self.env.clock.now();
+    fn next(&self, order: &[Ranked], holders: &Holders, turn: usize, tried: &[Attempt]) -> Option<Way> {
         let turns = (0..order.len()).map(|n| &order[(turn + n) % order.len()].data_center);
-        let mut found =
-            turns.filter_map(|name| candidates::pick(holders, name, &self.me, asked, &self.pool, (self.draw(), now)));
+        let mut found = turns.filter_map(|name| self.way(holders, name, tried));
         let first = found.next()?;
-        if first.is_usable(now) {
+        if first.is_usable {
             return Some(first);
         }
-        Some(found.find(|target| target.is_usable(now)).unwrap_or(first))
+        Some(found.find(|way| way.is_usable).unwrap_or(first))
     }
 
     /// Time limit of an attempt: as configured, or longer if the round trips to the peer need it, but at most the
     /// remaining time.
-    fn patience(&self, target: &Target, round_trip: Duration, left: Duration) -> AttemptLimit {
-        let trips = if target.is_connected() { ATTEMPT_ROUND_TRIPS } else { COLD_ROUND_TRIPS };
+    fn patience(&self, is_connected: bool, round_trip: Duration, left: Duration) -> AttemptLimit {
+        let trips = if is_connected { ATTEMPT_ROUND_TRIPS } else { COLD_ROUND_TRIPS };
         let full = self.config.attempt_timeout.max(round_trip * trips);
         AttemptLimit { timeout: left.min(full), is_full: left >= full }
     }
@@ -226,14 +262,19 @@ impl Router {
         target: &Target,
         request: &SignRequest,
         left: Duration,
+        asker: Option<&MachineId>,
     ) -> (Result<Signature, Refusal>, Duration) {
         let round_trip = self.latency.round_trip(&target.data_center).unwrap_or_default();
-        let patience = self.patience(target, round_trip, left);
+        let patience = self.patience(target.is_connected(), round_trip, left);
         // An answer after our time limit is useless. So the peer gets this limit, less the round trip.
         let budget = patience.timeout.saturating_sub(round_trip.min(WAY_MAX)).max(Duration::from_millis(1));
         let traceparent = self.next_span(&request.traceparent);
         let request = SignRequest { budget, traceparent, ..request.clone() };
-        let attempted = target.attempt(request, patience, &*self.env.clock).await;
+        let message = match asker {
+            Some(asker) => relayed(request, Hop::Asker(asker.to_string())),
+            None => request.into(),
+        };
+        let attempted = target.attempt(message, patience, &*self.env.clock).await;
         let result = attempted.answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         self.metrics.attempt(result);
         let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
@@ -257,6 +298,7 @@ impl Router {
             let peers = self.peers.all_peers();
             self.refresh(&peers);
             self.survey(&peers);
+            self.show_connections();
             for target in self.pool.all() {
                 // Each probe has its own task, so that a machine that does not answer delays no other.
                 tokio::spawn(self.clone().probe(target));
@@ -269,9 +311,24 @@ impl Router {
 
     /// Updates the connections to match the directory.
     fn refresh(&self, peers: &Holders) {
-        self.pool.refresh(peers, &self.near(peers), self.env.clock.now());
+        let pod = self.refresh_pod(peers);
+        self.pool.refresh(peers, &self.near(peers), (&pod, &self.shared()), self.env.clock.now());
+        self.hedges.retain(|data_center| peers.data_centers.contains_key(data_center));
         self.latency.retain(|data_center| peers.data_centers.contains_key(data_center));
         self.surveys.lock().retain(|data_center, _| peers.data_centers.contains_key(data_center));
+    }
+
+    /// Sets the gauges of the connections and the pod.
+    fn show_connections(&self) {
+        let (mut local, mut remote, mut second) = (0.0, 0.0, 0.0);
+        for target in self.pool.all().iter().filter(|target| target.open_connections() > 0) {
+            *(if target.data_center == self.data_center { &mut local } else { &mut remote }) += 1.0;
+            second += f64::from(target.open_connections() > 1);
+        }
+        self.counts.connections_local.set(local);
+        self.counts.connections_remote.set(remote);
+        self.counts.connections_second.set(second);
+        self.counts.pod_machines.set(self.owners.pod.load().members().len().max(1) as f64);
     }
 
     /// Data centres by distance, twice as many as are connected. Data centres that were not measured yet are included
@@ -289,11 +346,11 @@ impl Router {
         found.into_iter().take(2 * NEAR_DATA_CENTERS).map(|(_, name)| name.clone()).collect()
     }
 
-    /// Measures some data centres without a connection, so that their order is right when one is needed.
+    /// Measures some data centres without a connection or owner, so that their order is right when one is needed.
     fn survey(self: &Arc<Self>, peers: &Holders) {
         let now = self.env.clock.now();
         let connected: HashSet<DataCenterId> =
-            self.pool.all().into_iter().map(|target| target.data_center.clone()).collect();
+            self.pool.all().into_iter().map(|target| target.data_center.clone()).chain(self.shared()).collect();
         let mut surveys = self.surveys.lock();
         let due = peers.data_centers.iter().filter_map(|(name, machines)| {
             let due = surveys.get(name).copied();
@@ -323,11 +380,15 @@ impl Router {
     async fn probe(self: Arc<Self>, target: Arc<Target>) {
         let expected = self.latency.round_trip(&target.data_center);
         match target.probe(expected, &*self.env.clock).await {
-            Probed::Answered(took) => {
+            Probed::Answered(took, routes) => {
                 self.metrics.probes_answered.increment(1);
                 self.latency.probed(&target.data_center, took, self.env.clock.now());
+                self.learn(&target.machine, Some((took, routes)));
             }
-            Probed::Failed => self.metrics.probes_failed.increment(1),
+            Probed::Failed => {
+                self.metrics.probes_failed.increment(1);
+                self.learn(&target.machine, None);
+            }
             Probed::UnderWay => {}
         }
     }

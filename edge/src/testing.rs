@@ -193,6 +193,8 @@ pub struct TestRecords {
     machines: RwLock<HashMap<MachineId, Arc<MachineView>>>,
     revoked: RwLock<HashSet<MachineId>>,
     holders: RwLock<Arc<Holders>>,
+    /// All machines, if these are not only the holders.
+    peers: RwLock<Option<Arc<Holders>>>,
     /// Refuses everything as stale.
     pub stale: AtomicBool,
     /// For every zone.
@@ -225,6 +227,10 @@ impl TestRecords {
 
     pub fn set_all(&self, holders: Holders) {
         *self.holders.write() = Arc::new(holders);
+    }
+
+    pub fn set_peers(&self, peers: Holders) {
+        *self.peers.write() = Some(Arc::new(peers));
     }
 
     fn fresh(&self) -> Result<(), Refusal> {
@@ -276,7 +282,7 @@ impl Records for TestRecords {
 
 impl Peers for TestRecords {
     fn all_peers(&self) -> Arc<Holders> {
-        self.holders.read().clone()
+        self.peers.read().clone().unwrap_or_else(|| self.holders.read().clone())
     }
 }
 
@@ -404,6 +410,7 @@ impl Build<'_> {
             machines: RwLock::default(),
             revoked: RwLock::default(),
             holders: RwLock::default(),
+            peers: RwLock::default(),
             stale: AtomicBool::new(false),
             throttle: RwLock::default(),
         });

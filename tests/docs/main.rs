@@ -126,7 +126,7 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
 
 #[test]
 fn every_metric_of_the_edge_node_has_its_row() {
-    use cinnabar_edge::{metrics as agent, signer::metrics as signer};
+    use cinnabar_edge::{metrics as agent, router::metrics as router, signer::metrics as signer};
     let page = page("metrics.md");
     let rows = rows(section(&page, "Edge node"));
     let names = BTreeSet::from([
@@ -138,6 +138,10 @@ fn every_metric_of_the_edge_node_has_its_row() {
         signer::EJECTIONS,
         signer::RETRIES_WITHHELD,
         signer::PROBES,
+        router::HEDGES,
+        router::RELAYS,
+        router::CONNECTIONS,
+        router::POD_MACHINES,
         signer::DENIED,
         signer::CLOSED,
         agent::REJECTED,

@@ -166,7 +166,15 @@ impl EdgeClient {
     /// # Errors
     /// [`Refusal`].
     pub async fn sign(&self, request: SignRequest) -> Result<Signature, Refusal> {
-        let wait = request.budget + GRACE;
+        self.sign_message(request.into()).await
+    }
+
+    /// As [`EdgeClient::sign`], for a message with fields that only edge nodes send.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn sign_message(&self, request: proto::SignRequest) -> Result<Signature, Refusal> {
+        let wait = Duration::from_millis(request.budget_ms.into()) + GRACE;
         // The time limit includes the opening of the stream, which may have to wait for another caller's attempt.
         let signing = async {
             let stream = self.stream().await?;
@@ -192,7 +200,7 @@ impl EdgeClient {
             loop {
                 let stream = self.stream_of_next_node().await?;
                 let budget = end.saturating_duration_since(Instant::now());
-                match self.exchange(&stream, SignRequest { budget, ..request.clone() }).await {
+                match self.exchange(&stream, SignRequest { budget, ..request.clone() }.into()).await {
                     Err(Failure::Unanswered(_)) => sleep(RESTART_PAUSE).await,
                     answer => return answer.map_err(Refusal::from),
                 }
@@ -209,7 +217,7 @@ impl EdgeClient {
         Ok(self.stream().await.map(drop)?)
     }
 
-    async fn exchange(&self, stream: &Stream, mut request: SignRequest) -> Result<Signature, Failure> {
+    async fn exchange(&self, stream: &Stream, mut request: proto::SignRequest) -> Result<Signature, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         request.id = id;
         let (answered, answer) = oneshot::channel();
@@ -225,7 +233,7 @@ impl EdgeClient {
         }
         // The request is also removed if the caller cancels it.
         let _forget = PendingGuard { open: &stream.open, id };
-        stream.requests.send(request.into()).await.map_err(|_| lost())?;
+        stream.requests.send(request).await.map_err(|_| lost())?;
         match answer.await.map_err(|_| lost())?.outcome {
             Some(Outcome::Signature(signature)) => Ok(signature),
             Some(Outcome::Refusal(refusal)) => Err(Failure::Refused(refusal.into())),

@@ -127,6 +127,7 @@ impl From<SignRequest> for proto::SignRequest {
             spki_sha256: Bytes::copy_from_slice(&request.spki_sha256),
             scheme: request.scheme.code().into(),
             input: Some(input),
+            relay: None,
             // At least 1: 0 would mean the default budget.
             budget_ms: u32::try_from(request.budget.as_millis()).unwrap_or(u32::MAX).max(1),
             traceparent: request.traceparent,
@@ -159,6 +160,7 @@ mod tests {
             spki_sha256: Bytes::from_static(&[1; 32]),
             scheme: Scheme::RsaPssRsaeSha384.code().into(),
             input: Some(proto::sign_request::Input::Digest(Bytes::from_static(&[2; 48]))),
+            relay: None,
             budget_ms: 1500,
             traceparent: "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned(),
         }

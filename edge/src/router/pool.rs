@@ -6,30 +6,30 @@
 //! connections. A connection is for one machine by name and accepts no other; if it stalls, the machine's other
 //! connection is used.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_daemon::{Net, Role, Tls};
+use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_client::PeerClient;
-use cinnabar_edge_api::proto::{ProbeRequest, Signature};
+use cinnabar_edge_api::proto::{ProbeRequest, ProbeResponse, Route, SignRequest, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, SignRequest};
 use metrics::Histogram;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::breaker::Breaker;
+use super::pod::{NameHash, Pod};
 use crate::directory::{Holder, Holders};
 use crate::limits::{
-    CONNECTION_LOADED, CONNECTIONS_PER_MACHINE, NEAR_DATA_CENTERS, PROBE_FAILURES, PROBE_TIMEOUT, TARGET_IDLE,
-    TARGETS_MAX, TARGETS_PER_DATA_CENTER, TARGETS_PROBED_MAX,
+    CONNECTION_LOADED, CONNECTIONS_PER_MACHINE, DIRECT_IDLE, NEAR_DATA_CENTERS, PROBE_FAILURES, PROBE_TIMEOUT,
+    TARGET_IDLE, TARGETS_MAX, TARGETS_PER_DATA_CENTER, TARGETS_PROBED_MAX,
 };
 use crate::signer::SignMetrics;
 
@@ -141,13 +141,18 @@ pub struct Attempted {
 }
 
 impl Target {
-    fn was_asked(&self, now: Instant) -> bool {
-        self.asked.lock().is_some_and(|asked| now.saturating_duration_since(asked) < TARGET_IDLE)
+    fn was_asked(&self, now: Instant, within: Duration) -> bool {
+        self.asked.lock().is_some_and(|asked| now.saturating_duration_since(asked) < within)
     }
 
     /// Number of open requests.
     pub fn pending(&self) -> usize {
         self.connections.iter().map(|connection| connection.pending.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Number of open connections.
+    pub fn open_connections(&self) -> usize {
+        self.connections.iter().filter(|connection| connection.open.load(Ordering::Relaxed)).count()
     }
 
     /// Does it accept requests, as far as is known?
@@ -189,12 +194,14 @@ impl Target {
         let connection = self.connection();
         let _pending = Pending::new(&connection.pending);
         let answered = connection.answered.load(Ordering::Relaxed);
-        let answer = tokio::time::timeout(patience.timeout, connection.client.sign(request)).await.ok();
+        let answer = tokio::time::timeout(patience.timeout, connection.client.sign_message(request)).await.ok();
         let now = clock.now();
         let took = now.saturating_duration_since(start);
         self.seconds.record(took.as_secs_f64());
         let code = answer.as_ref().map(|answer| answer.as_ref().map(drop).map_err(|refusal| refusal.code));
-        let verdict = Verdict::new(code, patience.is_full);
+        // A refusal with an attempt is an owner's report about a holder.
+        let is_report = matches!(&answer, Some(Err(refusal)) if !refusal.tried.is_empty());
+        let verdict = if is_report { Verdict::Answers } else { Verdict::new(code, patience.is_full) };
         let ejected = match verdict {
             Verdict::Answers => {
                 connection.answered.fetch_add(1, Ordering::Relaxed);
@@ -228,32 +235,34 @@ impl Target {
         }
         let [first, rest @ ..] = &self.connections;
         let needed = first.stalled.load(Ordering::Relaxed);
-        let rest = rest.iter().filter(|connection| needed || connection.open.load(Ordering::Relaxed));
-        let probes = std::iter::once(first).chain(rest).map(|connection| connection.probe(expected, clock));
-        let answers = futures::future::join_all(probes).await;
+        let (open, closed): (Vec<_>, Vec<_>) = rest.iter().partition(|other| other.open.load(Ordering::Relaxed));
+        let mut answered = Connection::fastest(&[vec![first], open].concat(), expected, clock).await;
+        if answered.is_none() {
+            self.probes_failed.fetch_add(1, Ordering::Relaxed);
+            // Only now: otherwise every restart of a peer would leave two connections to it.
+            if needed {
+                answered = Connection::fastest(&closed, expected, clock).await;
+            }
+        }
         self.probing.store(false, Ordering::Release);
-        let answered = answers.into_iter().flatten().min_by_key(|(took, _)| *took);
         match answered {
-            Some((took, signs)) => {
+            Some((took, ProbeResponse { signs, routes })) => {
                 self.signs.store(signs, Ordering::Relaxed);
                 if self.probes_failed.swap(0, Ordering::Relaxed) >= PROBE_FAILURES {
                     self.breaker.lock().came_back(clock.now());
                 }
-                Probed::Answered(took)
+                Probed::Answered(took, routes)
             }
-            None => {
-                self.probes_failed.fetch_add(1, Ordering::Relaxed);
-                Probed::Failed
-            }
+            None => Probed::Failed,
         }
     }
 }
 
 /// Result of a probe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Probed {
-    /// The round trip.
-    Answered(Duration),
+    /// The round trip, and the routes of a member of the pod.
+    Answered(Duration, Vec<Route>),
     /// Nothing answered.
     Failed,
     /// Another probe is in progress.
@@ -272,8 +281,22 @@ impl Connection {
         }
     }
 
-    async fn probe(&self, expected: Option<Duration>, clock: &dyn cinnabar_daemon::Clock) -> Option<(Duration, bool)> {
-        let (first, signs) = self.once(clock).await?;
+    /// Probes these connections at once; returns the fastest answer.
+    async fn fastest(
+        connections: &[&Self],
+        expected: Option<Duration>,
+        clock: &dyn cinnabar_daemon::Clock,
+    ) -> Option<(Duration, ProbeResponse)> {
+        let probes: Vec<_> = connections.iter().map(|connection| connection.probe(expected, clock)).collect();
+        futures::future::join_all(probes).await.into_iter().flatten().min_by_key(|(took, _)| *took)
+    }
+
+    async fn probe(
+        &self,
+        expected: Option<Duration>,
+        clock: &dyn cinnabar_daemon::Clock,
+    ) -> Option<(Duration, ProbeResponse)> {
+        let (first, answer) = self.once(clock).await?;
         // The stream is opened here, if it is new or broken, so that the next request does not have to wait for it.
         let opened = tokio::time::timeout(PROBE_TIMEOUT, self.client.open()).await;
         self.stalled.store(false, Ordering::Relaxed);
@@ -282,16 +305,16 @@ impl Connection {
             Some(expected) if first <= expected * 3 / 2 => first,
             _ => self.once(clock).await.map_or(first, |(second, _)| first.min(second)),
         };
-        Some((took, signs))
+        Some((took, answer))
     }
 
-    async fn once(&self, clock: &dyn cinnabar_daemon::Clock) -> Option<(Duration, bool)> {
+    async fn once(&self, clock: &dyn cinnabar_daemon::Clock) -> Option<(Duration, ProbeResponse)> {
         let mut client = PeerClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = clock.now();
         let answer = tokio::time::timeout(PROBE_TIMEOUT, client.probe(ProbeRequest {})).await;
         let took = clock.now().saturating_duration_since(start);
         match answer {
-            Ok(Ok(answer)) => Some((took, answer.into_inner().signs)),
+            Ok(Ok(answer)) => Some((took, answer.into_inner())),
             Ok(Err(_)) | Err(_) => {
                 self.stalled.store(true, Ordering::Relaxed);
                 self.open.store(false, Ordering::Relaxed);
@@ -372,26 +395,40 @@ impl Pool {
     /// Drops machines that have left, moved, or are no longer needed. Connects some machines in the nearest data
     /// centres and in those that had requests recently. `near` are data centres by distance: the first
     /// [`NEAR_DATA_CENTERS`] are connected, and existing connections to the others are kept, so that a small change of
-    /// a distance changes nothing.
-    pub fn refresh(&self, peers: &Holders, near: &[DataCenterId], now: Instant) {
+    /// a distance changes nothing. The members of the pod are connected, too; `shared` are the data centres that are
+    /// left to them.
+    pub fn refresh(
+        &self,
+        peers: &Holders,
+        near: &[DataCenterId],
+        (pod, shared): (&Pod, &BTreeSet<DataCenterId>),
+        now: Instant,
+    ) {
+        let was_asked = |target: &Target| {
+            target.was_asked(now, if shared.contains(&target.data_center) { DIRECT_IDLE } else { TARGET_IDLE })
+        };
         let asked: HashSet<DataCenterId> = {
             let targets = self.targets.read();
-            let asked = targets.values().filter(|target| target.was_asked(now));
+            let asked = targets.values().filter(|target| was_asked(target));
             asked.map(|target| target.data_center.clone()).collect()
         };
         let mut wanted: HashMap<&MachineId, (&DataCenterId, &Holder, bool)> = HashMap::new();
         let mut known: HashMap<&MachineId, &str> = HashMap::new();
         for (data_center, machines) in &peers.data_centers {
             known.extend(machines.iter().map(|holder| (&holder.machine, holder.address.as_str())));
-            let rank = near.iter().position(|near| near == data_center);
+            let rank = near.iter().position(|near| near == data_center).filter(|_| !shared.contains(data_center));
             let connects = asked.contains(data_center) || rank.is_some_and(|rank| rank < NEAR_DATA_CENTERS);
             if connects || rank.is_some() {
                 wanted.extend(self.drawn(machines).map(|holder| (&holder.machine, (data_center, holder, connects))));
             }
+            if pod.members().first().is_some_and(|member| machines.contains(member)) {
+                let members = machines.iter().filter(|holder| holder.machine != self.me && pod.has(&holder.machine));
+                wanted.extend(members.map(|holder| (&holder.machine, (data_center, holder, true))));
+            }
         }
         self.targets.write().retain(|machine, target| {
             let is_there = known.get(machine).is_some_and(|address| *address == target.address);
-            is_there && (wanted.contains_key(machine) || target.was_asked(now) || target.pending() > 0)
+            is_there && (wanted.contains_key(machine) || was_asked(target) || target.pending() > 0)
         });
         for (data_center, holder, _) in wanted.into_values().filter(|(_, _, connects)| *connects) {
             self.connect(data_center, holder);
@@ -416,9 +453,7 @@ impl Pool {
 
     /// A machine's position in this node's own order.
     pub fn draw(&self, machine: &MachineId) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        (self.me.as_str(), machine.as_str()).hash(&mut hasher);
-        hasher.finish()
+        NameHash::of(self.me.as_str()).draw(NameHash::of(machine.as_str()))
     }
 }
 

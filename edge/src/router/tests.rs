@@ -1,5 +1,8 @@
 //! The router over real connections between machines at simulated distances.
 
+mod hedges;
+mod pods;
+
 use std::time::Duration;
 
 use cinnabar_daemon::Clock;
@@ -82,6 +85,7 @@ fn fast() -> RouterConfig {
         deadline: Duration::from_millis(900),
         attempt_timeout: Duration::from_millis(250),
         probe_every: Duration::from_millis(100),
+        pod_size: None,
     }
 }
 
@@ -260,7 +264,8 @@ async fn a_connection_that_stalls_is_left_for_the_other() {
     let mut asking = cluster.node("ams-1", "ams");
     (asking.holds, asking.net) = (false, net.clone());
     // Long enough for a new connection on a busy machine.
-    asking.config = RouterConfig { probe_every: PATIENCE, attempt_timeout: Duration::from_secs(1), deadline: PATIENCE };
+    asking.config =
+        RouterConfig { probe_every: PATIENCE, attempt_timeout: Duration::from_secs(1), deadline: PATIENCE, ..fast() };
     let asking = asking.start().await;
     asking.records.set_holders(&[&holder]);
     let sign = || asking.local().sign(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256));
@@ -290,9 +295,24 @@ async fn probes_open_one_connection_to_a_machine() {
     asking.router.refresh(&asking.router.peers.all_peers());
     let target = asking.router.pool.all().remove(0);
     for _ in 0..2 {
-        assert!(matches!(target.probe(None, &SystemClock).await, Probed::Answered(_)));
+        assert!(matches!(target.probe(None, &SystemClock).await, Probed::Answered(..)));
     }
     assert_eq!(net.dialled.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_returns_gets_one_connection() {
+    let cluster = Cluster::new();
+    let (holder, asking) = (cluster.node("fra-1", "fra").start().await, cluster.node("ams-1", "ams").start().await);
+    asking.records.set_holders(&[&holder]);
+    asking.router.refresh(&asking.router.peers.all_peers());
+    let target = asking.router.pool.all().remove(0);
+    for _ in 0..2 {
+        assert_eq!(target.probe(None, &SystemClock).await, Probed::Failed, "it has no record of the prober");
+    }
+    holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
+    assert!(matches!(target.probe(None, &SystemClock).await, Probed::Answered(..)));
+    assert_eq!(target.open_connections(), 1);
 }
 
 #[tokio::test]

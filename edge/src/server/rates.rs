@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits::{
-    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REFUSALS_LOGGED_PER_SECOND, SWEEP_EVERY, THROTTLES_MAX,
-    ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
+    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REFUSALS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, SWEEP_EVERY,
+    THROTTLES_MAX, ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
 };
 
 /// Signatures per second; those of a whole second may be requested at once. 0 allows none.
@@ -88,6 +88,7 @@ type Throttled = Arc<RateLimiter<NotKeyed, InMemoryState, LimiterClock, NoOpMidd
 #[debug("Rates")]
 pub struct Rates {
     peers: Counts<MachineId>,
+    relays: Counts<MachineId>,
     zones: Counts<ZoneId>,
     keys: Counts<(ZoneId, CertId)>,
     refusals: Counts<MachineId>,
@@ -103,6 +104,7 @@ impl Rates {
         let seam = LimiterClock::new(clock);
         Self {
             peers: Counts::new("peer", rates.peer_per_second, &seam),
+            relays: Counts::new("relay", RELAYS_PER_SECOND, &seam),
             zones: Counts::new("zone", rates.zone_per_second, &seam),
             keys: Counts::new("key", rates.key_per_second, &seam),
             refusals: Counts::new("peer", REFUSALS_LOGGED_PER_SECOND, &seam),
@@ -150,6 +152,14 @@ impl Rates {
     /// `OVERLOADED`.
     pub fn take_peer(&self, peer: &MachineId) -> Result<(), Refusal> {
         self.peers.take(peer)
+    }
+
+    /// Counts a request that a peer wants relayed.
+    ///
+    /// # Errors
+    /// `OVERLOADED`.
+    pub fn take_relay(&self, peer: &MachineId) -> Result<(), Refusal> {
+        self.relays.take(peer)
     }
 
     /// May one more refusal of this peer be logged?

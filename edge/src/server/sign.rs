@@ -6,13 +6,14 @@
 //! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the message; the
 //! rates of zone and key; the key itself.
 //! Invariant: every request passes all checks, also inside a stream. No key is opened for a scheme that does not fit
-//! it. A peer's request is never forwarded (one hop). Every signature for a peer is logged. A peer that sends and does
-//! not read costs a limited amount of memory: its streams and its unanswered requests are counted for the machine, not
-//! for the connection. Requests that wait for another machine are counted separately: a data centre that does not
-//! answer does not block local keys.
+//! it. A peer's request is forwarded only by an owner for its pod (`relay`), so it makes one hop between data centres.
+//! Every signature for a peer is logged. A peer that sends and does not read costs a limited amount of memory: its
+//! streams and its unanswered requests are counted for the machine, not for the connection. Requests that wait for
+//! another machine are counted separately: a data centre that does not answer does not block local keys.
 
 #[cfg(test)]
 mod attacks;
+mod relay;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::relay::Sender;
 use self::stream::Answered;
 use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
@@ -265,6 +267,9 @@ impl SignService {
     ) -> Result<Signature, Refusal> {
         let scheme = Scheme::from_code(message.scheme);
         let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
+        if place == SignPath::Peer && relay::is_to_relay(&message) {
+            place = SignPath::Relay;
+        }
         let answer = match caller {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
@@ -277,13 +282,14 @@ impl SignService {
             took.as_secs_f64(),
         );
         let mut signature = answer?;
+        signature.elapsed_us = micros(took);
         let count = match place {
             SignPath::Local => &self.here,
             SignPath::Remote => &self.elsewhere,
             SignPath::Peer => &self.for_others,
+            SignPath::Relay => return Ok(signature),
         };
         count.fetch_add(1, Ordering::Relaxed);
-        signature.elapsed_us = micros(took);
         Ok(signature)
     }
 
@@ -328,6 +334,7 @@ impl SignService {
         // Values from a peer are logged only after they were checked.
         let certificate = message.certificate.parse::<CertId>().map_or("malformed".to_owned(), |id| id.to_string());
         let (scheme, trace) = (message.scheme, message.traceparent.get(3..35).unwrap_or_default().to_owned());
+        let (asker, relay_to) = relay::logged(&message);
         let answer = self.sign_checked(peer, message, arrived).await;
         // A refused peer can repeat its request at any rate: its log lines must not crowd out others.
         if answer.is_err() && !self.params.rates.may_log_refusal(peer) {
@@ -336,30 +343,36 @@ impl SignService {
         let result = answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         let scheme = Scheme::from_code(scheme).map_or("none", Scheme::as_str);
         let trace = trace.escape_default();
-        tracing::info!(%peer, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
+        tracing::info!(%peer, asker, relay_to, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
         answer
     }
 
     async fn sign_checked(
         &self,
         peer: &MachineId,
-        message: proto::SignRequest,
+        mut message: proto::SignRequest,
         arrived: Instant,
     ) -> Result<Signature, Refusal> {
         let machine = self.admitted(peer)?;
         self.params.rates.take_peer(peer)?;
         self.params.records.may_sign_for_others()?;
+        let sender = self.sender(&machine, &mut message)?;
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         if !Self::may_ask(&machine, &cert) {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
+        self.check_other(&sender, &cert)?;
         check_shape(&cert, &request)?;
         self.check_input(&request)?;
+        if let Sender::Member(to) = &sender {
+            let holders = self.params.records.holders(&cert);
+            return self.params.router.relay((peer, to), &request, &holders, arrived + request.budget).await;
+        }
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
-        // If the keyring refuses, this is the answer: a peer's request is never forwarded.
+        // If the keyring refuses, this is the answer: the request is not forwarded again.
         let key = match self.params.keys.key(&cert).await {
             Err(_) if simulation::is_planted("second-hop") => {
                 let holders = self.params.records.holders(&cert);
@@ -437,7 +450,8 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, "only edge nodes probe");
         };
         self.admitted(&peer)?;
-        Ok(ProbeResponse { signs: self.params.records.may_sign_for_others().is_ok() })
+        let signs = self.params.records.may_sign_for_others().is_ok();
+        Ok(ProbeResponse { signs, routes: self.params.router.routes(&peer) })
     }
 }
 

@@ -34,11 +34,13 @@ pub enum SignPath {
     Remote,
     /// A peer made the request.
     Peer,
+    /// A machine of this machine's pod made the request, for a relay to another data centre.
+    Relay,
 }
 
 impl SignPath {
     /// Every value.
-    pub const ALL: [Self; 3] = [Self::Local, Self::Remote, Self::Peer];
+    pub const ALL: [Self; 4] = [Self::Local, Self::Remote, Self::Peer, Self::Relay];
 
     /// The label's value.
     pub const fn as_str(self) -> &'static str {
@@ -46,6 +48,7 @@ impl SignPath {
             Self::Local => "local",
             Self::Remote => "remote",
             Self::Peer => "peer",
+            Self::Relay => "relay",
         }
     }
 }

@@ -1,0 +1,210 @@
+//! One attempt at a data centre: through the owners in this machine's pod, or directly.
+//!
+//! Flow: [`Router::ask`] tries one owner, then the other, then a direct connection. It goes on only if the owner is the
+//! problem; the answer of a holder ends the attempt. At the owner, [`Router::relay`] sends the request to one holder,
+//! and names that holder in its answer.
+//! Invariant: an owner sends each request once, directly, and only for a member of its pod to a data centre that it
+//! owns. The members together never use up the owner's share at a holder. A node that does not know pods finds no zone
+//! in a relayed request and refuses it: no holder signs without a check of the asker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cinnabar_authority_api::{DataCenterId, MachineId};
+use cinnabar_edge_api::proto::relay::Hop;
+use cinnabar_edge_api::proto::{self, Signature};
+use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
+use cinnabar_edge_api::{Refusal, SignRequest, micros};
+use tokio::time::Instant;
+
+use super::owners::Owner;
+use super::pool::{AttemptLimit, Target};
+use super::{Ranked, Router, another_may_differ, candidates};
+use crate::directory::Holders;
+use crate::limits::{OWNER_MARGIN, RELAY_PAUSE};
+
+/// A request on its way to a holder.
+pub(super) struct Forward<'a> {
+    pub request: &'a SignRequest,
+    pub holders: &'a Holders,
+    pub order: &'a [Ranked],
+    pub deadline: Instant,
+}
+
+/// The way of one attempt to a data centre.
+pub(super) struct Way {
+    pub data_center: DataCenterId,
+    /// False if the machines there are known to be down.
+    pub is_usable: bool,
+    owners: Vec<Owner>,
+    /// The machine there, if no owner is asked.
+    direct: Option<Arc<Target>>,
+}
+
+/// Result of a request to an owner.
+enum Relayed {
+    /// The owner asked a holder; this is the result of the attempt.
+    Done(Result<Signature, Refusal>),
+    /// The refusal may be different without this owner.
+    Refused,
+    /// The owner did not answer.
+    Failed(Refusal),
+}
+
+/// The message of a request that goes to an owner, or comes from one.
+pub(super) fn relayed(request: SignRequest, hop: Hop) -> proto::SignRequest {
+    let mut message = proto::SignRequest::from(request);
+    message.relay = Some(proto::Relay { zone: std::mem::take(&mut message.zone), hop: Some(hop) });
+    message
+}
+
+/// The refusal with this attempt as its only one.
+fn tried_at(machine: &MachineId, data_center: &DataCenterId, refusal: Refusal, took: Duration) -> Refusal {
+    let (machine, data_center) = (machine.to_string(), data_center.to_string());
+    let (code, message) = (refusal.code.into(), refusal.message.clone());
+    Refusal { tried: vec![Attempt { machine, data_center, code, message, elapsed_us: micros(took) }], ..refusal }
+}
+
+impl Router {
+    /// The way to a data centre after these attempts; none if all its holders were asked.
+    pub(super) fn way(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Way> {
+        let now = self.env.clock.now();
+        let is_new = |machine: &MachineId| tried.iter().all(|attempt| attempt.machine != machine.as_str());
+        holders.data_centers.get(data_center)?.iter().find(|holder| is_new(&holder.machine))?;
+        let mut owners = self.owners_of(data_center, now);
+        let is_down = owners.first().is_some_and(|owner| owner.is_down);
+        owners.retain(|owner| !owner.is_down && is_new(&owner.target.machine));
+        // An owner could choose the same holder again, so each earlier attempt there uses up one.
+        let earlier = tried.iter().filter(|attempt| attempt.data_center == data_center.as_str()).count();
+        owners.drain(..earlier.min(owners.len()));
+        let direct = if owners.is_empty() { Some(self.pick(holders, data_center, tried)?) } else { None };
+        let is_usable = !is_down && direct.as_ref().is_none_or(|target| target.is_usable(now));
+        Some(Way { data_center: data_center.clone(), is_usable, owners, direct })
+    }
+
+    fn pick(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Arc<Target>> {
+        let asked: Vec<MachineId> = tried.iter().filter_map(|attempt| attempt.machine.parse().ok()).collect();
+        candidates::pick(holders, data_center, &self.me, &asked, &self.pool, (self.draw(), self.env.clock.now()))
+    }
+
+    /// Makes one attempt after the earlier ones. A refusal lists the owners that did not answer, and the holder.
+    pub(super) async fn ask(&self, forward: &Forward<'_>, way: Way, tried: &[Attempt]) -> Result<Signature, Refusal> {
+        let mut failed = Vec::new();
+        let after = |failed, refusal: Refusal| Refusal { tried: [failed, refusal.tried].concat(), ..refusal };
+        for owner in &way.owners {
+            match self.ask_owner(forward, owner, &way.data_center).await {
+                Relayed::Done(answer) => {
+                    self.counts.relays_done.increment(1);
+                    return answer.map_err(|refusal| after(failed, refusal));
+                }
+                Relayed::Refused => self.counts.relays_refused.increment(1),
+                Relayed::Failed(refusal) => {
+                    self.counts.relays_failed.increment(1);
+                    let now = self.env.clock.now();
+                    // A silent owner may have relayed the request, so the next one is a retry.
+                    if now >= forward.deadline || refusal.code == RefusalCode::Deadline && !self.retries.take(now) {
+                        return Err(after(failed, refusal));
+                    }
+                    failed.extend(refusal.tried);
+                }
+            }
+        }
+        let answer = match way.direct.or_else(|| self.pick(forward.holders, &way.data_center, tried)) {
+            Some(target) => self.ask_holder(&target, forward.request, forward.deadline, None).await,
+            None => Err(Refusal::new(RefusalCode::NoHolder, format!("no machine of {} is left", way.data_center))),
+        };
+        answer.map_err(|refusal| after(failed, refusal))
+    }
+
+    async fn ask_holder(
+        &self,
+        target: &Target,
+        request: &SignRequest,
+        deadline: Instant,
+        asker: Option<&MachineId>,
+    ) -> Result<Signature, Refusal> {
+        let left = deadline.saturating_duration_since(self.env.clock.now());
+        let (answer, took) = self.attempt(target, request, left, asker).await;
+        let signature = answer.map_err(|refusal| tried_at(&target.machine, &target.data_center, refusal, took))?;
+        let (machine, data_center) = (target.machine.to_string(), target.data_center.to_string());
+        Ok(Signature { machine, data_center, remote: true, ..signature })
+    }
+
+    async fn ask_owner(&self, forward: &Forward<'_>, owner: &Owner, data_center: &DataCenterId) -> Relayed {
+        let left = forward.deadline.saturating_duration_since(self.env.clock.now());
+        let round_trip = self.latency.round_trip(data_center).unwrap_or_default();
+        // The owner gets more than a whole attempt, and we wait longer still. So a silent holder is the owner's to
+        // report, and silence here means that the owner has failed.
+        let full = self.patience(owner.is_connected, round_trip, Duration::MAX).timeout + 2 * OWNER_MARGIN;
+        let patience = AttemptLimit { timeout: left.min(full), is_full: left >= full };
+        let budget = patience.timeout - OWNER_MARGIN.min(patience.timeout / 4);
+        let traceparent = self.next_span(&forward.request.traceparent);
+        let request = SignRequest { budget, traceparent, ..forward.request.clone() };
+        let message = relayed(request, Hop::To(data_center.to_string()));
+        let attempted = owner.target.attempt(message, patience, &*self.env.clock).await;
+        if attempted.ejected {
+            self.metrics.ejections.increment(1);
+            tracing::warn!(peer = %owner.target.machine, data_center = %self.data_center, "ejected a failing peer");
+        }
+        let holder = match &attempted.answer {
+            Ok(signature) => Some(&signature.machine),
+            Err(refusal) => refusal.tried.first().map(|attempt| &attempt.machine),
+        };
+        let holders = forward.holders.data_centers.get(data_center).map_or(&[][..], Vec::as_slice);
+        let holder =
+            holders.iter().map(|known| &known.machine).find(|known| holder.is_some_and(|h| h == known.as_str()));
+        match (attempted.answer, holder) {
+            (Ok(signature), Some(_)) => {
+                self.latency.requested(data_center, attempted.took, self.env.clock.now());
+                Relayed::Done(Ok(Signature { data_center: data_center.to_string(), remote: true, ..signature }))
+            }
+            // The holder may refuse the owner and accept us. And no owner can end a request with a final refusal.
+            (Err(refusal), Some(_))
+                if refusal.code == RefusalCode::NotPermitted || !another_may_differ(refusal.code) =>
+            {
+                Relayed::Refused
+            }
+            (Err(refusal), Some(holder)) => {
+                if refusal.code == RefusalCode::Deadline && patience.is_full {
+                    self.latency.requested(data_center, attempted.took, self.env.clock.now());
+                }
+                Relayed::Done(Err(tried_at(holder, data_center, refusal, attempted.took)))
+            }
+            (Err(refusal), None) if matches!(refusal.code, RefusalCode::Deadline | RefusalCode::NoHolder) => {
+                Relayed::Failed(tried_at(&owner.target.machine, &self.data_center, refusal, attempted.took))
+            }
+            (_, None) => Relayed::Refused,
+        }
+    }
+
+    /// Requests a signature from one holder in `data_center` for `asker`, a machine that the caller has checked.
+    ///
+    /// # Errors
+    /// The holder's refusal with the attempt. Without an attempt: `NOT_PERMITTED` if this node does not relay there for
+    /// this machine, `OVERLOADED` if the machine has too many open requests.
+    pub async fn relay(
+        &self,
+        (asker, data_center): (&MachineId, &DataCenterId),
+        request: &SignRequest,
+        holders: &Holders,
+        deadline: Instant,
+    ) -> Result<Signature, Refusal> {
+        let refusal = |code, problem| Refusal::new(code, format!("relay.to: {data_center} for {asker}: {problem}"));
+        if !self.relays(asker, data_center) {
+            return Err(refusal(RefusalCode::NotPermitted, "this machine is not its owner in that machine's pod"));
+        }
+        let permit = self.open_relays.try_admit(asker.clone());
+        let _permit = permit.map_err(|_| refusal(RefusalCode::Overloaded, "too many requests are open"))?;
+        let target = self.pick(holders, data_center, &[]);
+        let target = target.ok_or_else(|| refusal(RefusalCode::NotPermitted, "no machine there holds the key"))?;
+        let answer = self.ask_holder(&target, request, deadline, Some(asker)).await;
+        // The request was well-formed here, so the holder is of an older version.
+        if answer.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::Malformed) {
+            let end = self.env.clock.now() + RELAY_PAUSE;
+            if self.owners.paused.lock().insert(data_center.clone(), end).is_none() {
+                tracing::warn!(peer = %target.machine, %data_center, "a peer does not know pods: the pod asks directly");
+            }
+        }
+        answer
+    }
+}
