@@ -13,6 +13,7 @@ mod incident;
 mod map;
 mod network;
 mod page;
+mod pods;
 mod policy;
 mod print;
 mod progress;
@@ -71,6 +72,8 @@ enum Experiment {
     Uptime(uptime::Args),
     /// Time of a change to tens of thousands of machines, and what relays carry.
     Fanout(fanout::Args),
+    /// Connections and descriptors for signatures between machines, with and without pods.
+    Pods(pods::Args),
     /// Storage on every machine, for several ways to share keys.
     Storage(storage::Args),
     /// Time and traffic of a rotation of a network's keys.
@@ -81,10 +84,11 @@ enum Experiment {
 }
 
 /// Arguments of the experiments that `all` runs.
-const ALL: [&[&str]; 7] = [
+const ALL: [&[&str]; 8] = [
     &["policy", "region: EU and (not country: FR)"],
     &["uptime"],
     &["fanout"],
+    &["pods"],
     &["rotation"],
     &["incident", "melbourne"],
     &["incident", "midwest"],
@@ -128,6 +132,7 @@ impl Experiment {
             Self::Compare(args) => policy::compare(args)?,
             Self::Uptime(args) => uptime::run(args, seed)?,
             Self::Fanout(args) => fanout::run(args)?,
+            Self::Pods(args) => pods::run(args)?,
             Self::Storage(args) => storage::run(args)?,
             Self::Rotation(args) => rotation::run(args, seed)?,
             Self::Incident(incident) => incident.run(seed),

@@ -6,6 +6,7 @@ mod clock;
 pub mod expired;
 mod fork;
 mod loss;
+mod pods;
 mod policies;
 mod prometheus;
 mod record_key;

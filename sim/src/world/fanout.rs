@@ -3,7 +3,6 @@
 mod tree;
 
 use bytes::Bytes;
-use cinnabar_edge::limits::{CONNECTIONS_PER_MACHINE, NEAR_DATA_CENTERS, TARGETS_PER_DATA_CENTER};
 use cinnabar_kv::limits::{DOWNSTREAMS, UPSTREAM_SILENT_MS_MAX};
 use cinnabar_kv_api::{Checkpoint, ClientId, Command, Entry, Frame, Key, Op, SignedCheckpoint, Write};
 
@@ -30,8 +29,6 @@ const VALUE_BYTES: usize = 256;
 const CERTIFICATE_BYTES: usize = 513;
 /// Simulated seconds in which changes are written.
 const LENGTH_S: f64 = 5.0;
-/// Nodes, data centres and machines in a pod, for connections between machines that sign for each other.
-const SIGNERS: (usize, usize, usize) = (3_000, 300, 32);
 
 /// Size of the network.
 #[derive(Debug, clap::Args)]
@@ -218,7 +215,6 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
             ),
             Table::new(&busiest, &["machines", "node", "downstreams", "sends a second", "receives a second"], loads),
             lost(&cities, data_centres, largest, costs),
-            connections(),
         ],
         charts: vec![Chart::Lines {
             title: "Machines that have a change".to_owned(),
@@ -278,30 +274,6 @@ fn lost(cities: &[City], data_centres: usize, machines: usize, costs: Costs) -> 
     );
     let columns = ["relays lost", "number", "machines more than a second late", "the latest change on any machine"];
     Table::new(&title, &columns, cases.into_iter().map(row).collect())
-}
-
-/// Connections between machines that sign for each other.
-fn connections() -> Table {
-    let (nodes, data_centres, pod) = SIGNERS;
-    let to_one = TARGETS_PER_DATA_CENTER * CONNECTIONS_PER_MACHINE;
-    let pods = nodes.div_ceil(pod);
-    let ways = [
-        ("every node to every other", nodes - 1, nodes * (nodes - 1) / 2),
-        ("every node to two machines of each data centre", data_centres * to_one, nodes * data_centres * to_one),
-        (
-            "pods of 32 that share them",
-            data_centres * to_one / pod + pod - 1,
-            pods * (data_centres * to_one + pod * (pod - 1) / 2),
-        ),
-        (
-            "Cinnabar: the nearest data centres, others when needed",
-            NEAR_DATA_CENTERS * to_one,
-            nodes * NEAR_DATA_CENTERS * to_one,
-        ),
-    ];
-    let row = |(name, each, all): (&str, usize, usize)| vec![name.to_owned(), count(each), count(all)];
-    let title = format!("Connections for signatures: {} nodes in {data_centres} data centres", count(nodes));
-    Table::new(&title, &["", "of a node", "in all"], ways.into_iter().map(row).collect())
 }
 
 #[cfg(test)]

@@ -58,6 +58,11 @@ pub struct Network {
 }
 
 impl NetworkArgs {
+    /// Does a file list the data centres?
+    pub fn has_file(&self) -> bool {
+        self.inventory.is_some() || self.sites.is_some()
+    }
+
     /// Reads the files, or uses the built-in cities.
     ///
     /// # Errors

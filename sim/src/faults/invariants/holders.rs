@@ -2,6 +2,8 @@
 //! policy, and a node that gets a request from a peer signs itself or refuses. Nobody signs for a revoked machine, and
 //! no revoked machine signs, once the node knows of the revocation; each node knows within seconds. Source:
 //! docs/edge.md; docs/operations.md. Finds: a forward of a forward.
+//!
+//! Only an owner may pass a request on, and only if a member of its pod asks for a relay. No caller here does.
 
 use super::Invariant;
 use crate::faults::services::ledger::Signed;
