@@ -23,6 +23,8 @@ use cinnabar_kv::replica::Replica;
 use tonic::service::Routes as Grpc;
 
 use crate::adapter::Adapter;
+use crate::canary::history::History;
+use crate::canary::{Prober, Sign};
 use crate::config::EdgeConfig;
 use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
@@ -98,7 +100,7 @@ pub async fn run_seen(
     let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
 
-    let routing = start_signing(&conf, &replica, &env, (&directory, &keyring), version)?;
+    let (routing, canaries) = start_signing(&conf, &replica, &env, (&directory, &keyring), version)?;
     let _ = begun.set((directory.clone(), keyring.clone()));
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
     shutdown.spawn(directory.clone().run(shutdown.clone()));
@@ -123,6 +125,8 @@ pub async fn run_seen(
         address: conf.address(),
         version: version.to_owned(),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
+        canaries,
+        clock: env.clock.clone(),
     };
     shutdown.spawn(reports.run(shutdown.clone()));
     shutdown.spawn(look(conf, directory, keyring, replica.node().clone(), shutdown.clone()));
@@ -132,15 +136,17 @@ pub async fn run_seen(
 }
 
 /// Starts to sign as soon as this machine's record and keys are known. The returned cell contains the router from then
-/// on.
+/// on; the history has the results of the probes of canaries.
 fn start_signing(
     conf: &EdgeConfig,
     replica: &EmbeddedReplica,
     env: &Env,
     (directory, keyring): (&Directory, &Keyring),
     version: &str,
-) -> Result<Routing, ProcessError> {
+) -> Result<(Routing, Arc<History>), ProcessError> {
     let routing = Routing::default();
+    let canaries = Arc::new(History::load((!conf.replica.in_memory).then(|| conf.replica.data_dir.clone())));
+    replica.shutdown().spawn(canaries.clone().run(replica.shutdown().clone()));
     let here = SigningSetup {
         distances: load_distances(conf)?,
         env: env.clone(),
@@ -149,6 +155,7 @@ fn start_signing(
         replica: replica.replica().clone(),
         tls: replica.tls().clone(),
         routing: routing.clone(),
+        canaries: canaries.clone(),
         version: version.to_owned(),
         shutdown: replica.shutdown().clone(),
         conf: conf.clone(),
@@ -162,7 +169,7 @@ fn start_signing(
             threads::exit(i32::from(error.code));
         }
     });
-    Ok(routing)
+    Ok((routing, canaries))
 }
 
 /// Trusts a new CA of the cluster as soon as the authority's records name it.
@@ -301,6 +308,7 @@ struct SigningSetup {
     tls: Arc<Tls>,
     distances: Option<Arc<Distances>>,
     routing: Routing,
+    canaries: Arc<History>,
     version: String,
     shutdown: Shutdown,
 }
@@ -314,6 +322,7 @@ impl SigningSetup {
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
+        self.probe_canaries(service.clone());
         let agent = AgentService::server(AgentParams {
             directory: self.directory.clone(),
             keyring: self.keyring.clone(),
@@ -336,6 +345,15 @@ impl SigningSetup {
         let (local, peers) =
             tokio::join!(local, serve_peers(service, self.tls.clone(), (peers, PEER_CONNECTIONS_MAX), metrics, stop));
         local.and(peers).map_err(failed)
+    }
+
+    fn probe_canaries(&self, service: Arc<SignService>) {
+        let sign: Sign = Box::new(move |request| {
+            let service = service.clone();
+            Box::pin(async move { service.sign_canary(request).await })
+        });
+        let (directory, history, env) = (self.directory.clone(), self.canaries.clone(), self.env.clone());
+        self.shutdown.spawn(Prober { directory, sign, history, env }.run(self.shutdown.clone()));
     }
 
     /// Waits until signing may begin, and returns this machine's data centre; none at a shutdown. Refuses settings that

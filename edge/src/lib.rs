@@ -11,6 +11,7 @@
 
 pub mod adapter;
 pub mod app;
+pub mod canary;
 pub mod config;
 pub mod directory;
 pub mod distance;

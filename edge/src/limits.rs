@@ -50,6 +50,22 @@ pub const REOPENED_IN_A_ROW: usize = 32;
 /// millisecond.
 pub const KEYS_WAITING_MAX: usize = 1024;
 
+// === canaries ===
+
+/// Average time between two probes of a profile.
+pub const CANARY_EVERY: Duration = Duration::from_secs(60);
+/// Largest difference from this average, in both directions.
+pub const CANARY_JITTER: Duration = Duration::from_secs(15);
+/// Time between two look-ups of a profile without a canary, and the shortest wait before the first probe of a canary.
+pub const CANARY_LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Machines spread their first probes of a canary over a period of at most [`CANARY_EVERY`]. This is its length per
+/// machine of the system.
+pub const CANARY_SPREAD_PER_MACHINE: Duration = Duration::from_millis(20);
+/// Time after which a probe fails, even if the signer does not keep the request's own deadline.
+pub const CANARY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two writes of the counts. A crash loses the counts since the last one.
+pub const CANARY_SAVE_EVERY: Duration = Duration::from_secs(600);
+
 // === configuration ===
 
 /// Users in one list of allowed users.

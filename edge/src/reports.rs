@@ -11,8 +11,9 @@ use cinnabar_authority_api::client::{ClientError, MachineClient};
 use cinnabar_authority_api::records::FORMAT;
 use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, VERSION_BYTES_MAX};
 use cinnabar_authority_api::{DataCenterId, proto};
-use cinnabar_daemon::Shutdown;
+use cinnabar_daemon::{Clock, Shutdown};
 
+use crate::canary::history::History;
 use crate::directory::Directory;
 use crate::keyring::Keyring;
 use crate::limits::LOOK_EVERY;
@@ -40,6 +41,10 @@ pub struct Reports {
     pub version: String,
     /// The round trips that the router measured.
     pub round_trips: RoundTrips,
+    /// The counts of the probes of canaries.
+    pub canaries: Arc<History>,
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
 }
 
 impl Reports {
@@ -58,6 +63,7 @@ impl Reports {
             record_format: FORMAT.into(),
             proven_generation: self.keyring.proven_generation(),
             refuses_record: self.directory.refuses_own_record(),
+            canaries: self.canaries.windows(self.clock.unix_ms()),
             store_id: self.directory.local().point().store_id().map_or(Vec::new(), |id| id.0.to_vec()),
         }
     }
@@ -122,7 +128,6 @@ mod tests {
         let mut world = World::new(Mode::Production);
         world.store.cover();
         let directory = world.store.directory(None);
-        let _ = Env::system();
         let trips: BTreeMap<DataCenterId, u32> = (0..100)
             .map(|n| (format!("dc{n}").parse().unwrap(), if n == 0 { 0 } else { ROUND_TRIP_US_MAX - 50 + n }))
             .collect();
@@ -133,6 +138,8 @@ mod tests {
             address: "[::1]:7001".to_owned(),
             version: format!("0.1.0\u{7f} {}", "x".repeat(100)),
             round_trips: Arc::new(move || trips.clone()),
+            canaries: Arc::default(),
+            clock: Env::system().clock,
         };
         let report = Report::try_from(reports.report()).unwrap();
         assert_eq!(report.applied_index(), world.store.local.applied_index());

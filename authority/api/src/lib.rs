@@ -1,6 +1,7 @@
 //! The contract of the authority: the records that it signs and all others read.
 //!
 //! - [`client`], [`report`], [`proto`]: the requests of machines to the authority, over mutual TLS.
+//! - [`canary`]: the names of the authority's own certificates, which machines probe.
 //! - [`enrolment`]: the token that a machine needs for its first request.
 //! - [`limits`]: every bound of the contract, by name.
 //! - [`keyspace`]: every key and prefix in the store, built and parsed in one place.
@@ -14,6 +15,7 @@
 //! Invariant: bytes become values only through [`verify::Verifier`]; names are validated on construction.
 #![forbid(unsafe_code)]
 
+pub mod canary;
 pub mod client;
 pub mod compile;
 pub mod enrolment;

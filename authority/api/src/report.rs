@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use cinnabar_daemon::codec::CodecError;
 
+use crate::canary::{self, Windows};
 use crate::limits::ADDRESS_BYTES_MAX;
-use crate::names::DataCenterId;
+use crate::names::{CertId, DataCenterId};
 use crate::proto;
 
 /// Longest version of a program, in bytes.
@@ -31,9 +32,15 @@ pub struct Report {
     store_id: Option<[u8; 16]>,
     proven_generation: u32,
     refuses_record: bool,
+    canaries: BTreeMap<CertId, Windows>,
 }
 
 impl Report {
+    /// The machine's probes, by the id of the canary.
+    pub fn canaries(&self) -> &BTreeMap<CertId, Windows> {
+        &self.canaries
+    }
+
     /// Does the machine refuse the store's record of itself, because it knows a newer one?
     pub fn refuses_record(&self) -> bool {
         self.refuses_record
@@ -138,6 +145,7 @@ impl TryFrom<proto::ReportRequest> for Report {
             store_id,
             proven_generation,
             refuses_record,
+            canaries: canary::read(message.canaries).map_err(malformed)?,
         })
     }
 }
@@ -158,6 +166,7 @@ mod tests {
             store_id: vec![3; 16],
             proven_generation: 1,
             refuses_record: true,
+            canaries: Vec::new(),
         }
     }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use cinnabar_authority_api::records::KeyKind;
-use cinnabar_authority_api::{Hostname, SecretName, ZoneId};
+use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
 use cinnabar_daemon::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
@@ -132,6 +132,8 @@ impl Agent for AgentService {
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
         let certificates = match self.params.directory.serving(&hostname) {
+            // Visitors must not be able to use up the rate limits of canaries.
+            Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
             Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
             Err(error) => {
                 let refusal = Refusal::from(error.clone());

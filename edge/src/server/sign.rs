@@ -13,6 +13,7 @@
 
 #[cfg(test)]
 mod attacks;
+mod canary;
 mod stream;
 #[cfg(test)]
 mod tests;
