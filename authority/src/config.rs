@@ -56,6 +56,9 @@ pub struct AuthorityConfig {
     /// The attribute schema; if left out, the default one. Read again on SIGHUP.
     #[serde(default)]
     pub schema: Option<PathBuf>,
+    /// Keep the certificates with which every machine probes each kind of key; if false, they are deleted.
+    #[serde(default = "canaries")]
+    pub canaries: bool,
     /// Receiver of notices about policies that lose or regain holders; if left out, there is none.
     #[serde(default)]
     pub webhook: Option<WebhookConfig>,
@@ -73,6 +76,10 @@ impl AuthorityConfig {
         };
         self.advertise.clone().unwrap_or_else(usual)
     }
+}
+
+const fn canaries() -> bool {
+    true
 }
 
 fn handshakes_per_source() -> usize {

@@ -254,6 +254,21 @@ pub const UNDO_ENDED_AT_ONCE: usize = 200;
 /// Maximum number of attribute sets for the comparison of two policies; a policy that needs more counts as wider.
 pub const COMPARED_SETS_MAX: usize = 1024;
 
+// === Canaries ===
+
+/// Time between two checks of the canaries, in ms.
+pub const CANARY_LOOK_MS: u64 = 5_000;
+/// Time to the next check after one that failed, in ms.
+pub const CANARY_AGAIN_MS: u64 = 60_000;
+/// Validity of a canary's certificate, in seconds: 90 days.
+pub const CANARY_VALID_S: u64 = 90 * 24 * 3600;
+/// Remaining validity at which a canary is replaced, in seconds: 30 days.
+pub const CANARY_RENEWED_S: u64 = 30 * 24 * 3600;
+/// Lead in keys that a policy needs to take the profile of another, in percent. Without it, each upload could do so.
+pub const CANARY_LEAD_PERCENT: usize = 25;
+/// Most data centres that are named as the worst of a profile.
+pub const CANARY_WORST_MAX: usize = 3;
+
 // === Expiring certificates ===
 
 /// A certificate expires soon when less than a quarter of its validity is left; this is the divisor.

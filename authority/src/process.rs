@@ -32,6 +32,7 @@ use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
 use crate::app::{App, Build, put_what_is_missing};
 use crate::audit::{Audit, acts};
+use crate::canaries::Canaries;
 use crate::config::{AuthorityConfig, VOTERS_MAX};
 use crate::custody::{Custody, Opener, Secret};
 use crate::customers::policies::Policies;
@@ -397,6 +398,8 @@ fn serve_callers(
     let cluster_ca = replace_ca(app, (ca, &renewals), &reports, shutdown)?;
     let _ = api.cluster_ca.set(cluster_ca);
     let _ = api.restrictions.set(Arc::new(Restrictions::new(app.uploads.clone())));
+    let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
+    until_shutdown(shutdown, api.canaries.get_or_init(|| Arc::new(canaries)).clone().run());
     let _ = (api.watch.set(watch_holders(app, reports, ports.webhook, shutdown)), api.app.set(app.clone()));
     let restore = Arc::new(Restore::new(app.clone(), progress));
     let _ = api.restore.set(restore.clone());

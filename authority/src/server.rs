@@ -57,6 +57,7 @@ use self::rates::Rates;
 use self::routes::{Cost, PathNames, Route, RouteMatch};
 use crate::app::App;
 use crate::app::restore::Restore;
+use crate::canaries::Canaries;
 use crate::customers::policies::Policies;
 use crate::customers::tokens::TokenMaker;
 use crate::customers::uploads::Uploads;
@@ -90,6 +91,8 @@ pub struct Api {
     pub restrictions: OnceLock<Arc<Restrictions>>,
     /// Watches the holders of policies in use, if this process serves machines.
     pub watch: OnceLock<Arc<Watch>>,
+    /// Keeps the canaries, if this process serves machines.
+    pub canaries: OnceLock<Arc<Canaries>>,
     /// The whole process, to reload the inventory.
     pub app: OnceLock<Arc<App>>,
     env: Env,
@@ -127,6 +130,7 @@ impl Api {
             cluster_ca: OnceLock::new(),
             restrictions: OnceLock::new(),
             watch: OnceLock::new(),
+            canaries: OnceLock::new(),
             app: OnceLock::new(),
             env,
             rates,

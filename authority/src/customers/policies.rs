@@ -27,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use self::effective::{Effective, check_restriction};
+use self::effective::{Effective, OwnPolicy, check_restriction};
 use self::fleet::Fleet;
 pub use self::key::{PolicyKey, has_room};
 use crate::fleet::inventory::Inventory;
@@ -134,6 +134,17 @@ impl Policies {
         let compiled = fleet.compile_held(text, &self.cluster, &inventory);
         let compiled = compiled.map_err(|problem| Problem::of_policy(&problem, pointer))?;
         fleet.decide(compiled, &self.cluster, &inventory, &self.measured.load())
+    }
+
+    /// Compiles a text, whether or not a machine satisfies it.
+    ///
+    /// # Errors
+    /// The codes of policies; `unavailable` without schema or generation.
+    pub fn own(&self, text: &str) -> Result<OwnPolicy, Problem> {
+        let fleet = self.fleet()?;
+        let compiled = fleet.compile(text, &self.cluster, &self.inventory.load());
+        let compiled = compiled.map_err(|problem| Problem::of_policy(&problem, "/policy"))?;
+        Ok(OwnPolicy::sent(&compiled, fleet.schema.0))
     }
 
     /// Compiles an operator's restriction, which at least one live machine satisfies.

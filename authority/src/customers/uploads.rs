@@ -221,7 +221,8 @@ fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Pr
         .hint("Replace the certificate under its id, use names that the zone had, or ask for a higher `keys_max`."))
 }
 
-fn wrapped(
+/// Wraps a secret to the public half of a policy's key.
+pub(crate) fn wrapped(
     rng: &dyn Rng,
     public_key: [u8; 32],
     context: &cinnabar_abe::envelope::Context<'_>,

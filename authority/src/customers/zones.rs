@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
 use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits, overlap};
-use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId, canary};
 use cinnabar_daemon::{Env, NodeName};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -300,6 +300,14 @@ fn meet_others(directory: &Directory, plan: &mut Plan) -> Result<(), Problem> {
 
 /// Compares every domain with those of all other zones. Two domains also overlap if one is below the other.
 fn check_overlap(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
+    if canary::is_zone(&zone.id) {
+        let detail = format!("The id {} is reserved for the authority's canaries.", zone.id);
+        return Err(Problem::new(Code::Conflict, detail).at("/id").hint("Choose another id."));
+    }
+    if let Some(n) = zone.domains.iter().position(canary::is_reserved) {
+        let detail = format!("`{}` is reserved for the authority's canaries.", zone.domains[n]);
+        return Err(Problem::new(Code::ZoneOverlap, detail).at(format!("/domains/{n}")).hint("Choose another domain."));
+    }
     for other in directory.zones().values().filter(|other| other.id != zone.id) {
         for theirs in &other.domains {
             if let Some(n) = zone.domains.iter().position(|ours| overlap(ours, theirs)) {

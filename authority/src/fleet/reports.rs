@@ -249,6 +249,16 @@ impl Reports {
         lately
     }
 
+    /// The whole reports that this process received within [`SILENT_MS`].
+    pub fn recent(&self) -> HashMap<MachineId, Arc<Report>> {
+        let (now, inner) = (self.clock.now(), self.inner.lock());
+        let recent = inner.machines.iter().filter_map(|(machine, held)| {
+            let (Reported { report, .. }, at) = held.reported.as_ref()?;
+            (now.duration_since(*at) < Duration::from_millis(SILENT_MS)).then(|| (machine.clone(), report.clone()))
+        });
+        recent.collect()
+    }
+
     /// Replaces the known reports to other processes of the authority with these. `centers` are the machines' data
     /// centres.
     pub fn hear_elsewhere(&self, said: HashMap<MachineId, SharedReport>, centers: HashSet<DataCenterId>) {

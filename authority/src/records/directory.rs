@@ -5,6 +5,7 @@
 //! Invariant: the directory contains only records that the verifier accepted. Chains and ciphertexts stay in the store:
 //! the directory keeps only what decisions need.
 
+mod canaries;
 mod machines;
 mod missing;
 pub mod names;
@@ -24,7 +25,7 @@ use cinnabar_authority_api::records::{
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
     CertId, Checked, Fingerprint, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey,
-    Schema, SchemaVersion, SecretName, Verifier, ZoneId,
+    Schema, SchemaVersion, SecretName, Verifier, ZoneId, canary,
 };
 use cinnabar_daemon::Revocations;
 use cinnabar_kv_api::StoreId;
@@ -343,7 +344,7 @@ impl Directory {
             Some(AnyContent::PolicyCiphertext(_)) => {}
             Some(AnyContent::Minted(minted)) => drop(self.minted.insert(minted.zone.clone(), minted)),
             Some(AnyContent::Accepted(accepted)) => self.put_accepted(accepted),
-            Some(AnyContent::Cert(cert)) => self.put_cert(cert),
+            Some(AnyContent::Cert(cert)) => self.put_cert_or_canary(cert),
             Some(AnyContent::Secret(secret)) => {
                 let zone = secret.zone.clone();
                 self.uses.add(&zone, secret.policy);
@@ -457,6 +458,7 @@ impl Directory {
                 self.domains.retain(|_, owner| owner != zone);
                 self.zones.remove(zone);
             }
+            RecordKey::Cert(zone, id) if canary::is_zone(zone) => self.end_canary(id),
             RecordKey::Cert(zone, id) => {
                 if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
                     self.names.remove(&info.hostnames, &info.candidate);

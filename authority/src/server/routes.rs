@@ -282,6 +282,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .unguarded(),
         route("GET", "/v1/alarms", OPERATORS, watch::alarms)
             .doc("getAlarms", "Alarms about policies in use and machines"),
+        route("GET", "/v1/canaries", OPERATORS, watch::canaries)
+            .doc("getCanaries", "The share of successful probes for each profile, and the worst data centres"),
         route("POST", "/v1/inventory:reload", CERTIFIED, watch::reload_inventory)
             .doc("reloadInventory", "Reads inventory and schema again, and lists what they change")
             .reads("ReloadRequest"),

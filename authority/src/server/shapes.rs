@@ -23,6 +23,7 @@ use crate::input::fields::{Fields, SecretText};
 use crate::limits::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX};
 use crate::problem::{Code, Problem, echo};
 use cinnabar_authority_api::Hostname;
+use cinnabar_authority_api::canary::STANDARD_POLICIES;
 use cinnabar_authority_api::records::BundleMethod;
 
 // === Requests ===
@@ -41,7 +42,7 @@ pub struct PolicyText {
 
 /// The labels of the older field `geo_restrictions`, each with the policy that it stands for.
 const GEO_LABELS: [(&str, &str); 3] =
-    [("us", "country: US"), ("eu", "region: EU"), ("highest_security", "tier: highest")];
+    [("us", STANDARD_POLICIES[0]), ("eu", STANDARD_POLICIES[1]), ("highest_security", STANDARD_POLICIES[2])];
 
 /// The body of `POST`.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The operators' calls for alarms, and to reload the inventory.
+//! The operators' calls for alarms and canaries, and to reload the inventory.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::app::reload::{Reloaded, reload};
+use crate::canaries::shares::Shares;
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 use crate::watch::Alarms;
@@ -28,6 +29,13 @@ pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
     request.query.finish()?;
     let found = request.api.watch.get().ok_or_else(unready)?.alarms();
     Answer::ok(&AlarmsAnswer { alarms: found.lines(), found })
+}
+
+/// `GET /v1/canaries`
+pub(super) async fn canaries(request: Request) -> Reply<Shares> {
+    request.query.finish()?;
+    let canaries = request.api.canaries.get().ok_or_else(unready)?.clone();
+    Answer::ok(&request.api.uploads.blocking(move |_| Ok(canaries.shares())).await?)
 }
 
 /// `POST /v1/inventory:reload`

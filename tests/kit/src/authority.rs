@@ -147,7 +147,7 @@ impl Rig {
             "authority.toml",
             &format!(
                 "cluster = \"{CLUSTER}\"\ndata_dir = {}\nvoters = [{}]\nlisten = \"{listen}\"\nadmin_listen = \"{admin}\"\n\
-                 inventory = {}\n{}[issuer]\nsocket = {}\n[tls]\nca = {}\ncert = {}\nkey = {}\n\
+                 canaries = false\ninventory = {}\n{}[issuer]\nsocket = {}\n[tls]\nca = {}\ncert = {}\nkey = {}\n\
                  [customers]\nlisten = \"{customers}\"\ncert = {}\nkey = {}\n",
                 shown(&folder.join("data/serve")),
                 voters.join(", "),
@@ -177,7 +177,13 @@ impl Rig {
     /// Creates an authority for prepared nodes, and starts all of them. The nodes renew their certificates at the
     /// authority. Each process has its own file with the CAs that it trusts.
     pub fn renewing(cluster: Cluster, setup: &Setup<'_>) -> Self {
+        Self::renewing_with(cluster, setup, |_| {})
+    }
+
+    /// The same, with a change of the authority before its start.
+    pub fn renewing_with(cluster: Cluster, setup: &Setup<'_>, change: impl FnOnce(&mut Self)) -> Self {
         let mut rig = Self::prepared_with(cluster, setup);
+        change(&mut rig);
         let own_ca = |rig: &Self, name: &str| {
             let own = rig.folder.join(format!("{name}-ca.pem"));
             fs::copy(&rig.operator.ca, &own).unwrap();
@@ -277,6 +283,13 @@ impl Rig {
         let ended = child.ended();
         assert!(ended.is_none_or(|ended| ended.code().is_none()), "{part:?}: {ended:?}\n{}", child.tail());
         ended.is_some()
+    }
+
+    /// Keeps canaries from the next start on, as the authority does by default. Without this call it keeps none,
+    /// because many tests count records, policies and signatures.
+    pub fn keep_canaries(&mut self) {
+        let path = self.folder.join("authority.toml");
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("canaries = false\n", "")).unwrap();
     }
 
     /// Sets an environment variable for the next starts.

@@ -56,7 +56,8 @@ impl Directory {
 
     /// The newest version of a policy's key that exists or existed, as far as certificates and secrets refer to it.
     pub fn newest_version(&self, id: &PolicyId) -> Option<PolicyKeyVersion> {
-        let used = || self.uses.policies().filter(|policy| policy.id.0 == *id).map(|policy| policy.version).max();
+        let wrapped = self.uses.policies().chain(self.uses.canaries.values().map(|info| &info.policy));
+        let used = || wrapped.filter(|policy| policy.id.0 == *id).map(|policy| policy.version).max();
         self.newest_policy(id).map(|info| info.record.version).or_else(used)
     }
 

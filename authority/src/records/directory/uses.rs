@@ -1,15 +1,19 @@
 //! Use of policy keys: a count for each zone and policy key, so that nobody has to search all certificates.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use cinnabar_authority_api::ZoneId;
 use cinnabar_authority_api::records::PolicyRef;
+use cinnabar_authority_api::{CertId, ZoneId};
+
+use super::CertInfo;
 
 /// Number of certificates and secrets by zone and policy key; no count is 0.
 #[derive(Debug, Default)]
 pub struct Uses {
     zones: HashMap<ZoneId, HashMap<PolicyRef, usize>>,
     all: HashMap<PolicyRef, usize>,
+    /// The canaries, which are in neither count.
+    pub(super) canaries: BTreeMap<CertId, CertInfo>,
 }
 
 impl Uses {
@@ -43,9 +47,9 @@ impl Uses {
         self.zones.iter()
     }
 
-    /// Is anything wrapped to this policy key?
+    /// Is anything wrapped to this policy key, be it only a canary?
     pub fn contains(&self, policy: &PolicyRef) -> bool {
-        self.all.contains_key(policy)
+        self.all.contains_key(policy) || self.canaries.values().any(|info| info.policy == *policy)
     }
 
     /// The policy keys that a zone uses, with the number of its certificates and secrets under each.

@@ -62,6 +62,7 @@ const MEANT: &[(&str, &str)] = &[
     ("GET /v1/exposed_keys", "to"),
     ("POST /v1/history", "o"),
     ("GET /v1/alarms", "to"),
+    ("GET /v1/canaries", "to"),
     ("POST /v1/inventory:reload", "o"),
 ];
 

@@ -63,7 +63,7 @@ async fn cert(world: &World, id: &str) -> Cert {
     read(world, &RecordKey::Cert(shop(), id.parse().unwrap())).await
 }
 
-async fn put<T: Content>(world: &World, content: T) {
+pub async fn put<T: Content>(world: &World, content: T) {
     let written = world.api.uploads.publisher.transact::<_, Problem>(|_| {
         let mut plan = Plan::new();
         plan.put(content.clone());
@@ -73,7 +73,7 @@ async fn put<T: Content>(world: &World, content: T) {
 }
 
 /// Ends policy keys that have been unused for `unused_ms`.
-async fn end_unused(world: &World, unused_ms: u64) {
+pub async fn end_unused(world: &World, unused_ms: u64) {
     let uploads = &world.api.uploads;
     let mut retirement = Retirement::new(uploads.publisher.clone(), world.audit.clone(), uploads.env.clone());
     for _ in 0..3 {
@@ -82,7 +82,7 @@ async fn end_unused(world: &World, unused_ms: u64) {
     }
 }
 
-async fn stored(world: &World, name: &str, policy: &str) -> String {
+pub async fn stored(world: &World, name: &str, policy: &str) -> String {
     let mut body = upload(&[name]);
     body["policy"] = policy.into();
     world.stored(&body).await

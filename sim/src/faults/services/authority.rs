@@ -92,6 +92,7 @@ impl Authority {
             tls: system.certificates.issue(Role::Authority, "authority")?,
             inventory: inventory_file,
             schema: None,
+            canaries: false,
             webhook: None,
             log: LogConfig::default(),
         };
