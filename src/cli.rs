@@ -27,7 +27,7 @@ use std::process::ExitCode;
 use cinnabar_daemon::memory;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use authority::{cert, inventory, policy, restrict, rotate, zone};
+use authority::{cert, inventory, policy, profiles, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -90,6 +90,12 @@ enum Command {
     Status {
         #[command(flatten)]
         connect: connect::Connect,
+        /// Show instead whether each kind of key is usable from every machine: the results of the canaries.
+        #[arg(long)]
+        profiles: bool,
+        /// The authority that has these results, if the context does not name it.
+        #[arg(long, value_name = "HOST:PORT", requires = "profiles")]
+        authority: Option<String>,
     },
     /// Read and write records.
     Kv(Remote<kv::Command, connect::Connect>),
@@ -180,7 +186,10 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Cluster(Remote { at, command }) => {
             at.filled(command.names_voters()).and_then(|connect| store::cluster(command, &connect, format))
         }
-        Command::Status { connect } => connect.filled(false).and_then(|connect| status::status(&connect, format)),
+        Command::Status { connect, profiles, authority } => connect.filled(false).and_then(|connect| match profiles {
+            true => profiles::status(connect.authority(authority), connect.timeout(), format),
+            false => status::status(&connect, format),
+        }),
         Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
         Command::Pki(command) => pki::run(command, format),
         Command::Policy(Remote { at, command }) => policy::run(command, &at, format),

@@ -8,6 +8,7 @@ mod deploy;
 mod history;
 pub mod inventory;
 pub mod policy;
+pub mod profiles;
 mod rest;
 pub mod restrict;
 pub mod rotate;

@@ -2,6 +2,7 @@
 
 mod age;
 mod attacks;
+mod canaries;
 mod clock;
 pub mod expired;
 mod fork;

@@ -54,10 +54,12 @@ pub fn round_trip_us(a: &str, b: &str) -> u32 {
 pub fn inventory() -> String {
     let entry = |site: &Site| {
         let Site { id, city, country, region, place: Coordinates { latitude, longitude } } = site;
+        let tier = if *id == "mad" { "highest" } else { "standard" };
         format!(
             "# {city}\n[[data_center]]\nid = \"{id}\"\ncountry = \"{country}\"\n\
              place = {{ latitude = {latitude:.2}, longitude = {longitude:.2} }}\n\
-             attributes = {{ region = [\"{region}\"] }}\n[[machine]]\nid = \"{id}-1\"\ndata_center = \"{id}\"\n\n"
+             attributes = {{ region = [\"{region}\"], tier = \"{tier}\" }}\n\
+             [[machine]]\nid = \"{id}-1\"\ndata_center = \"{id}\"\n\n"
         )
     };
     SITES.iter().map(entry).collect()

@@ -68,7 +68,8 @@ pub fn core(dir: &Path) -> Rig {
     let mut cluster = Cluster::prepared(3, Folder::at(dir));
     let voters = cluster.names_of(true);
     cluster.prepare(RELAY, Some(&voters.iter().rev().map(String::as_str).collect::<Vec<_>>()));
-    Rig::renewing(cluster, &Setup { demo: true, inventory: &sites::inventory(), schema: None })
+    let setup = Setup { demo: true, inventory: &sites::inventory(), schema: None };
+    Rig::renewing_with(cluster, &setup, Rig::keep_canaries)
 }
 
 impl World {
@@ -155,6 +156,7 @@ impl World {
         let policy = customer::POLICY;
         let mut lines = vec![
             format!("{environment}; cinnabar status"),
+            "cinnabar status --profiles".to_owned(),
             "cinnabar machine list".to_owned(),
             "cinnabar cert list shop".to_owned(),
             format!("cinnabar policy check '{policy}'"),
