@@ -72,6 +72,25 @@ tests:
               summary: "Visitors of x are refused: no machine that may sign for them is reachable."
               action: "`cinnabar status` names the policies. See 'Policies that lose their holders' in docs/monitoring.md."
 
+  - name: a canary fails on two machines; a third loses one probe of another
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_canary_probes_total{instance="x",profile="eu",result="signed"}', values: "0+1x9 10x20" }
+      - { series: 'cinnabar_canary_probes_total{instance="x",profile="eu",result="no_holder"}', values: "0x9 0+1x20" }
+      - { series: 'cinnabar_canary_probes_total{instance="y",profile="eu",result="signed"}', values: "0+1x9 10x20" }
+      - { series: 'cinnabar_canary_probes_total{instance="y",profile="eu",result="invalid"}', values: "0x9 0+1x20" }
+      - { series: 'cinnabar_canary_probes_total{instance="z",profile="us",result="signed"}', values: "0+1x15 15+1x14" }
+      - { series: 'cinnabar_canary_probes_total{instance="z",profile="us",result="deadline"}', values: "0x15 1x14" }
+    alert_rule_test:
+      - { alertname: CinnabarCanaryFailing, eval_time: 14m, exp_alerts: [] }
+      - alertname: CinnabarCanaryFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: ticket, profile: eu }
+            exp_annotations:
+              summary: 2 machines get no signatures under the profile eu.
+              action: "`cinnabar status --profiles` names the policy and the worst data centres. See docs/canaries.md."
+
   - name: signatures from afar take twice as long as they did all day
     interval: 1m
     input_series:

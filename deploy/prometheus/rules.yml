@@ -78,6 +78,19 @@ groups:
           summary: "Visitors of {{ $labels.instance }} are refused: no machine that may sign for them is reachable."
           action: "`cinnabar status` names the policies. See 'Policies that lose their holders' in docs/monitoring.md."
 
+      - alert: CinnabarCanaryFailing
+        # A machine probes a profile once a minute: one lost probe is no alert. No visitor may need this profile now.
+        expr: >
+          count by (profile) (
+            sum by (instance, profile) (rate(cinnabar_canary_probes_total{result!="signed"}[5m]))
+            > 0.5 * sum by (instance, profile) (rate(cinnabar_canary_probes_total[5m]))
+          )
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value }} machines get no signatures under the profile {{ $labels.profile }}."
+          action: "`cinnabar status --profiles` names the policy and the worst data centres. See docs/canaries.md."
+
       - alert: CinnabarRemoteSignaturesSlow
         # An attempt should take a round trip and little more. The median of the day stands for the round trip.
         expr: >
