@@ -14,6 +14,7 @@
 #[cfg(test)]
 mod attacks;
 mod relay;
+mod canary;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -72,7 +72,7 @@ pub fn core(dir: &Path) -> Rig {
     cluster.prepare(RELAY, Some(&voters.iter().rev().map(String::as_str).collect::<Vec<_>>()));
     let [center, second] = SIBLINGS;
     let inventory = format!("{}[[machine]]\nid = \"{second}\"\ndata_center = \"{center}\"\n", sites::inventory());
-    Rig::renewing(cluster, &Setup { demo: true, inventory: &inventory, schema: None })
+    Rig::renewing_with(cluster, &Setup { demo: true, inventory: &inventory, schema: None }, Rig::keep_canaries)
 }
 
 impl World {
@@ -159,6 +159,7 @@ impl World {
         let policy = customer::POLICY;
         let mut lines = vec![
             format!("{environment}; cinnabar status"),
+            "cinnabar status --profiles".to_owned(),
             "cinnabar machine list".to_owned(),
             "cinnabar cert list shop".to_owned(),
             format!("cinnabar policy check '{policy}'"),
