@@ -4,12 +4,14 @@
 //! - [`refusal`]: the reason why there is no signature, the same for a call and a stream.
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
+//! - [`keyless`]: the Keyless protocol.
 //! - [`limits`]: all limits.
 //!
 //! Invariant: this contract transmits signatures, but never a key, and no type here can contain a key.
 #![forbid(unsafe_code)]
 
 pub mod client;
+pub mod keyless;
 pub mod limits;
 pub mod refusal;
 pub mod request;

@@ -1,0 +1,22 @@
+//! The Keyless protocol, version 1.0: signatures over one byte stream, for clients and key servers of other makers.
+//!
+//! - [`message`]: the bytes of a message, and the error codes.
+//! - [`operation`]: opcodes, and their relation to signature schemes.
+//! - [`ski`]: the identifier of a key.
+//! - [`server`]: the loop that serves one connection.
+//!
+//! Invariant: a handler gets only requests for signatures of TLS 1.2 and 1.3. No type here can express a decryption,
+//! raw RSA, or a signature with MD5, SHA-1 or SHA-224.
+
+pub mod message;
+pub mod operation;
+pub mod server;
+pub mod ski;
+
+pub use message::{ErrorCode, Header, Message, Selector};
+pub use operation::{KeyKind, Operation, opcode};
+pub use server::{End, Limits, Request, serve};
+pub use ski::Ski;
+
+/// The usual TCP port of a key server.
+pub const PORT: u16 = 2407;
