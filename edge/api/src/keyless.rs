@@ -4,15 +4,18 @@
 //! - [`operation`]: opcodes, and their relation to signature schemes.
 //! - [`ski`]: the identifier of a key.
 //! - [`server`]: the loop that serves one connection.
+//! - [`client`]: many open requests over one connection.
 //!
 //! Invariant: a handler gets only requests for signatures of TLS 1.2 and 1.3. No type here can express a decryption,
 //! raw RSA, or a signature with MD5, SHA-1 or SHA-224.
 
+pub mod client;
 pub mod message;
 pub mod operation;
 pub mod server;
 pub mod ski;
 
+pub use client::{Client, ClientError};
 pub use message::{ErrorCode, Header, Message, Selector};
 pub use operation::{KeyKind, Operation, opcode};
 pub use server::{End, Limits, Request, serve};
