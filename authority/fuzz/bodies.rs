@@ -78,6 +78,7 @@ pub fn record(data: &[u8]) -> bool {
         Secret,
         Request,
         Undo,
+        KeyServer,
         Sni,
         Machine,
         PastIssued,

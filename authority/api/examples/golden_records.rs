@@ -138,6 +138,16 @@ fn secrets(golden: &Golden) {
     golden.write(&format!("{FORMAT}/cert-end"), &cert.key(), &end);
 }
 
+fn key_server(golden: &Golden) {
+    golden.good(KeyServer {
+        zone: "acme".parse().expect("a zone"),
+        id: "00112233445566778899aabbccddeeff".parse().expect("an id"),
+        addresses: vec!["keys.shop.example:2407".to_owned(), "[2001:db8::1]:2407".to_owned()],
+        ca: vec![Bytes::from_static(b"the CA")],
+        client_chain: vec![Bytes::from_static(b"the client")],
+    });
+}
+
 fn ca_change(cluster: &ClusterId) -> CaChange {
     let der = |pem: &str| {
         let text: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
@@ -202,6 +212,7 @@ fn bad(golden: &Golden, record: &[u8], key: &RecordKey) {
 fn main() {
     let golden = Golden { cluster: "acme".parse().expect("a name"), key: RecordSigningKey::from_bytes(&[7; 32]) };
     secrets(&golden);
+    key_server(&golden);
     let keys = [8, 7].map(|byte| RecordSigningKey::from_bytes(&[byte; 32]));
     let signers = Signers::first(&keys[0].verifying_key());
     let signers = signers.with_next(&golden.cluster, &keys[0], &keys[1].verifying_key(), TIME_MS);

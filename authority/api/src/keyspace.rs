@@ -13,6 +13,7 @@
 //! | `secret/<zone>/<name>` | [`crate::records::Secret`] |
 //! | `request/<zone>/<certificate id>` | [`crate::records::CertRequest`] |
 //! | `undo/<zone>/<certificate id>` | [`crate::records::Undo`] |
+//! | `keyserver/<zone>/<certificate id>` | [`crate::records::KeyServer`] |
 //! | `sni/<hostname>` | [`crate::records::Sni`] |
 //! | `machine/<machine>` | [`crate::records::Machine`] |
 //! | `issued/<machine>/<generation>` | [`crate::records::PastIssued`] |
@@ -109,6 +110,8 @@ kinds! {
     Request(ZoneId, CertId) = "request", "request/";
     /// A certificate as it was before it was replaced.
     Undo(ZoneId, CertId) = "undo", "undo/";
+    /// The customer's server that has the private key of a certificate.
+    KeyServer(ZoneId, CertId) = "keyserver", "keyserver/";
     /// The certificates that serve a hostname.
     Sni(Hostname) = "sni", "sni/";
     /// A machine.
@@ -191,6 +194,7 @@ impl RecordKey {
             ["secret", zone, name] => Self::Secret(zone.parse()?, name.parse()?),
             ["request", zone, id] => Self::Request(zone.parse()?, id.parse()?),
             ["undo", zone, id] => Self::Undo(zone.parse()?, id.parse()?),
+            ["keyserver", zone, id] => Self::KeyServer(zone.parse()?, id.parse()?),
             ["sni", hostname] => Self::Sni(hostname.parse()?),
             ["machine", id] => Self::Machine(id.parse()?),
             ["issued", id, generation] => Self::PastIssued(id.parse()?, Generation(number(generation, "generation")?)),
@@ -235,6 +239,7 @@ impl fmt::Display for RecordKey {
                 write!(f, "{id}/{:0WIDTH$}/{:0WIDTH$}", version.get(), generation.get())
             }
             Self::Cert(zone, id) | Self::Request(zone, id) | Self::Undo(zone, id) => write!(f, "{zone}/{id}"),
+            Self::KeyServer(zone, id) => write!(f, "{zone}/{id}"),
             Self::Secret(zone, name) => write!(f, "{zone}/{name}"),
             Self::Accepted(zone, id) => write!(f, "{zone}/{id}"),
             Self::Sni(hostname) => write!(f, "{hostname}"),
@@ -268,6 +273,7 @@ mod tests {
             RecordKey::Secret("acme".parse().unwrap(), "ticket-key".parse().unwrap()),
             RecordKey::Request("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Undo("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::KeyServer("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Sni("*.shop.example".parse().unwrap()),
             RecordKey::Machine("fra-1".parse().unwrap()),
             RecordKey::PastIssued("fra-1".parse().unwrap(), generation),

@@ -54,6 +54,8 @@ pub const SNI_CERTS_PER_KIND_MAX: usize = 4;
 pub const SNI_CERTS_MAX: usize = 2 * SNI_CERTS_PER_KIND_MAX;
 /// Bytes of an address, `host:port`.
 pub const ADDRESS_BYTES_MAX: usize = 256;
+/// Addresses of the key server of one certificate.
+pub const KEY_SERVER_ADDRESSES_MAX: usize = 4;
 /// Bytes of the reason of a revocation.
 pub const REASON_BYTES_MAX: usize = 512;
 
@@ -63,6 +65,7 @@ const _: () = assert!(CIPHERTEXT_BYTES_MAX + KEY_BYTES_MAX + SIGNATURE_BYTES + 1
 const _: () = assert!(
     CHAIN_BYTES_MAX + SECRET_BYTES_MAX / 2 + CERT_HOSTNAMES_MAX * (HOSTNAME_BYTES_MAX / 2) + 4096 < RECORD_BYTES_MAX
 );
+const _: () = assert!(2 * CHAIN_BYTES_MAX + KEY_SERVER_ADDRESSES_MAX * ADDRESS_BYTES_MAX + 4096 < RECORD_BYTES_MAX);
 const _: () = assert!(RESTRICTION_BYTES_MAX < CIPHERTEXT_BYTES_MAX / 2);
 const _: () = assert!(2 * POLICY_TEXT_BYTES_MAX + 4096 < RECORD_BYTES_MAX);
 const _: () = assert!(2 * ROTATION_MACHINES_MAX * (ID_BYTES_MAX + 8) + 4096 < RECORD_BYTES_MAX);

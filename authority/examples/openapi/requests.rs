@@ -59,6 +59,10 @@ fn customers() -> Vec<(&'static str, Value)> {
         ("policy", policy()),
         ("served_by", text("a policy over the machines that may ask for signatures")),
         ("acknowledge", acknowledge()),
+        ("key_servers", list(text("host:port of a key server that has the key, in place of `private_key`"))),
+        ("key_server_ca", text("PEM certificates that verify the key servers")),
+        ("client_certificate", text("PEM chain with which edge nodes log in at the key servers")),
+        ("client_key", key()),
     ];
     let both = [("certificate", chain()), ("private_key", key())];
     let compromised = [("compromised", flag())];
@@ -76,7 +80,7 @@ fn customers() -> Vec<(&'static str, Value)> {
     let domains = || list(text("a domain, which covers every name below it"));
     let secret = json!({ "type": "string", "writeOnly": true, "contentEncoding": "base64" });
     vec![
-        ("Upload", request(&both, &shared)),
+        ("Upload", request(&both[..1], &[&both[1..], &shared].concat())),
         ("Change", request(&[], &whole)),
         ("Deployment", request(&[chain_field], &[&[key_field][..], &shared].concat())),
         (

@@ -43,6 +43,8 @@ pub struct Upload {
     pub certificate: Option<String>,
     /// PEM key.
     pub private_key: Option<SecretText>,
+    /// The key server that has the key, in place of `private_key`.
+    pub key_server: Option<certificates::key_servers::Registration>,
     /// The policy's text; an empty one means everywhere.
     pub policy: Option<String>,
     /// The field that contained the policy.

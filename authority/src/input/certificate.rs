@@ -71,6 +71,43 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
     })
 }
 
+/// The client certificate with which edge nodes log in at a key server, and its key.
+#[derive(Debug)]
+pub struct CheckedClient {
+    /// The certificates as DER, the leaf first.
+    pub chain: Vec<Vec<u8>>,
+    /// SHA-256 of the leaf's SubjectPublicKeyInfo.
+    pub spki_sha256: [u8; 32],
+    /// The private key as PKCS #8 DER.
+    pub key_pkcs8: SecretBytes,
+}
+
+/// Checks a client certificate and its key. Its names and purposes are for the key server to judge.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_client(certificate: &str, private_key: &str, now_s: u64) -> Result<CheckedClient, CertificateError> {
+    let blocks = pem::certificates(certificate)?;
+    let chain = chain::parse(&blocks)?;
+    chain::check_order(&chain)?;
+    chain::check_validity(&chain, now_s)?;
+    if chain[0].version() != x509_parser::x509::X509Version::V3 {
+        return Err(CertificateError::Malformed { block: 1, problem: "it is not of version 3; add an extension" });
+    }
+    let key_pkcs8 = key::matching(private_key, &chain[0], key::of_certificate(&chain[0])?)?;
+    Ok(CheckedClient { spki_sha256: sha256(chain[0].public_key().raw), key_pkcs8, chain: blocks })
+}
+
+/// Reads certificates that verify a server, as DER.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_anchors(certificates: &str) -> Result<Vec<Vec<u8>>, CertificateError> {
+    let blocks = pem::certificates(certificates)?;
+    chain::parse(&blocks)?;
+    Ok(blocks)
+}
+
 /// The fields of a certificate that are shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafSummary {

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Content, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni, State, Token,
-    Undo, Zone,
+    Cert, CertRequest, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni,
+    State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
 use cinnabar_daemon::Clock;
@@ -159,6 +159,7 @@ impl Healer {
             Kind::Cert => self.again_as::<Cert>(key).await,
             Kind::Secret => self.again_as::<Secret>(key).await,
             Kind::Request => self.again_as::<CertRequest>(key).await,
+            Kind::KeyServer => self.again_as::<KeyServer>(key).await,
             Kind::Undo => self.again_as::<Undo>(key).await,
             _ => Ok(None),
         }
@@ -241,6 +242,7 @@ impl Healer {
             }
             RecordKey::Secret(..) => put_or_end::<Secret>(plan, key, None),
             RecordKey::Request(..) => put_or_end::<CertRequest>(plan, key, None),
+            RecordKey::KeyServer(..) => put_or_end::<KeyServer>(plan, key, None),
             RecordKey::Undo(..) => put_or_end::<Undo>(plan, key, None),
             RecordKey::Rotation(generation) => put(plan, directory.rotations().of(*generation)),
             RecordKey::Restriction => put_or_end::<Restriction>(plan, key, directory.rotations().restriction()),
@@ -277,7 +279,7 @@ impl Healer {
 
 /// Does the authority know only a part of such a record? Then its content is lost with the record.
 fn is_known_in_part(kind: Kind) -> bool {
-    matches!(kind, Kind::PolicyCiphertext | Kind::Cert | Kind::Secret | Kind::Request | Kind::Undo)
+    matches!(kind, Kind::PolicyCiphertext | Kind::Cert | Kind::Secret | Kind::Request | Kind::Undo | Kind::KeyServer)
 }
 
 /// Does the store have a record as the authority wrote it?

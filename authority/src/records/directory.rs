@@ -340,7 +340,7 @@ impl Directory {
                 self.policies.entry(record.id.0).or_default().insert(record.version, record.into());
             }
             // Only its version and log index are needed.
-            Some(AnyContent::PolicyCiphertext(_)) => {}
+            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_)) => {}
             Some(AnyContent::Minted(minted)) => drop(self.minted.insert(minted.zone.clone(), minted)),
             Some(AnyContent::Accepted(accepted)) => self.put_accepted(accepted),
             Some(AnyContent::Cert(cert)) => self.put_cert(cert),
@@ -478,6 +478,7 @@ impl Directory {
                 }
             }
             RecordKey::Undo(zone, id) => self.end_replaced(zone, id),
+            RecordKey::KeyServer(..) => {}
             RecordKey::Restriction => self.rotations.restrict(None, self.verifier.cluster()),
             RecordKey::Sni(hostname) => drop(self.sni.remove(hostname)),
             RecordKey::Machine(id) => drop(self.machines.remove(id)),

@@ -87,8 +87,9 @@ pub struct Opened<'a> {
     reach: Reach<'a>,
     policy_keys: HashMap<PolicyRef, bool>,
     /// SHA-256 of the SubjectPublicKeyInfo of each certificate whose private key could be opened: another certificate
-    /// may have the same key pair.
-    key_pairs: HashSet<[u8; 32]>,
+    /// may have the same key pair. The entry of a key server names its zone and counts only there: that zone has not
+    /// proved that the key pair is its own.
+    key_pairs: HashSet<(Option<ZoneId>, [u8; 32])>,
 }
 
 impl<'a> Opened<'a> {
@@ -99,7 +100,9 @@ impl<'a> Opened<'a> {
         let replaced = directory.rotations().replaced().values().map(|replaced| &replaced.cert);
         for info in directory.certs().values().chain(replaced) {
             if opened.was_open(&info.policy, &info.earlier) {
-                opened.key_pairs.insert(info.spki_sha256);
+                let (zone, id) = (&info.candidate.zone, &info.candidate.id);
+                let is_remote = directory.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live;
+                opened.key_pairs.insert((is_remote.then(|| zone.clone()), info.spki_sha256));
             }
         }
         opened
@@ -107,7 +110,9 @@ impl<'a> Opened<'a> {
 
     /// Could the suspect ever open a certificate's private key?
     pub fn has_cert(&self, info: &CertInfo) -> bool {
-        self.key_pairs.contains(&info.spki_sha256)
+        [None, Some(info.candidate.zone.clone())]
+            .into_iter()
+            .any(|zone| self.key_pairs.contains(&(zone, info.spki_sha256)))
     }
 
     /// Could the suspect ever open another secret, which is now under this policy?

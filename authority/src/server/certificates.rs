@@ -10,6 +10,7 @@ use super::{Api, Request};
 use crate::customers::expiry;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::certificates::deploy::Deployed;
+use crate::customers::uploads::certificates::key_servers::Registration;
 use crate::customers::uploads::certificates::undo::Undone;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
 use crate::customers::uploads::{Deleted, Upload, Uploads};
@@ -62,6 +63,7 @@ fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
     let private_key = fields.secret("private_key")?;
     let upload = Upload {
         private_key,
+        key_server: Registration::parse(&mut fields)?,
         certificate: fields.text("certificate")?,
         policy: fields.text("policy")?,
         policy_pointer: "/policy",

@@ -9,6 +9,7 @@ mod deploy;
 mod exposed;
 mod formats;
 mod issuer;
+mod key_servers;
 mod lifecycle;
 mod policies;
 mod properties;

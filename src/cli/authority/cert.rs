@@ -84,6 +84,8 @@ pub struct Upload {
     /// PEM private key; '-' is standard input.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<Source>,
+    #[command(flatten)]
+    pub key_server: KeyServer,
     /// Policy for the machines that may hold the key; left out of a new certificate, all machines.
     #[arg(long, value_name = "POLICY")]
     policy: Option<String>,
@@ -96,6 +98,24 @@ pub struct Upload {
     /// Check everything and store nothing.
     #[arg(long)]
     dry_run: bool,
+}
+
+/// The key server of an upload: all of these options, or none.
+#[derive(clap::Args)]
+pub struct KeyServer {
+    /// A key server that has the private key, in place of --key-file. May be given 4 times.
+    #[arg(long = "key-server", value_name = "HOST:PORT", conflicts_with = "key_file")]
+    #[arg(requires_all = ["key_server_ca", "client_certificate", "client_key"])]
+    pub addresses: Vec<String>,
+    /// PEM certificates that verify the key servers.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    key_server_ca: Option<PathBuf>,
+    /// PEM chain with which edge nodes log in at the key servers.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    client_certificate: Option<PathBuf>,
+    /// PEM key of --client-certificate; it is stored under the policy. '-' is standard input.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    client_key: Option<Source>,
 }
 
 /// `cinnabar secret ...`
@@ -157,12 +177,22 @@ impl Upload {
     /// The request's body.
     pub fn body(&self) -> Result<Value, CliError> {
         let mut body = Map::new();
-        if let Some(path) = &self.certificate {
+        let KeyServer { addresses, key_server_ca, client_certificate, client_key } = &self.key_server;
+        for (name, path) in [
+            ("certificate", &self.certificate),
+            ("key_server_ca", key_server_ca),
+            ("client_certificate", client_certificate),
+        ] {
+            let Some(path) = path else { continue };
             let text = std::fs::read_to_string(path).map_err(|error| CliError::file(path, error))?;
-            body.insert("certificate".to_owned(), text.into());
+            body.insert(name.to_owned(), text.into());
         }
-        if let Some(source) = &self.key_file {
-            body.insert("private_key".to_owned(), text_of(source)?.into());
+        for (name, source) in [("private_key", &self.key_file), ("client_key", client_key)] {
+            let Some(source) = source else { continue };
+            body.insert(name.to_owned(), text_of(source)?.into());
+        }
+        if !addresses.is_empty() {
+            body.insert("key_servers".to_owned(), json!(addresses));
         }
         for (name, text) in [("policy", &self.policy), ("served_by", &self.served_by)] {
             body.extend(text.as_ref().map(|text| (name.to_owned(), text.as_str().into())));
@@ -183,6 +213,9 @@ fn stored(answer: &Value, dry_run: bool) -> String {
     let mut out = preview(answer);
     if len(&answer["hostnames"]) > 0 {
         out += &serves(answer);
+    }
+    if len(&answer["key_servers"]) > 0 {
+        out += &format!("Key on   {}; the holders have only the client key\n", names(&answer["key_servers"]));
     }
     if let Some(machines) = answer["served_by"].as_str() {
         out += &format!("Asked by {}\n", people::plain(machines));
@@ -220,7 +253,7 @@ fn before(answer: &Value) -> String {
 }
 
 /// Secret fields of the request's body.
-pub const SECRETS: &[&str] = &["private_key"];
+pub const SECRETS: &[&str] = &["private_key", "client_key"];
 
 /// Runs `cert`.
 pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {

@@ -41,15 +41,17 @@ fn files(variable: impl Fn(&str) -> Option<OsString>) -> Option<(PathBuf, PathBu
 
 /// Runs it.
 pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let stays_home = !upload.key_server.addresses.is_empty();
     match (&upload.certificate, &upload.key_file) {
         (Some(_), Some(_)) => {}
+        (Some(_), None) if stays_home => {}
         (None, None) => {
             let (chain, key) = files(|name| std::env::var_os(name)).ok_or_else(|| {
                 let message = "no certificate: run this as a hook of certbot, lego or acme.sh, or add --certificate \
                                and --key-file";
                 CliError::Usage(message.to_owned())
             })?;
-            (upload.certificate, upload.key_file) = (Some(chain), Some(key.into_os_string().into()));
+            (upload.certificate, upload.key_file) = (Some(chain), (!stays_home).then(|| key.into_os_string().into()));
         }
         _ => return Err(CliError::Usage("--certificate and --key-file go together".to_owned())),
     }

@@ -5,6 +5,7 @@
 //! to the store as one log entry.
 
 pub mod deploy;
+pub mod key_servers;
 pub mod undo;
 
 use std::sync::Arc;
@@ -13,7 +14,9 @@ use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
-use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, EchoedOptions, PolicyIdField, PolicyRef, Zone};
+use cinnabar_authority_api::records::{
+    Cert, CompiledPolicy, Content, EchoedOptions, KeyServer, PolicyIdField, PolicyRef, Zone,
+};
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -70,6 +73,9 @@ pub struct CertView {
     pub sent: EchoedOptions,
     /// The compiled policy of the machines that may request signatures; none for all machines.
     pub served_by: Option<String>,
+    /// The addresses of the key server that has its private key; absent if the key is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_servers: Option<Vec<String>>,
     /// Actions that its owner should or can take.
     #[serde(flatten)]
     pub outlook: Outlook,
@@ -110,6 +116,8 @@ struct CheckedUpload {
     decision: Decision,
     /// The policy key that the private key is wrapped to; none for a renewal without a private key.
     key: Option<PolicyKey>,
+    /// The key server that this request names. The secret of `checked` is then the client key.
+    key_server: Option<KeyServer>,
     served_by: Option<CompiledPolicy>,
     sent: EchoedOptions,
     /// Did this request contain the chain?
@@ -144,8 +152,9 @@ impl Uploads {
             .ok_or_else(|| Problem::new(Code::MissingField, "`certificate` is missing.").at("/certificate"))?;
         let key = upload.private_key.as_ref().map(SecretText::expose);
         let now_s = self.env.clock.unix_ms() / 1_000;
-        let checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
+        let mut checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
         self.check_names(zone, &checked.hostnames)?;
+        let key_server = key_servers::check(upload, (&zone.id, id), &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
@@ -156,7 +165,7 @@ impl Uploads {
             bundle_method: upload.bundle_method.unwrap_or_default(),
             policy_by_label: upload.policy_by_label,
         };
-        Ok(CheckedUpload { checked, decision, key, served_by, sent, is_new_chain: true })
+        Ok(CheckedUpload { checked, decision, key, key_server, served_by, sent, is_new_chain: true })
     }
 
     /// Stores a new certificate of a zone. `actor` is the caller.
@@ -165,7 +174,7 @@ impl Uploads {
     /// Every code of uploads, policies and zones.
     pub async fn create(self: &Arc<Self>, actor: &str, zone: &ZoneId, upload: Upload) -> Result<Uploaded, Problem> {
         let zone = self.zone(zone)?;
-        if upload.private_key.is_none() {
+        if upload.private_key.is_none() && upload.key_server.is_none() {
             return Err(Problem::new(Code::MissingField, "`private_key` is missing.").at("/private_key"));
         }
         let mut id = [0; 16];
@@ -219,7 +228,7 @@ impl Uploads {
                 let detail = "The key is encrypted to its policy: another policy or another key pair needs it again.";
                 return Err(Problem::new(Code::KeyRequired, detail)
                     .at("/private_key")
-                    .hint("Send `private_key` with this change."));
+                    .hint("Send `private_key` with this change, or the fields of the key server."));
             }
             Ok((ready, may_return))
         });
@@ -237,7 +246,7 @@ impl Uploads {
         mut old: Option<StoredCert>,
         dry_run: bool,
     ) -> Result<Uploaded, Problem> {
-        let CheckedUpload { checked, mut decision, key, served_by, sent, is_new_chain } = ready;
+        let CheckedUpload { checked, mut decision, key, key_server, served_by, sent, is_new_chain } = ready;
         let now_ms = self.env.clock.unix_ms();
         let old_policy = old.as_ref().map(|old| old.content.policy);
         let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
@@ -246,6 +255,10 @@ impl Uploads {
         if let Some(old) = &old {
             (view.created_ms, view.version) = (old.content.created_ms, old.version + 1);
         }
+        view.key_servers = match &key_server {
+            None if key.is_none() => self.key_servers(&zone.id, &id).await?,
+            sent => sent.as_ref().map(|record| record.addresses.clone()),
+        };
         let before = old_policy.filter(|policy| !self.is_under(&decision, policy)).map(|policy| self.before(&policy));
         let mut index = 0;
         if !dry_run {
@@ -273,9 +286,11 @@ impl Uploads {
             let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
             let (policy, spki) = (decision.compiled.canonical.as_str(), view.key_fingerprint.as_str());
-            let details = [("names", names.as_str()), ("policy", policy), ("served_by", &served_by), ("key", spki)];
+            let key_servers = view.key_servers.as_ref().map(|addresses| addresses.join(" "));
+            let mut details = vec![("names", &*names), ("policy", policy), ("served_by", &served_by), ("key", spki)];
+            details.extend(key_servers.as_deref().map(|addresses| ("key_servers", addresses)));
             tell(&self.audit, actor, act, &fresh.key(), &details).await?;
-            let secret = checked.private_key_pkcs8.as_ref();
+            let secret = (checked.private_key_pkcs8.as_ref(), key_server.as_ref());
             index = self.publish_settled(zone, &fresh, secret, (&mut decision, key), &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
@@ -295,12 +310,12 @@ impl Uploads {
         self: &Arc<Self>,
         zone: &Zone,
         fresh: &Cert,
-        secret: Option<&SecretBytes>,
+        (secret, key_server): (Option<&SecretBytes>, Option<&KeyServer>),
         (decision, mut key): (&mut Decision, Option<PolicyKey>),
         old: &mut Option<StoredCert>,
     ) -> Result<u64, Problem> {
         for n in 0..TRIES_MAX {
-            match self.publish(zone, fresh, secret.zip(key.as_ref()), old.as_ref()).await {
+            match self.publish(zone, fresh, secret.zip(key.as_ref()), key_server, old.as_ref()).await {
                 Ok(index) => return Ok(index),
                 Err(Unwritten::Refused(problem)) => return Err(problem),
                 Err(Unwritten::Outdated) => {}
@@ -338,6 +353,7 @@ impl Uploads {
         zone: &Zone,
         fresh: &Cert,
         secret: Option<(&SecretBytes, &PolicyKey)>,
+        key_server: Option<&KeyServer>,
         old: Option<&StoredCert>,
     ) -> Result<u64, Unwritten> {
         let (zone_key, cert_key) = (zone.key(), fresh.key());
@@ -383,8 +399,16 @@ impl Uploads {
             }
             let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
             serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
-            if let Some(old) = old {
+            if key_server.is_some() || key_servers::is_registered(directory, &cert.zone, &cert.id) {
+                // A copy would lack its key server, or keep a key that its owner has taken home.
+                undo::end(directory, &mut plan, &cert.zone, &cert.id);
+            } else if let Some(old) = old {
                 undo::keep(directory, &mut plan, owner, old, &cert, now_ms);
+            }
+            if let Some(record) = key_server {
+                plan.put(record.clone());
+            } else if secret.is_some() {
+                key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
             }
             plan.put(cert);
             check_ended(directory, &plan, owner)?;
@@ -411,6 +435,7 @@ impl Uploads {
             let mut plan = Plan::new();
             serving::end(directory, &mut plan, id, &found.hostnames, self.env.clock.unix_ms() / 1000);
             undo::end(directory, &mut plan, zone, id);
+            key_servers::end(directory, &mut plan, zone, id);
             plan.end::<Cert>(key.clone());
             Ok::<_, Problem>((plan, ()))
         });
@@ -441,6 +466,7 @@ impl Uploads {
             policy: shown(&content.policy_text).to_owned(),
             sent: content.sent,
             served_by: content.served_by.as_ref().map(ToString::to_string),
+            key_servers: self.key_servers(zone, id).await?,
             outlook: self.outlook(zone, id),
             active_on: None,
         })
@@ -513,6 +539,7 @@ fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, n
         policy: decision.shown_text().to_owned(),
         sent: EchoedOptions::default(),
         served_by: None,
+        key_servers: None,
         outlook: Outlook::default(),
         active_on: None,
     }

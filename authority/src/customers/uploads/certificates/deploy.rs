@@ -77,13 +77,14 @@ impl Uploads {
         let fresh = self.blocking(move |_| certificate::check(&chain, None, now_s).map_err(|error| error.problem()));
         let fresh = fresh.await?;
         let found = find(&self.publisher.directory().read(), zone, &fresh);
-        let is_changed = upload.policy.is_some() || upload.served_by.is_some();
+        let is_changed = upload.policy.is_some() || upload.served_by.is_some() || upload.key_server.is_some();
         match found {
             ExistingCert::Same(id) if !is_changed => {
                 let certificate = self.get(zone, &id).await?;
                 Ok(Deployed { outcome: Outcome::Unchanged, certificate, warnings: Vec::new(), index: 0 })
             }
             ExistingCert::Same(id) | ExistingCert::Renewed(id) => {
+                self.check_stays_home(zone, &id, &upload)?;
                 if upload.policy.is_none() {
                     // The owner already knows that few data centres hold the key. If the renewal failed because of it,
                     // the certificate would expire.
