@@ -11,6 +11,7 @@ mod demo;
 mod edge;
 mod error;
 mod files;
+mod keyserver;
 mod kv;
 mod people;
 mod pki;
@@ -84,6 +85,8 @@ enum Command {
     Terminate(store::Process),
     /// Request one signature from this machine's edge node, as a terminator does.
     Sign(sign::Sign),
+    /// Run a key server: it signs for edge nodes with keys that stay with their owner.
+    Keyserver(keyserver::Keyserver),
     /// Create a cluster and change its members.
     Cluster(Remote<store::Cluster, connect::Connect>),
     /// Show nodes: role, health, upstream, and how far behind they are.
@@ -197,6 +200,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Context(command) => context::run(command, format),
         Command::Terminate(process) => terminate::terminate(&process),
         Command::Sign(command) => sign::sign(&command, format),
+        Command::Keyserver(command) => keyserver::run(command),
         Command::Demo(command) => demo::run(command),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "cinnabar", &mut std::io::stdout());

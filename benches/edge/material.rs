@@ -143,7 +143,13 @@ impl Material {
             spki_sha256: Bytes::copy_from_slice(&cert.spki_sha256),
             serves: hostname.to_owned(),
         };
-        let view = Arc::new(CertView { cert: self.checked(cert, 1)?, policy, served_by: None, valid_s: (0, u64::MAX) });
+        let view = Arc::new(CertView {
+            cert: self.checked(cert, 1)?,
+            policy,
+            served_by: None,
+            valid_s: (0, u64::MAX),
+            key_server: None,
+        });
         let key = Arc::new(SigningKey::from_pkcs8(&file("pk8")?, key_type)?);
         let scheme = if rsa { Scheme::RsaPssRsaeSha256 } else { Scheme::EcdsaSecp256r1Sha256 };
         Ok(Customer { hostname, held_by, shown, key, view, scheme })

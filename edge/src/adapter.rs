@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Refusal, SignRequest};
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
+use crate::dialler::{Dialler, Signed};
 use crate::directory::{CertRef, CertView, Directory, Holders, MachineView, Staleness, Unusable};
 use crate::keyring::Keyring;
 use crate::router::Peers;
@@ -19,12 +21,19 @@ pub struct Adapter {
     directory: Directory,
     keyring: Keyring,
     staleness: Staleness,
+    dialler: Option<Dialler>,
 }
 
 impl Adapter {
     /// Access to these records and keys; signatures for others end when the data is older than `staleness`.
     pub fn new(directory: Directory, keyring: Keyring, staleness: Staleness) -> Self {
-        Self { directory, keyring, staleness }
+        Self { directory, keyring, staleness, dialler: None }
+    }
+
+    /// The same, with access to customers' key servers.
+    #[must_use]
+    pub fn dialling(self, dialler: Dialler) -> Self {
+        Self { dialler: Some(dialler), ..self }
     }
 
     /// The refusal when this machine may not sign.
@@ -60,7 +69,10 @@ impl Records for Adapter {
     }
 
     fn holders(&self, cert: &CertView) -> Arc<Holders> {
-        self.directory.holders(cert)
+        match &self.dialler {
+            Some(dialler) if cert.key_server.is_some() => dialler.diallers(cert),
+            _ => self.directory.holders(cert),
+        }
     }
 
     fn may_sign_local(&self) -> Result<(), Refusal> {
@@ -75,6 +87,16 @@ impl Records for Adapter {
 impl Keys for Adapter {
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>> {
         Box::pin(async move { Ok(self.keyring.key(cert).await?) })
+    }
+
+    fn ask_key_server<'a>(
+        &'a self,
+        cert: &'a CertRef,
+        request: &'a SignRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Signed, Refusal>> {
+        let absent = || Refusal::new(RefusalCode::NotPermitted, "this machine connects to no key server");
+        Box::pin(async move { self.dialler.as_ref().ok_or_else(absent)?.sign(cert, request, deadline).await })
     }
 }
 

@@ -24,11 +24,13 @@ use tonic::service::Routes as Grpc;
 
 use crate::adapter::Adapter;
 use crate::config::EdgeConfig;
+use crate::dialler::Dialler;
+use crate::dialler::addresses::{Sockets, system_resolver};
 use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
-use crate::limits::{LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
+use crate::limits::{LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
@@ -87,7 +89,7 @@ pub async fn run_seen(
     metrics::describe();
     protected.log();
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors());
+    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX);
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
@@ -355,6 +357,12 @@ impl SigningSetup {
         }
     }
 
+    fn dialler(&self) -> Dialler {
+        let (allowed, is_demo) = (&self.conf.router.key_server_networks, self.directory.trust().demo);
+        let sockets = Sockets::new(self.env.clone(), system_resolver(), allowed, is_demo);
+        Dialler::new(self.directory.clone(), self.keyring.clone(), sockets, self.shutdown.clone())
+    }
+
     fn signer(
         &self,
         data_center: DataCenterId,
@@ -369,7 +377,7 @@ impl SigningSetup {
             None => self.env.clone(),
         };
         let adapter = Adapter::new(self.directory.clone(), self.keyring.clone(), self.conf.staleness());
-        let adapter = Arc::new(adapter);
+        let adapter = Arc::new(adapter.dialling(self.dialler()));
         let times = RouterConfig {
             deadline: self.conf.router.deadline.as_duration(),
             attempt_timeout: self.conf.router.attempt.as_duration(),

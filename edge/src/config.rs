@@ -8,6 +8,7 @@ use cinnabar_daemon::config::{DurationMs, Invalid};
 use cinnabar_kv::config::ReplicaConfig;
 use serde::{Deserialize, Serialize};
 
+use crate::dialler::addresses::Network;
 use crate::directory::Staleness;
 use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, ROUTE_DEADLINE, UIDS_MAX};
 
@@ -108,12 +109,20 @@ pub struct RouterConfig {
     pub attempt: DurationMs,
     /// Simulated distances to other data centres. Refused unless the system is a demonstration.
     pub distance: Option<PathBuf>,
+    /// Networks in which customers' key servers may be, in addition to public addresses. Every customer can make this
+    /// machine connect to them.
+    pub key_server_networks: Vec<Network>,
 }
 
 impl Default for RouterConfig {
     fn default() -> Self {
         let ms = |time: Duration| DurationMs(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        Self { deadline: ms(ROUTE_DEADLINE), attempt: ms(ATTEMPT_TIMEOUT), distance: None }
+        Self {
+            deadline: ms(ROUTE_DEADLINE),
+            attempt: ms(ATTEMPT_TIMEOUT),
+            distance: None,
+            key_server_networks: Vec::new(),
+        }
     }
 }
 

@@ -17,6 +17,7 @@ mod follow;
 mod generations;
 mod history;
 mod kept;
+mod key_servers;
 mod signers;
 mod standing;
 #[cfg(test)]
@@ -53,6 +54,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub(crate) use self::kept::forget_signers;
 use self::kept::{Kept, KeptFile};
+pub use self::key_servers::KeyServerView;
 use self::standing::key_hash;
 pub use self::trust::{Staleness, Trust};
 pub use self::world::{MachineView, PolicyView};
@@ -70,6 +72,8 @@ pub struct CertView {
     pub served_by: Option<Policy>,
     /// First and last second in which its leaf certificate is valid, since 1970.
     pub valid_s: (u64, u64),
+    /// The key server that has its private key; none if the key is in the record.
+    pub key_server: Option<Arc<KeyServerView>>,
 }
 
 impl CertView {
@@ -410,11 +414,12 @@ impl Directory {
             return Ok(found);
         }
         let key = RecordKey::Cert(zone.clone(), id.clone());
-        let view = self.look_up(inner, &key, || Ok(Arc::new(cert_view(inner, self.read::<Cert>(inner, &key)?)?)))?;
+        let view = self.look_up(inner, &key, || cert_view(inner, self.read::<Cert>(inner, &key)?))?;
+        let view = Arc::new(self.with_key_server(inner, view)?);
         inner.caches.certs.insert(name.clone(), view.clone());
         let policy = self.policy(&view.cert.policy);
         let has_policy = policy.is_some_and(|policy| policy.record.state != State::Destroyed);
-        if !has_policy || !self.is_current(&key, view.cert.version()) {
+        if !has_policy || !self.is_current_cert(&view) {
             inner.caches.certs.remove(&name);
         }
         Ok(view)
@@ -681,7 +686,7 @@ fn cert_view(inner: &Inner, cert: Checked<Cert>) -> Result<CertView, Unusable> {
     let served_by = served_by.map_err(|error| content(format!("served_by: {error}")))?;
     let validity = leaf.validity();
     let valid_s = [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
-    Ok(CertView { policy: policy.policy.clone(), served_by, valid_s: valid_s.into(), cert })
+    Ok(CertView { policy: policy.policy.clone(), served_by, valid_s: valid_s.into(), cert, key_server: None })
 }
 
 /// Counts a refusal.

@@ -9,6 +9,7 @@
 //! During a change of generations, a policy is opened through the newest generation whose key and ciphertext have
 //! arrived, in whatever order they arrive. `proof` then shows that the older generation is no longer needed.
 
+mod client;
 mod machine;
 mod proof;
 #[cfg(test)]

@@ -12,12 +12,14 @@
 pub mod adapter;
 pub mod app;
 pub mod config;
+pub mod dialler;
 pub mod directory;
 pub mod distance;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod identity;
 pub mod keyring;
+pub mod keyserver;
 pub mod limits;
 pub mod metrics;
 pub mod reports;

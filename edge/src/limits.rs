@@ -165,6 +165,85 @@ const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis())
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
 
+// === Customers' key servers ===
+
+/// Machines of one data centre that connect to the key servers of one zone, for each policy.
+pub const DIALLERS_PER_DATA_CENTER: usize = 2;
+/// Pairs of zone and policy for which these machines are cached.
+pub const DIALLERS_CACHED_MAX: usize = 1024;
+/// Key servers to which this machine is connected. A new one replaces the one that was not used for the longest time.
+pub const LINKS_MAX: usize = 1024;
+/// The same for one zone; more are refused.
+pub const LINKS_PER_ZONE_MAX: usize = 32;
+/// Connections to key servers.
+pub const LINK_SOCKETS_MAX: usize = LINKS_MAX * cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
+/// Requests that wait for key servers; a new one ends the oldest. They leave every peer half of its open requests.
+pub const KEY_SERVER_OPEN_MAX: usize = PEER_REQUESTS_OPEN_MAX / 2;
+/// The same for one zone; more are refused.
+pub const KEY_SERVER_OPEN_PER_ZONE_MAX: usize = 256;
+/// Time without a request after which the connections to a key server are closed.
+pub const LINK_IDLE: Duration = Duration::from_secs(600);
+/// Maximum time for name look-up, TCP and TLS together.
+pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two pings of a connection.
+pub const LINK_PING_EVERY: Duration = Duration::from_secs(5);
+/// Maximum wait for the answer to a ping.
+pub const LINK_PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// First pause before an address that failed is dialled again.
+pub const LINK_PAUSE_FIRST: Duration = Duration::from_millis(500);
+/// Maximum of this pause.
+pub const LINK_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Minimum wait for a signature before the next address is asked, too.
+pub const LINK_NEXT_AFTER: Duration = Duration::from_millis(150);
+/// The same in round trips.
+pub const LINK_NEXT_ROUND_TRIPS: u32 = 2;
+/// Time for which an address is asked last after it failed a request, or was slow.
+pub const LINK_AVOID: Duration = Duration::from_secs(10);
+/// Maximum length of the reason why an address is down, in characters.
+pub const LINK_REASON_CHARS_MAX: usize = 200;
+/// Look-ups of key servers' names that are in progress; each occupies a thread.
+pub const LOOKUPS_MAX: usize = 128;
+/// The same for one zone.
+pub const LOOKUPS_PER_ZONE_MAX: usize = 2;
+/// Pause before a look-up asks for a permit again.
+pub const LOOKUP_WAIT: Duration = Duration::from_millis(20);
+/// IP addresses of one name that are tried.
+pub const RESOLVED_MAX: usize = 3;
+
+/// Limits of `cinnabar keyserver`. A source is an IPv4 address or an IPv6 /64.
+pub mod keyserver {
+    use std::time::Duration;
+
+    /// TLS handshakes in progress; a new one ends the oldest.
+    pub const HANDSHAKES_MAX: usize = 1024;
+    /// The same for one source.
+    pub const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
+    /// Maximum time of a handshake.
+    pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// Connections of clients; a new one ends the one that has requested no signature for the longest time.
+    pub const CONNECTIONS_MAX: usize = 4096;
+    /// The same for one source.
+    pub const CONNECTIONS_PER_SOURCE_MAX: usize = 128;
+    /// Open requests of one connection; reading pauses at this number.
+    pub const CONNECTION_OPEN_MAX: u16 = 512;
+    /// Requests that wait for their signature; more are refused.
+    pub const OPEN_MAX: usize = 8192;
+    /// The same for one source.
+    pub const OPEN_PER_SOURCE_MAX: usize = 512;
+    /// Maximum time for a signature, with its wait for a thread.
+    pub const SIGN_TIMEOUT: Duration = Duration::from_secs(2);
+    /// Minimum number of threads that sign: with a token they mostly wait.
+    pub const THREADS_MIN: usize = 8;
+    /// Time without a message after which a connection is closed.
+    pub const IDLE: Duration = Duration::from_secs(60);
+    /// Maximum wait for a client to take a reply.
+    pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// Pause after a connection could not be accepted.
+    pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+    /// Maximum size of the file with a token's PIN, in bytes.
+    pub const PIN_BYTES_MAX: usize = 1024;
+}
+
 // === Simulated distance ===
 
 /// Bytes in transit in one direction of a connection with a simulated distance.

@@ -8,6 +8,8 @@ cinnabar_daemon::metric_names! {
     REJECTED = "cinnabar_record_rejected_total", describe_counter("Records of the store that are not used");
     POLICIES_OPENED = "cinnabar_policies_opened_total",
         describe_counter("Policies whose keys were opened here, or could not be");
+    KEY_SERVER_REQUESTS = "cinnabar_key_server_requests_total", describe_counter("Requests to customers' key servers");
+    KEY_SERVER_CONNECTIONS = "cinnabar_key_server_connections", describe_gauge("Connections to customers' key servers");
     HEAD_AGE = "cinnabar_signed_head_age_seconds", describe_gauge(Seconds, "Age of the newest signed head");
     TRUSTED = "cinnabar_edge_records_trusted",
         describe_gauge("1 while a signed head covers the copy of the store and none contradicts it");
@@ -25,6 +27,41 @@ pub fn policy_opened(ok: bool) {
 /// Sets whether the attribute keys are stored unencrypted.
 pub fn insecure_machine_key(plain: bool) {
     gauge!(INSECURE).set(f64::from(u8::from(plain)));
+}
+
+/// Result of a request to one address of a key server.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "docs/metrics.md describes them")]
+pub enum KeyServerResult {
+    Signed,
+    Refused,
+    Invalid,
+    Unanswered,
+}
+
+const KEY_SERVER_RESULTS: [&str; 4] = ["signed", "refused", "invalid", "unanswered"];
+
+/// The counter of requests to key servers.
+pub fn key_server_answered(result: KeyServerResult) -> Counter {
+    counter!(KEY_SERVER_REQUESTS, "result" => KEY_SERVER_RESULTS[result as usize])
+}
+
+/// Counts a connection to a key server until it is dropped.
+#[derive(Debug)]
+pub struct KeyServerConnection(());
+
+impl KeyServerConnection {
+    /// Counts one more.
+    pub fn count() -> Self {
+        gauge!(KEY_SERVER_CONNECTIONS).increment(1);
+        Self(())
+    }
+}
+
+impl Drop for KeyServerConnection {
+    fn drop(&mut self) {
+        gauge!(KEY_SERVER_CONNECTIONS).decrement(1);
+    }
 }
 
 /// Counts a report.
@@ -59,6 +96,10 @@ pub fn describe() {
     for result in ["opened", "refused"] {
         counter!(POLICIES_OPENED, "result" => result).increment(0);
     }
+    for result in KEY_SERVER_RESULTS {
+        counter!(KEY_SERVER_REQUESTS, "result" => result).increment(0);
+    }
+    gauge!(KEY_SERVER_CONNECTIONS).increment(0);
     for kind in Kind::ALL {
         for reason in RecordError::REASONS.iter().chain(&REASONS) {
             rejected(kind.as_str(), reason).increment(0);

@@ -238,7 +238,9 @@ impl Router {
         self.metrics.attempt(result);
         let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
         // Neither a failed connection nor a visitor's short time limit measures the distance.
-        if matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
+        // Nor does the time of a customer's key server.
+        let is_own = !attempted.answer.as_ref().is_ok_and(|signature| !signature.key_server.is_empty());
+        if is_own && matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
             self.latency.requested(&target.data_center, attempted.took, self.env.clock.now());
         }
         if code == Some(RefusalCode::NotPermitted) {
@@ -354,8 +356,8 @@ const fn is_costly(code: RefusalCode) -> bool {
 
 /// May a request go to another machine after this refusal? `tried` are the earlier refusals.
 fn may_retry(code: RefusalCode, tried: &[Attempt]) -> bool {
-    let overloaded_before = tried.iter().any(|attempt| attempt.code() == RefusalCode::Overloaded);
-    another_may_differ(code) && !(code == RefusalCode::Overloaded && overloaded_before)
+    let is_repeated = tried.iter().any(|attempt| attempt.code() == code);
+    another_may_differ(code) && !(matches!(code, RefusalCode::Overloaded | RefusalCode::KeyServer) && is_repeated)
 }
 
 /// Could another machine answer differently?
@@ -366,6 +368,7 @@ const fn another_may_differ(code: RefusalCode) -> bool {
         | RefusalCode::Overloaded
         | RefusalCode::UnknownCertificate
         | RefusalCode::Stale
+        | RefusalCode::KeyServer
         | RefusalCode::NotPermitted => true,
         RefusalCode::Unspecified | RefusalCode::BadScheme | RefusalCode::Malformed | RefusalCode::Internal => false,
     }

@@ -115,7 +115,7 @@ impl Cluster {
             earlier: Vec::new(),
         };
         let served_by = served_by.map(|text| Policy::parse(text).unwrap());
-        Arc::new(CertView { cert: self.checked(cert), policy, served_by, valid_s: (0, u64::MAX) })
+        Arc::new(CertView { cert: self.checked(cert), policy, served_by, valid_s: (0, u64::MAX), key_server: None })
     }
 
     pub fn request(&self, certificate: &str, scheme: Scheme) -> SignRequest {

@@ -59,11 +59,14 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     if let Some(out) = &command.out {
         out.write(&signed.signature, Secrecy::Public, false)?;
     }
-    let report = json!({
+    let mut report = json!({
         "signed_by": signed.machine, "data_center": signed.data_center,
         "where": if signed.remote { "elsewhere" } else { "here" },
         "elapsed_us": signed.elapsed_us, "signature": hex::encode(&signed.signature),
     });
+    if !signed.key_server.is_empty() {
+        report["key_server"] = signed.key_server.into();
+    }
     print(format, &report, command.out.as_ref())
 }
 
@@ -76,7 +79,9 @@ fn refused(refusal: Refusal) -> CliError {
     match refusal.code {
         RefusalCode::NotPermitted => CliError::Denied(message),
         RefusalCode::UnknownCertificate => CliError::Conflict(message),
-        RefusalCode::NoHolder | RefusalCode::Deadline | RefusalCode::Stale => CliError::Unreachable(message),
+        RefusalCode::NoHolder | RefusalCode::Deadline | RefusalCode::Stale | RefusalCode::KeyServer => {
+            CliError::Unreachable(message)
+        }
         _ => CliError::Failed(message),
     }
 }

@@ -5,6 +5,7 @@ mod attacks;
 mod clock;
 pub mod expired;
 mod fork;
+mod key_servers;
 mod loss;
 mod policies;
 mod prometheus;

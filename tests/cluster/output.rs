@@ -260,6 +260,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("edge", "a process"),
     ("edge enrol", "needs a new machine; prints by the same lines as `cluster revoke`"),
     ("terminate", "a process"),
+    ("keyserver", "a process"),
     ("abe bench", "takes a minute"),
     ("cluster init", "needs another store; prints by the same lines as `cluster add-voter`"),
     ("cluster replace", "prints what `cluster add-voter` does"),

@@ -142,6 +142,8 @@ fn every_metric_of_the_edge_node_has_its_row() {
         signer::CLOSED,
         agent::REJECTED,
         agent::POLICIES_OPENED,
+        agent::KEY_SERVER_REQUESTS,
+        agent::KEY_SERVER_CONNECTIONS,
         agent::HEAD_AGE,
         agent::TRUSTED,
         agent::REFUSED,

@@ -30,13 +30,14 @@ pub const fn word(code: RefusalCode) -> &'static str {
         RefusalCode::BadScheme => "bad_scheme",
         RefusalCode::Overloaded => "overloaded",
         RefusalCode::Stale => "stale",
+        RefusalCode::KeyServer => "key_server",
         RefusalCode::Malformed => "malformed",
         RefusalCode::Internal => "internal",
     }
 }
 
 /// Every code that a node can return.
-pub const CODES: [RefusalCode; 9] = [
+pub const CODES: [RefusalCode; 10] = [
     RefusalCode::NotPermitted,
     RefusalCode::NoHolder,
     RefusalCode::UnknownCertificate,
@@ -44,6 +45,7 @@ pub const CODES: [RefusalCode; 9] = [
     RefusalCode::BadScheme,
     RefusalCode::Overloaded,
     RefusalCode::Stale,
+    RefusalCode::KeyServer,
     RefusalCode::Malformed,
     RefusalCode::Internal,
 ];
@@ -78,7 +80,7 @@ impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.code {
             RefusalCode::NotPermitted => Code::PermissionDenied,
-            RefusalCode::NoHolder | RefusalCode::Stale => Code::Unavailable,
+            RefusalCode::NoHolder | RefusalCode::Stale | RefusalCode::KeyServer => Code::Unavailable,
             RefusalCode::UnknownCertificate => Code::NotFound,
             RefusalCode::Deadline => Code::DeadlineExceeded,
             RefusalCode::BadScheme | RefusalCode::Malformed => Code::InvalidArgument,

@@ -244,7 +244,7 @@ impl Directory {
     fn forget(&self, key: &RecordKey) {
         let caches = &self.shared.inner.load().caches;
         match key {
-            RecordKey::Cert(zone, id) => {
+            RecordKey::Cert(zone, id) | RecordKey::KeyServer(zone, id) => {
                 if let Some((_, view)) = caches.certs.remove(&(zone.clone(), id.clone())) {
                     self.keep_shown(&view);
                 }

@@ -11,6 +11,7 @@
 //! for the connection. Requests that wait for another machine are counted separately: a data centre that does not
 //! answer does not block local keys.
 
+mod key_server;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
 use super::local::check_user;
 use super::rates::Rates;
+use crate::dialler::Signed;
 use crate::directory::{CertRef, CertView, Holders, MachineView};
 use crate::limits::{
     ANSWERS_QUEUED_MAX, LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX, PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX,
@@ -90,6 +92,18 @@ pub trait Keys: Send + Sync + 'static {
     /// `NOT_PERMITTED` if this machine's attributes do not satisfy the key's policy; any other code means a problem
     /// with the record or the node.
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>>;
+    /// A signature by a certificate's key server, until the deadline.
+    ///
+    /// # Errors
+    /// `NOT_PERMITTED` if this machine does not connect to that server; `KEY_SERVER`.
+    fn ask_key_server<'a>(
+        &'a self,
+        _cert: &'a CertRef,
+        _request: &'a SignRequest,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<Signed, Refusal>> {
+        Box::pin(async { refuse(RefusalCode::NotPermitted, "this machine connects to no key server") })
+    }
 }
 
 /// Parameters of a [`SignService`].
@@ -296,6 +310,10 @@ impl SignService {
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
         self.check_throttle(&zone)?;
+        if cert.key_server.is_some() {
+            *place = SignPath::Remote;
+            return Box::pin(self.ask_key_server_or_peers(&cert, &request, arrived, permit)).await;
+        }
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
             Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
@@ -353,6 +371,9 @@ impl SignService {
         check_shape(&cert, &request)?;
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
+        if cert.key_server.is_some() {
+            return self.ask_key_server(&cert, &request, arrived).await;
+        }
         // If the keyring refuses, this is the answer: a peer's request is never forwarded.
         let key = match self.params.keys.key(&cert).await {
             Err(_) if simulation::is_planted("second-hop") => {
@@ -403,8 +424,7 @@ impl SignService {
             signature: signature.into(),
             machine: self.params.me.to_string(),
             data_center: self.params.data_center.to_string(),
-            remote: false,
-            elapsed_us: 0,
+            ..Signature::default()
         })
     }
 

@@ -169,6 +169,7 @@ impl State {
             data_center: "de-1".to_owned(),
             remote: true,
             elapsed_us: 1,
+            ..Signature::default()
         })
     }
 }

@@ -1,0 +1,212 @@
+//! The dialler against real key servers, and against those that lie, stay silent or belong to somebody else.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use cinnabar_abe::envelope;
+use cinnabar_authority_api::records::{Cert, Content, KeyServer, Mode};
+use cinnabar_daemon::Env;
+use cinnabar_edge_api::Input;
+use cinnabar_edge_api::keyless::{self, Limits};
+use futures::FutureExt;
+use rcgen::KeyPair;
+use tokio_rustls::TlsAcceptor;
+
+use super::addresses::Resolver;
+use super::*;
+use crate::directory::{Holder, Unusable};
+use crate::fixture::{MadePolicy, World, generation, rng};
+use crate::keyring::MachineKeys;
+use crate::keyserver::tests::{Credential, Home, NAME, listen};
+
+/// Time that only a failing test takes.
+const LONG: Duration = Duration::from_secs(60);
+
+/// A system, and a customer whose key is at home.
+struct Rig {
+    world: World,
+    policy: MadePolicy,
+    site: KeyPair,
+    home: Home,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let mut world = World::new(Mode::Production);
+        let (policy, site) = (world.policy("country: DE"), KeyPair::generate().unwrap());
+        Self { world, policy, home: Home::new(&[&site]), site }
+    }
+
+    /// Registers the site's certificate in a zone; with the home's own client unless another one is given.
+    fn register(&mut self, zone: &str, addresses: &[String], client: Option<&Credential>) -> (Cert, KeyServer) {
+        let client = client.unwrap_or(&self.home.client);
+        let mut cert = self.world.cert_with("shop.example", 1, &self.policy, &self.site, &client.key);
+        cert.zone = zone.parse().unwrap();
+        let (cluster, public) = (self.world.store.cluster(), self.policy.1.public_key());
+        let wrapped = envelope::wrap(&mut rng(), &public, &cert.context(&cluster), &client.key.serialize_der());
+        cert.wrapped_key = wrapped.unwrap().as_bytes().to_vec().into();
+        let server = KeyServer {
+            zone: cert.zone.clone(),
+            id: cert.id.clone(),
+            addresses: addresses.to_vec(),
+            ca: vec![self.home.server.certificate.der().to_vec().into()],
+            client_chain: vec![client.certificate.der().to_vec().into()],
+        };
+        self.world.store.put(cert.clone());
+        self.world.store.put(server.clone());
+        (cert, server)
+    }
+
+    /// The dialler of `fra-1`. Every name has the address of this machine.
+    fn dialler(&mut self, allows_loopback: bool) -> Dialler {
+        self.world.store.cover();
+        let (directory, keys) = (self.world.store.directory(None), MachineKeys::default());
+        keys.take(BTreeMap::from([(generation(1), self.world.key("DE"))]));
+        let resolver: Resolver = Arc::new(|_| async { Ok(vec![IpAddr::from([127, 0, 0, 1])]) }.boxed());
+        let sockets = Sockets::new(Env::system(), resolver, &[], allows_loopback);
+        Dialler::new(directory.clone(), Keyring::new(directory, keys), sockets, Shutdown::new())
+    }
+
+    /// Starts a server that answers pings. To requests it sends this signature, or nothing.
+    fn faulty(&self, signature: Option<Vec<u8>>) -> String {
+        let ((listener, address), tls) = (listen(), TlsAcceptor::from(Arc::new(self.home.tls())));
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (stream, signature) = (tls.accept(socket).await.unwrap(), signature.clone());
+                let handler = move |_| match signature.clone() {
+                    Some(signature) => async { Ok(Bytes::from(signature)) }.boxed(),
+                    None => std::future::pending().boxed(),
+                };
+                let limits = Limits { open_max: 1024, idle: LONG, write: LONG };
+                tokio::spawn(keyless::serve(stream, limits, std::future::pending(), handler));
+            }
+        });
+        address.to_string()
+    }
+}
+
+async fn sign(dialler: &Dialler, cert: &Cert, wait: Duration) -> Result<Signed, Refusal> {
+    let request = SignRequest {
+        id: 0,
+        zone: cert.zone.to_string(),
+        certificate: cert.id.to_string(),
+        spki_sha256: cert.spki_sha256,
+        scheme: Scheme::EcdsaSecp256r1Sha256,
+        input: Input::Message("a handshake".into()),
+        budget: wait,
+        traceparent: String::new(),
+    };
+    dialler.sign(&dialler.directory.cert(&cert.zone, &cert.id)?, &request, Env::system().clock.now() + wait).await
+}
+
+fn by_name(address: SocketAddr) -> String {
+    format!("{NAME}:{}", address.port())
+}
+
+#[tokio::test]
+async fn a_private_address_is_not_dialled_even_behind_a_name() {
+    let (mut rig, (listener, inside)) = (Rig::new(), listen());
+    let addresses = [inside.to_string(), by_name(inside), format!("[::ffff:127.0.0.1]:{}", inside.port())];
+    let (cert, _) = rig.register("shop", &addresses, None);
+    let refused = sign(&rig.dialler(false), &cert, LONG).await.unwrap_err();
+    assert_eq!(refused.message.matches("its address is not public").count(), 3, "{refused}");
+    assert!(listener.accept().now_or_never().is_none());
+}
+
+#[test]
+fn only_public_addresses_and_the_operators_networks_are_permitted() {
+    let allowed = ["10.1.0.0/16".parse().unwrap()];
+    let sockets = Sockets::new(Env::system(), addresses::system_resolver(), &allowed, false);
+    for address in "1.1.1.1 100.128.0.1 172.32.0.1 223.255.255.254 2a00:1450::1 ::ffff:8.8.8.8 10.1.255.1".split(' ') {
+        assert!(sockets.permits(address.parse().unwrap()), "{address}");
+    }
+    let refused = "0.0.0.0 10.2.0.1 100.64.0.1 127.9.9.9 169.254.169.254 172.31.0.1 192.168.1.1 198.19.0.1 224.0.0.1 \
+                   255.255.255.255 :: ::1 ::10.0.0.1 ::ffff:10.0.0.1 64:ff9b::a00:1 2001::1 2002:a00:1::1 fd00::1 \
+                   fe80::1 ff02::1";
+    for address in refused.split(' ') {
+        assert!(!sockets.permits(address.parse().unwrap()), "{address}");
+    }
+    assert!(["10.0.0.0", "10.0.0.0/33", "name/8"].iter().all(|text| text.parse::<addresses::Network>().is_err()));
+}
+
+#[tokio::test]
+async fn a_wrong_signature_or_silence_leads_to_the_next_address() {
+    let mut rig = Rig::new();
+    let other = rcgen::SigningKey::sign(&KeyPair::generate().unwrap(), b"a handshake").unwrap();
+    let (liar, silent, good) = (rig.faulty(Some(other)), rig.faulty(None), by_name(rig.home.start()));
+    let (all, _) = rig.register("all", &[liar.clone(), silent.clone(), good.clone()], None);
+    let [(lies, _), (waits, _)] = [("lies", liar), ("waits", silent)].map(|(zone, at)| rig.register(zone, &[at], None));
+    let dialler = rig.dialler(true);
+    for _ in 0..3 {
+        assert_eq!(sign(&dialler, &all, LONG).await.unwrap().address, good);
+    }
+    let refused = sign(&dialler, &lies, LONG).await.unwrap_err();
+    assert!(refused.message.ends_with("its signature does not match the certificate"), "{refused}");
+    let late = sign(&dialler, &waits, Duration::from_millis(100)).await.unwrap_err();
+    assert_eq!(late.code, RefusalCode::KeyServer, "`deadline` would count against this machine");
+}
+
+#[tokio::test]
+async fn another_zone_gets_nothing_from_a_customers_key_server() {
+    let mut rig = Rig::new();
+    let addresses = [rig.home.start().to_string()];
+    let (own, registered) = rig.register("shop", &addresses, None);
+    let (foreign, _) = rig.register("thief", &addresses, Some(&Credential::new(&["edge.example"])));
+    // The authority refuses this one, too: the owner's client certificate, which is public, with another key.
+    let (copied, server) = rig.register("copier", &addresses, Some(&Credential::new(&["edge.example"])));
+    rig.world.store.put(KeyServer { client_chain: registered.client_chain, ..server });
+    let dialler = rig.dialler(true);
+    sign(&dialler, &own, LONG).await.unwrap();
+    for cert in [foreign, copied] {
+        assert_eq!(sign(&dialler, &cert, LONG).await.unwrap_err().code, RefusalCode::KeyServer, "{}", cert.zone);
+    }
+    sign(&dialler, &own, LONG).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_silent_key_server_uses_only_the_share_of_its_zone() {
+    let mut rig = Rig::new();
+    let (silent, _) = rig.register("silent", &[rig.faulty(None)], None);
+    let (sound, _) = rig.register("shop", &[rig.home.start().to_string()], None);
+    let dialler = rig.dialler(true);
+    let mut waiting: Vec<_> =
+        (0..KEY_SERVER_OPEN_PER_ZONE_MAX).map(|_| sign(&dialler, &silent, LONG).boxed()).collect();
+    assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+    assert!(sign(&dialler, &silent, LONG).await.unwrap_err().message.ends_with("too many requests wait for it"));
+    sign(&dialler, &sound, LONG).await.unwrap();
+    assert_eq!(dialler.linked.len(), 2);
+}
+
+#[tokio::test]
+async fn only_two_machines_of_a_data_centre_dial() {
+    let mut rig = Rig::new();
+    (2..=9).for_each(|n| rig.world.machine(&format!("fra-{n}"), "fra", "DE"));
+    let addresses = [rig.home.start().to_string()];
+    let certs: Vec<Cert> = (0..20).map(|n| rig.register(&format!("zone-{n}"), &addresses, None).0).collect();
+    let (dialler, mut dialled) = (rig.dialler(true), 0);
+    for cert in &certs {
+        let view = dialler.directory.cert(&cert.zone, &cert.id).unwrap();
+        let chosen: Vec<Holder> = dialler.diallers(&view).data_centers.values().flatten().cloned().collect();
+        assert_eq!(chosen.len(), DIALLERS_PER_DATA_CENTER);
+        let is_chosen = chosen.iter().any(|holder| holder.machine.as_str() == "fra-1");
+        let refused = sign(&dialler, cert, LONG).await.err().map(|refusal| refusal.code);
+        assert_eq!(refused, (!is_chosen).then_some(RefusalCode::NotPermitted));
+        dialled += usize::from(is_chosen);
+    }
+    assert!((1..certs.len() / 2).contains(&dialled), "zones are spread over the machines: {dialled}");
+    assert_eq!(dialler.linked.len(), dialled);
+}
+
+#[tokio::test]
+async fn a_certificate_fails_closed_without_the_record_of_its_key_server() {
+    let mut rig = Rig::new();
+    let (cert, server) = rig.register("shop", &[rig.home.start().to_string()], None);
+    let dialler = rig.dialler(true);
+    sign(&dialler, &cert, LONG).await.unwrap();
+    // An older node does this: it takes the wrapped key for that of the certificate.
+    assert!(dialler.keyring.key(&dialler.directory.cert(&cert.zone, &cert.id).unwrap()).await.is_err());
+    rig.world.store.delete_raw(&server.key());
+    dialler.directory.catch_up();
+    assert_eq!(dialler.directory.cert(&cert.zone, &cert.id).unwrap_err(), Unusable::Missing("key server's record"));
+}
