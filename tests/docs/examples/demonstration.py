@@ -29,6 +29,10 @@ def run(shell, pages, report):
     prometheus = shutil.which("prometheus") and start_prometheus(shell)
     readme.before(shell, "make demo-down")
     readme.only(shell, "unseal")
+    key_servers = pages["docs/key-servers.md"]
+    # The registration must reach the data centre first.
+    key_servers.through(shell, "curl", eventually=True)
+    key_servers.rest(shell)
     if prometheus:
         check_dashboards(shell, prometheus, report)
     else:
