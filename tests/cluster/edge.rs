@@ -6,6 +6,7 @@ mod canaries;
 mod clock;
 pub mod expired;
 mod fork;
+mod key_servers;
 mod loss;
 mod pods;
 mod policies;

@@ -6,6 +6,7 @@
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
 //! - [`trace`]: traces of sampled requests, and their export.
+//! - [`keyless`]: the Keyless protocol.
 //! - [`limits`]: all limits.
 //!
 //! Invariant: this contract transmits signatures, but never a customer's key, and no type here can contain one.
@@ -13,6 +14,7 @@
 
 pub mod client;
 pub mod handshake;
+pub mod keyless;
 pub mod limits;
 pub mod refusal;
 pub mod request;

@@ -15,6 +15,7 @@
 mod attacks;
 mod relay;
 mod canary;
+mod key_server;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
 use super::local::check_user;
 use super::rates::Rates;
+use crate::dialler::Signed;
 use crate::directory::{CertRef, CertView, Holders, MachineView};
 use crate::limits::{
     ANSWERS_QUEUED_MAX, LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX, PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX,
@@ -96,6 +98,18 @@ pub trait Keys: Send + Sync + 'static {
     /// `NOT_PERMITTED` if this machine's attributes do not satisfy the key's policy; any other code means a problem
     /// with the record or the node.
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>>;
+    /// A signature by a certificate's key server, until the deadline.
+    ///
+    /// # Errors
+    /// `NOT_PERMITTED` if this machine does not connect to that server; `KEY_SERVER`.
+    fn ask_key_server<'a>(
+        &'a self,
+        _cert: &'a CertRef,
+        _request: &'a SignRequest,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<Signed, Refusal>> {
+        Box::pin(async { refuse(RefusalCode::NotPermitted, "this machine connects to no key server") })
+    }
 }
 
 /// Parameters of a [`SignService`].
@@ -312,6 +326,10 @@ impl SignService {
         check_shape(&cert, &request)?;
         self.check_input(&request)?;
         self.check_throttle(&zone)?;
+        if cert.key_server.is_some() {
+            *place = SignPath::Remote;
+            return Box::pin(self.ask_key_server_or_peers(&cert, &request, arrived, permit)).await;
+        }
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
             Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
@@ -377,6 +395,9 @@ impl SignService {
         }
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
+        if cert.key_server.is_some() {
+            return self.ask_key_server(&cert, &request, arrived).await;
+        }
         // If the keyring refuses, this is the answer: the request is not forwarded again.
         let key = match self.params.keys.key(&cert).await {
             Err(_) if simulation::is_planted("second-hop") => {
@@ -441,8 +462,7 @@ impl SignService {
             signature: signature.into(),
             machine: self.params.me.to_string(),
             data_center: self.params.data_center.to_string(),
-            remote: false,
-            elapsed_us: 0,
+            ..Signature::default()
         })
     }
 
