@@ -27,7 +27,7 @@ use std::process::ExitCode;
 use cinnabar_daemon::memory;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use authority::{cert, inventory, policy, restrict, rotate, zone};
+use authority::{cert, client, inventory, policy, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -106,6 +106,8 @@ enum Command {
     Zone(Remote<zone::Zone>),
     /// Create, list and revoke tokens of customers and operators.
     Token(Remote<zone::Token>),
+    /// Add, list and remove clients of the Keyless door.
+    Client(Remote<client::Client>),
     /// Create enrolment tokens for machines, list machines, and revoke them.
     Machine(Remote<inventory::Machine>),
     /// Drain data centres, and end a drain.
@@ -188,6 +190,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Secret(Remote { at, command }) => cert::run_secret(command, &at, format),
         Command::Zone(Remote { at, command }) => zone::run(command, &at, format),
         Command::Token(Remote { at, command }) => zone::run_token(command, &at, format),
+        Command::Client(Remote { at, command }) => client::run(command, &at, format),
         Command::Machine(Remote { at, command }) => inventory::run_machine(command, &at, format),
         Command::Dc(Remote { at, command }) => inventory::run_data_center(command, &at, format),
         Command::Schema(Remote { at, command }) => inventory::run_schema(command, &at, format),

@@ -195,6 +195,8 @@ pub const ZONE_CHANGES_MAX: u32 = 100_000;
 pub const ZONE_TOKENS_MAX: usize = 64;
 /// Maximum number of operators' tokens.
 pub const OPERATOR_TOKENS_MAX: usize = 64;
+/// Clients of the Keyless door. Every edge node keeps their records in memory.
+pub const CLIENTS_MAX: usize = 1024;
 /// Time for which the tokens of a revoked certificate are kept, in ms: an operator who revoked the wrong one has a day
 /// to notice.
 pub const REVOKED_KEPT_MS: u64 = 24 * 3600 * 1000;

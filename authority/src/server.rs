@@ -12,6 +12,7 @@ pub mod answers;
 pub mod bodies;
 pub mod callers;
 mod certificates;
+mod clients;
 mod cluster_ca;
 pub mod connections;
 mod exposed;

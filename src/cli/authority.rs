@@ -3,6 +3,7 @@
 
 pub mod ca;
 pub mod cert;
+pub mod client;
 mod csv;
 mod deploy;
 mod history;

@@ -158,6 +158,16 @@ fn ca_change(cluster: &ClusterId) -> CaChange {
     }
 }
 
+fn client() -> Client {
+    Client {
+        fingerprint: [8; 32],
+        name: "legacy".parse().expect("a name"),
+        zones: ["acme".parse().expect("a zone")].into(),
+        data_centers: ["ams", "fra"].map(|name| name.parse().expect("a name")).into(),
+        not_after_s: TIME_MS / 1000,
+    }
+}
+
 fn machine() -> Machine {
     let attributes = [("cluster", "acme"), ("country", "DE"), ("dc", "fra"), ("region_EU", "1")];
     let attributes = attributes.map(|(label, value)| (label.to_owned(), value.to_owned())).to_vec();
@@ -227,6 +237,7 @@ fn main() {
         operator: "carol".parse().expect("a name"),
         issued_ms: TIME_MS,
     });
+    golden.good(client());
     golden.good(Minted { zone: "acme".parse().expect("a zone"), free_ms: TIME_MS, kept_bytes: 4096 });
     let waits_ms = vec![("APAC".to_owned(), 240), ("ENAM".to_owned(), 90)];
     let policy = PolicyIdField(PolicyId::from_bytes([6; 32]));

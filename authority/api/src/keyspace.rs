@@ -20,6 +20,7 @@
 //! | `enrolled/<machine>` | [`crate::records::Enrolled`] |
 //! | `token/<token id>` | [`crate::records::Token`] |
 //! | `maker/<token id>` | [`crate::records::Maker`] |
+//! | `client/<client id>` | [`crate::records::Client`] |
 //! | `minted/<zone>` | [`crate::records::Minted`] |
 //! | `accepted/<zone>/<policy id>` | [`crate::records::Accepted`] |
 //! | `rotation/<generation>` | [`crate::records::Rotation`] |
@@ -123,6 +124,8 @@ kinds! {
     Token(CertId) = "token", "token/";
     /// The certificate that a token was made with.
     Maker(CertId) = "maker", "maker/";
+    /// A client of the Keyless door.
+    Client(CertId) = "client", "client/";
     /// The number of new policies that a zone had recently.
     Minted(ZoneId) = "minted", "minted/";
     /// The availability that a zone accepted with its last upload under a policy.
@@ -198,6 +201,7 @@ impl RecordKey {
             ["enrolled", id] => Self::Enrolled(id.parse()?),
             ["token", id] => Self::Token(id.parse()?),
             ["maker", id] => Self::Maker(id.parse()?),
+            ["client", id] => Self::Client(id.parse()?),
             ["minted", zone] => Self::Minted(zone.parse()?),
             ["accepted", zone, id] => Self::Accepted(zone.parse()?, policy(id)?),
             ["rotation", generation] => Self::Rotation(Generation(number(generation, "generation")?)),
@@ -240,7 +244,7 @@ impl fmt::Display for RecordKey {
             Self::Sni(hostname) => write!(f, "{hostname}"),
             Self::PastIssued(id, generation) => write!(f, "{id}/{:0WIDTH$}", generation.get()),
             Self::Machine(id) | Self::Revoked(id) | Self::Enrolled(id) => write!(f, "{id}"),
-            Self::Token(id) | Self::Maker(id) => write!(f, "{id}"),
+            Self::Token(id) | Self::Maker(id) | Self::Client(id) => write!(f, "{id}"),
             Self::Narrowed(id) => write!(f, "{id}"),
             Self::Signers | Self::Ca | Self::Restriction | Self::Head | Self::History => Ok(()),
         }
@@ -275,6 +279,7 @@ mod tests {
             RecordKey::Enrolled("fra-1".parse().unwrap()),
             RecordKey::Token("00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Maker("00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::Client("00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Minted("acme".parse().unwrap()),
             RecordKey::Accepted("acme".parse().unwrap(), id),
             RecordKey::Rotation(Generation::FIRST),

@@ -35,8 +35,8 @@ pub mod proto {
 
 pub use keyspace::{Kind, RecordKey};
 pub use names::{
-    CertId, DataCenterId, Generation, Hostname, MachineId, NameError, PolicyKeyVersion, SchemaVersion, SecretName,
-    ZoneId,
+    CertId, ClientName, DataCenterId, Generation, Hostname, MachineId, NameError, PolicyKeyVersion, SchemaVersion,
+    SecretName, ZoneId,
 };
 pub use place::Coordinates;
 pub use schema::Schema;

@@ -19,6 +19,10 @@ pub const HOSTNAME_BYTES_MAX: usize = 253;
 pub const HOST_LABEL_BYTES_MAX: usize = 63;
 /// Domain names of one zone.
 pub const ZONE_DOMAINS_MAX: usize = 64;
+/// Zones of one Keyless client.
+pub const CLIENT_ZONES_MAX: usize = 16;
+/// Data centres whose doors one Keyless client may use.
+pub const CLIENT_DATA_CENTERS_MAX: usize = 16;
 /// Labels of a schema, the fixed ones counted.
 pub const SCHEMA_LABELS_MAX: usize = 64;
 /// Members of one set, or values of one listed label.

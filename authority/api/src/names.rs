@@ -140,6 +140,8 @@ names! {
     MachineId, "machine", check_id;
     /// A secret of a zone that is not a certificate's key. 1 to 63 of `a-z 0-9 - .`.
     SecretName, "secret", check_id;
+    /// A client of the Keyless door, for operators. 1 to 63 of `a-z 0-9 - .`.
+    ClientName, "client", check_id;
     /// A certificate: 32 lower-case hexadecimal digits.
     CertId, "certificate id", check_cert;
     /// A data centre: 1 to 32 of `a-z 0-9 _`, a value of the label `dc`.

@@ -7,6 +7,7 @@
 
 mod ca;
 mod certs;
+mod clients;
 mod machines;
 mod rotation;
 mod signers;
@@ -31,6 +32,7 @@ pub use self::certs::{
     BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, Undo,
     wrapped_before,
 };
+pub use self::clients::Client;
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
 pub use self::signers::{End, SignerKey, Signers};

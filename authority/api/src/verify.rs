@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Content, DOMAIN, Enrolled, FORMAT, Head, History, Machine, Maker,
-    Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation, SchemaRecord, Secret,
-    Signers, Sni, System, Token, Undo, Zone,
+    Accepted, Body, CaChange, Cert, CertRequest, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History, Machine,
+    Maker, Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation, SchemaRecord,
+    Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
 /// The reason why a record is not used.
@@ -193,6 +193,7 @@ pub enum AnyContent {
     Enrolled(Enrolled),
     Token(Token),
     Maker(Maker),
+    Client(Client),
     Minted(Minted),
     Accepted(Accepted),
     Rotation(Rotation),
@@ -367,6 +368,7 @@ impl Verifier {
             Signers => Signers, Ca => CaChange, System => System, Schema => SchemaRecord, Zone => Zone, Policy => PolicyRecord,
             PolicyCiphertext => PolicyCiphertext, Cert => Cert, Secret => Secret, Request => CertRequest, Undo => Undo, Sni => Sni,
             Machine => Machine, PastIssued => PastIssued,
+            Client => Client,
             Revoked => Revoked, Enrolled => Enrolled, Token => Token, Maker => Maker, Minted => Minted,
             Accepted => Accepted,
             Rotation => Rotation, Restriction => Restriction, Narrowed => Narrowed, Head => Head,

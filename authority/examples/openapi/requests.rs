@@ -138,6 +138,18 @@ fn machines() -> Vec<(&'static str, Value)> {
                 &[],
             ),
         ),
+        (
+            "NewClient",
+            request(
+                &[
+                    ("name", text("a-z, 0-9, `-` and `.`")),
+                    ("certificate", text("the certificate that the client presents, PEM")),
+                    ("zones", list(text("a zone whose keys it may use"))),
+                    ("data_centers", list(text("a data centre whose doors it may use"))),
+                ],
+                &[],
+            ),
+        ),
         ("MachineTokenRequest", request(&[("machine", text("its id in the inventory"))], &[])),
         (
             "RevocationRequest",

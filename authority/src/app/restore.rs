@@ -15,7 +15,7 @@ mod machines;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_authority_api::records::{History, TokenScope};
+use cinnabar_authority_api::records::{Client as KeylessClient, History, TokenScope};
 use cinnabar_authority_api::{CertId, MachineId, RecordKey};
 use cinnabar_daemon::threads::blocking;
 use cinnabar_kv_api::history::{self, SignedHistory};
@@ -187,6 +187,13 @@ impl Restore {
             directory.tokens().filter(|token| is_over(&token.id, &token.scope)).map(|token| token.id.clone()).collect()
         };
         self.put(&ended, TOKENS_AT_ONCE, |directory, plan, id| tokens::end(plan, directory, id)).await?;
+        let removed = acts.removed_clients(&directory.read());
+        self.put(&removed, TOKENS_AT_ONCE, |directory, plan, id| {
+            if directory.clients().contains_key(id) {
+                plan.end::<KeylessClient>(RecordKey::Client(id.clone()));
+            }
+        })
+        .await?;
         let Missing { machines, past } = {
             let (directory, inventory) = (directory.read(), self.app.inventory.load());
             let cluster = self.app.publisher.cluster();

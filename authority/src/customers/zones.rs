@@ -6,6 +6,7 @@
 //! cannot leave a zone while a certificate uses it; a zone can be removed only when it is empty, and its tokens are
 //! deleted with it. A token's text is returned once and never stored.
 
+mod clients;
 mod tokens;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use cinnabar_daemon::{Env, NodeName};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub use self::clients::ClientView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens as texts;
@@ -204,7 +206,7 @@ impl Zones {
         let check = |directory: &Directory| {
             let zone = directory.zones().get(id).ok_or_else(|| not_found("zone"))?;
             match view(directory, zone).keys {
-                0 => Ok(()),
+                0 => clients::check_unused(directory, id),
                 keys => Err(Problem::new(Code::ZoneInUse, format!("Zone {id} still holds {keys} keys."))),
             }
         };

@@ -14,6 +14,7 @@
 //! hello, which is never an address, so an address never decides what is served or owned.
 
 mod chain;
+mod client;
 mod error;
 mod key;
 mod pem;
@@ -26,6 +27,7 @@ use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::records::KeyType;
 
 pub use self::chain::{IssuedBy, is_signed_by, validity};
+pub use self::client::of_client;
 pub use self::error::{CertificateError, Field, OrderFault};
 
 /// A certificate that passed all checks, and its key.

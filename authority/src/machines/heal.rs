@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Content, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni, State, Token,
-    Undo, Zone,
+    Cert, CertRequest, Client, Content, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni,
+    State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
 use cinnabar_daemon::Clock;
@@ -262,6 +262,7 @@ impl Healer {
             RecordKey::Enrolled(id) => put(plan, directory.enrolled(id)),
             RecordKey::Token(id) => put_or_end::<Token>(plan, key, directory.token(id)),
             RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, directory.maker(id)),
+            RecordKey::Client(id) => put_or_end::<Client>(plan, key, directory.clients().get(id)),
             RecordKey::Minted(zone) => put(plan, directory.minted(zone)),
             RecordKey::Accepted(zone, id) => put(plan, directory.accepted(zone, id)),
             RecordKey::History => {

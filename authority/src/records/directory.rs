@@ -5,6 +5,7 @@
 //! Invariant: the directory contains only records that the verifier accepted. Chains and ciphertexts stay in the store:
 //! the directory keeps only what decisions need.
 
+mod clients;
 mod machines;
 mod missing;
 pub mod names;
@@ -129,6 +130,7 @@ pub struct Directory {
     enrolled: HashMap<MachineId, Enrolled>,
     tokens: HashMap<CertId, Token>,
     makers: HashMap<CertId, Maker>,
+    clients: clients::Clients,
     revocations: Arc<Revocations>,
     head: Option<Head>,
     history: Option<History>,
@@ -189,6 +191,7 @@ impl Directory {
             enrolled: HashMap::new(),
             tokens: HashMap::new(),
             makers: HashMap::new(),
+            clients: BTreeMap::new(),
             revocations: Arc::default(),
             head: None,
             history: None,
@@ -373,6 +376,7 @@ impl Directory {
             Some(AnyContent::Enrolled(enrolled)) => drop(self.enrolled.insert(enrolled.id.clone(), enrolled)),
             Some(AnyContent::Token(token)) => drop(self.tokens.insert(token.id.clone(), token)),
             Some(AnyContent::Maker(maker)) => drop(self.makers.insert(maker.token.clone(), maker)),
+            Some(AnyContent::Client(client)) => drop(self.clients.insert(client.id(), client)),
             Some(AnyContent::Rotation(rotation)) => self.rotations.put(rotation),
             Some(AnyContent::Restriction(restriction)) => {
                 self.rotations.restrict(Some(restriction), self.verifier.cluster());
@@ -483,6 +487,7 @@ impl Directory {
             RecordKey::Machine(id) => drop(self.machines.remove(id)),
             RecordKey::Token(id) => drop(self.tokens.remove(id)),
             RecordKey::Maker(id) => drop(self.makers.remove(id)),
+            RecordKey::Client(id) => drop(self.clients.remove(id)),
             // Kinds without tombstones: the verifier refuses one.
             RecordKey::Signers
             | RecordKey::Ca

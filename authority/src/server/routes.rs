@@ -18,8 +18,8 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, cluster_ca, exposed, facade, machines, policies, restore, restriction, rotation, secrets,
-    watch, zones,
+    Request, certificates, clients, cluster_ca, exposed, facade, machines, policies, restore, restriction, rotation,
+    secrets, watch, zones,
 };
 use crate::problem::Problem;
 
@@ -177,6 +177,13 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .doc("listOperatorTokens", "Lists operators' tokens"),
         route("DELETE", OPERATOR_TOKEN, OPERATORS, zones::revoke_operator_token)
             .doc("revokeOperatorToken", "Revokes an operator's token"),
+        route("POST", "/v1/clients", CERTIFIED, clients::add)
+            .doc("addClient", "Adds a client of the Keyless door")
+            .reads("NewClient")
+            .creates(),
+        route("GET", "/v1/clients", OPERATORS, clients::list).doc("listClients", "Lists clients of the Keyless door"),
+        route("DELETE", "/v1/clients/{id}", OPERATORS, clients::remove)
+            .doc("removeClient", "Removes a client of the Keyless door"),
         route("POST", CERTIFICATES, CALLERS, certificates::create)
             .doc("createCertificate", "Stores a certificate")
             .reads("Upload")

@@ -3,6 +3,7 @@
 
 mod access;
 mod bad_days;
+mod clients;
 mod cluster_ca;
 mod connections;
 mod deploy;

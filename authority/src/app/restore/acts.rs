@@ -1,7 +1,7 @@
 //! The audit log of a store that was replaced from a backup: changes that must not be undone, and changes that are
 //! lost.
 //!
-//! Invariant: a revoked machine or token stays revoked, whatever the backup contains. A change that was logged and then
+//! Invariant: a revoked machine, token or client stays revoked, whatever the backup contains. A change that was logged and then
 //! failed counts as done here: to revoke one machine or token too many is the safe mistake.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,7 +21,7 @@ use crate::records::directory::Directory;
 /// A change may be in the log this long before it is in the store, in milliseconds.
 const UNDER_WAY_MS: u64 = 60_000;
 /// Changes that a restore loses if the backup does not have them.
-const CHANGES: [&str; 15] = [
+const CHANGES: &[&str] = &[
     "store certificate",
     "replace certificate",
     "undo replacement",
@@ -33,6 +33,7 @@ const CHANGES: [&str; 15] = [
     "remove zone",
     "create token",
     "create operator token",
+    "add client",
     "drain data centre",
     "undrain data centre",
     "restrict keys",
@@ -54,6 +55,8 @@ pub struct Acts {
     pub issued: BTreeMap<MachineId, BTreeMap<Generation, Pairs>>,
     /// Tokens that were ever used up or revoked.
     pub ended: HashSet<CertId>,
+    /// Time of the last removal of each Keyless client, in milliseconds since 1970.
+    removals: BTreeMap<CertId, u64>,
     /// Tokens of each zone.
     made: HashMap<ZoneId, Vec<CertId>>,
     /// The last change of each subject after the backup.
@@ -126,6 +129,12 @@ impl Acts {
             "end tokens of a revoked certificate" => {
                 self.ended.extend(detail("tokens").split(' ').filter_map(|id| id.parse::<CertId>().ok()));
             }
+            "remove client" => {
+                if let Ok(RecordKey::Client(id)) = RecordKey::parse(act.subject.as_bytes()) {
+                    self.removals.insert(id, act.time_ms);
+                }
+                self.changes.remove(&act.subject);
+            }
             "remove zone" => {
                 let zone = act.subject.strip_prefix("zone/").and_then(|zone| zone.parse::<ZoneId>().ok());
                 for token in zone.and_then(|zone| self.made.remove(&zone)).into_iter().flatten() {
@@ -138,6 +147,15 @@ impl Acts {
         if is_new && CHANGES.contains(&act.act.as_str()) {
             self.changes.insert(act.subject.clone(), act);
         }
+    }
+
+    /// The Keyless clients of the store that were removed after their records were signed.
+    pub fn removed_clients(&self, directory: &Directory) -> Vec<CertId> {
+        let is_back = |(id, removed_ms): &(&CertId, &u64)| {
+            let standing = directory.standing(&RecordKey::Client((*id).clone()));
+            standing.live && standing.time_ms <= **removed_ms
+        };
+        self.removals.iter().filter(is_back).map(|(id, _)| id.clone()).collect()
     }
 
     /// The changes after the backup that the store does not have, the oldest first. Changes that were repeated since
