@@ -208,6 +208,7 @@ impl Customer {
             scheme: self.scheme,
             input: Input::certificate_verify(&[7; 32]),
             budget: BUDGET_DEFAULT,
+            client: None,
             traceparent: String::new(),
         }
     }

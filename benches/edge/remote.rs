@@ -225,6 +225,7 @@ async fn request_for(client: &EdgeClient, hostname: &str, scheme: Scheme) -> Fal
         scheme,
         input: Input::certificate_verify(&[7; 32]),
         budget: BUDGET_DEFAULT,
+        client: None,
         traceparent: String::new(),
     })
 }

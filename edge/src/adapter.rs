@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
@@ -49,6 +50,10 @@ impl Records for Adapter {
 
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
         self.directory.machine(id)
+    }
+
+    fn client(&self, id: &CertId) -> Option<Arc<Client>> {
+        self.directory.client(id)
     }
 
     fn is_revoked(&self, id: &MachineId) -> bool {

@@ -26,9 +26,10 @@ use crate::adapter::Adapter;
 use crate::config::EdgeConfig;
 use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
+use crate::door::{Door, Listeners};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
-use crate::limits::{LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
+use crate::limits::{DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
@@ -87,7 +88,8 @@ pub async fn run_seen(
     metrics::describe();
     protected.log();
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors());
+    let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
+    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + door);
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
@@ -156,8 +158,9 @@ fn start_signing(
     let peers = env.net.listen(conf.signer.listen);
     let peers = peers.map_err(|error| config(format!("signer.listen: {}: {error}", conf.signer.listen)))?;
     let local = bind_local(&conf.local.socket)?;
+    let door = Listeners::bind(&conf.keyless, directory, env)?;
     replica.shutdown().spawn(async move {
-        if let Err(error) = here.start(peers, local).await {
+        if let Err(error) = here.start(peers, local, door).await {
             tracing::error!(error = %error.message, "exiting");
             threads::exit(i32::from(error.code));
         }
@@ -307,7 +310,12 @@ struct SigningSetup {
 
 impl SigningSetup {
     /// Waits until this machine's data centre and keys are known, and signs from then on.
-    async fn start(self, peers: BoxListener, local: LocalListener) -> Result<(), ProcessError> {
+    async fn start(
+        self,
+        peers: BoxListener,
+        local: LocalListener,
+        door: Option<Listeners>,
+    ) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
         let metrics = SignMetrics::new();
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
@@ -328,6 +336,10 @@ impl SigningSetup {
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
         });
+        if let Some(listeners) = door {
+            let door = Door::new(self.directory.clone(), data_center.clone(), service.clone(), self.env.clock.clone());
+            self.shutdown.spawn(door.run(listeners, self.shutdown.clone()));
+        }
         let grpc = Grpc::new(signer(service.clone())).add_service(agent);
         tracing::info!(machine = %self.directory.me(), %data_center, "signing");
         let stop = self.shutdown.clone();

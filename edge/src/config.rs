@@ -1,5 +1,7 @@
 //! Configuration of an edge node: one TOML file. Every key is documented here, and unknown keys are refused.
 
+mod keyless;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +10,7 @@ use cinnabar_daemon::config::{DurationMs, Invalid};
 use cinnabar_kv::config::ReplicaConfig;
 use serde::{Deserialize, Serialize};
 
+pub use self::keyless::KeylessConfig;
 use crate::directory::Staleness;
 use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, ROUTE_DEADLINE, UIDS_MAX};
 
@@ -21,6 +24,9 @@ pub struct EdgeConfig {
     pub signer: SignerConfig,
     /// The socket for the services of this machine.
     pub local: LocalConfig,
+    /// The door for clients of the Keyless protocol.
+    #[serde(default)]
+    pub keyless: KeylessConfig,
     /// The identity of this machine.
     #[serde(default)]
     pub machine: MachineConfig,
@@ -165,6 +171,7 @@ impl EdgeConfig {
         if !is_address(&advertised) || (self.signer.advertise.is_none() && self.signer.listen.ip().is_unspecified()) {
             return invalid("signer.advertise", "must be host:port under which peers reach this machine");
         }
+        self.keyless.files()?;
         if !is_address(&self.authority.address) {
             return invalid("authority.address", "must be host:port");
         }

@@ -13,6 +13,7 @@
 //! all is used before a signed head covers the copy, or while a signed head contradicts it. Versions can start again
 //! only after a restore that the authority signed (`history`).
 
+mod clients;
 mod follow;
 mod generations;
 mod history;
@@ -190,6 +191,7 @@ pub struct DirectoryParams {
 struct Caches {
     certs: Cache<(ZoneId, CertId), CertRef>,
     names: Cache<Hostname, Arc<Checked<Sni>>>,
+    skis: clients::Indexes,
     /// By policy, with the epoch in which they were computed.
     holders: Cache<PolicyId, (u64, Arc<Holders>)>,
 }
@@ -199,6 +201,7 @@ impl Default for Caches {
         Self {
             certs: Cache::new(CERTS_CACHED_MAX),
             names: Cache::new(NAMES_CACHED_MAX),
+            skis: clients::Indexes::default(),
             holders: Cache::new(HOLDERS_CACHED_MAX),
         }
     }

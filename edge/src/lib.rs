@@ -14,6 +14,7 @@ pub mod app;
 pub mod config;
 pub mod directory;
 pub mod distance;
+pub mod door;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod identity;

@@ -167,6 +167,44 @@ const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis())
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
 
+// === The Keyless door ===
+
+/// Handshakes in progress. A new one above this number ends the oldest.
+pub const DOOR_HANDSHAKES_MAX: usize = 512;
+/// The same for one address, or one user of the socket.
+pub const SOURCE_HANDSHAKES_MAX: usize = 32;
+/// New connections per second from all addresses.
+pub const DOOR_HANDSHAKES_PER_SECOND: u32 = 1000;
+/// New connections per second from one address, or one user of the socket.
+pub const SOURCE_HANDSHAKES_PER_SECOND: u32 = 100;
+/// Maximum time of a handshake.
+pub const DOOR_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections of clients. A new one above this number closes the one that has had no request for the longest time.
+pub const DOOR_CONNECTIONS_MAX: usize = 1024;
+/// The same for one client.
+pub const CLIENT_CONNECTIONS_MAX: usize = 128;
+/// Unanswered requests of one connection, of 1 KiB each. Reading pauses at this number.
+pub const DOOR_CONNECTION_OPEN_MAX: u16 = 256;
+/// Requests of all clients that wait for a signature.
+pub const DOOR_REQUESTS_OPEN_MAX: usize = 2048;
+/// The same for one client.
+pub const CLIENT_REQUESTS_OPEN_MAX: usize = 512;
+/// Signatures per second for one client.
+pub const CLIENT_PER_SECOND: u32 = 5000;
+/// Time without a message after which a connection is closed.
+pub const DOOR_IDLE: Duration = Duration::from_secs(300);
+/// Pause after a failed accept: a lack of file descriptors takes time to end.
+pub const DOOR_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Interval at which the door's certificate and key are read again.
+pub const DOOR_RELOAD_EVERY: Duration = Duration::from_secs(10);
+/// Zones with an index of SKIs in memory.
+pub const ZONES_INDEXED_MAX: usize = 16 * 1024;
+/// Certificates of one zone with the same key that a request tries.
+pub const CERTS_PER_SKI_MAX: usize = 8;
+
+// A holder counts a door's requests together with those of the machine's visitors: these must keep their room.
+const _: () = assert!(2 * DOOR_REQUESTS_OPEN_MAX <= PEER_REQUESTS_OPEN_MAX && 4 * CLIENT_PER_SECOND <= PEER_PER_SECOND);
+
 // === Simulated distance ===
 
 /// Bytes in transit in one direction of a connection with a simulated distance.

@@ -15,7 +15,7 @@ use cinnabar_abe::Policy;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::keyspace::RecordKey;
 use cinnabar_authority_api::records::{
-    Cert, Content, Issued, KeyType, Machine, MachineState, PolicyIdField, PolicyRef, Signer as RecordSigner,
+    Cert, Client, Content, Issued, KeyType, Machine, MachineState, PolicyIdField, PolicyRef, Signer as RecordSigner,
 };
 use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, MachineId, PolicyKeyVersion, Verifier, ZoneId,
@@ -127,6 +127,7 @@ impl Cluster {
             scheme,
             input: Input::certificate_verify(&DIGEST),
             budget: BUDGET_DEFAULT,
+            client: None,
             traceparent: String::new(),
         }
     }
@@ -192,6 +193,8 @@ pub struct TestRecords {
     certs: HashMap<CertId, CertRef>,
     machines: RwLock<HashMap<MachineId, Arc<MachineView>>>,
     revoked: RwLock<HashSet<MachineId>>,
+    /// Keyless clients.
+    pub clients: RwLock<HashMap<CertId, Arc<Client>>>,
     holders: RwLock<Arc<Holders>>,
     /// Refuses everything as stale.
     pub stale: AtomicBool,
@@ -251,6 +254,10 @@ impl Records for TestRecords {
 
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
         self.machines.read().get(id).cloned()
+    }
+
+    fn client(&self, id: &CertId) -> Option<Arc<Client>> {
+        self.clients.read().get(id).cloned()
     }
 
     fn is_revoked(&self, id: &MachineId) -> bool {
@@ -403,6 +410,7 @@ impl Build<'_> {
             certs: certs.into(),
             machines: RwLock::default(),
             revoked: RwLock::default(),
+            clients: RwLock::default(),
             holders: RwLock::default(),
             stale: AtomicBool::new(false),
             throttle: RwLock::default(),

@@ -1,5 +1,8 @@
 //! `cinnabar sign`: one signature by this machine's edge node, by hand.
 
+mod keyless;
+
+use cinnabar_edge_api::keyless::Operation;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::refusal::{RefusalCode, word};
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, proto};
@@ -29,6 +32,8 @@ pub struct Sign {
     out: Option<Destination>,
     #[command(flatten)]
     local: Local,
+    #[command(flatten)]
+    keyless: keyless::Keyless,
 }
 
 fn scheme(text: &str) -> Result<Scheme, String> {
@@ -39,6 +44,14 @@ fn scheme(text: &str) -> Result<Scheme, String> {
 /// Requests one signature, as a terminator does, and prints the signer.
 pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     let message = command.input.read()?;
+    if let Some((address, tls)) = command.keyless.door()? {
+        let operation = Operation::new(command.scheme, &Input::Message(message.to_vec().into()));
+        let signature = block_on(keyless::sign(address, tls, &command.hostname, &operation))?;
+        if let Some(out) = &command.out {
+            out.write(&signature, Secrecy::Public, false)?;
+        }
+        return print(format, &json!({ "signature": hex::encode(&signature) }), command.out.as_ref());
+    }
     let signed = block_on(async {
         let edge = command.local.client();
         let found = command.local.answer(edge.certificates(&command.hostname)).await?;
@@ -54,6 +67,7 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
             scheme: command.scheme,
             input: Input::certificate_verify(&Sha256::digest(&message[..])),
             budget: BUDGET_DEFAULT,
+            client: None,
             traceparent: String::new(),
         };
         edge.sign(request).await.map_err(refused)

@@ -3,6 +3,7 @@
 mod age;
 mod attacks;
 mod clock;
+mod door;
 pub mod expired;
 mod fork;
 mod loss;

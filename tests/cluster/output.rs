@@ -164,6 +164,8 @@ const CASES: &[Case] = &[
     ("token create --zone alpha --name till", TOKEN),
     ("token list --zone alpha", &[("id", "ID")]),
     ("token revoke --zone shop {token-alpha}", &[("id", "deleted"), ("deleted", "deleted")]),
+    ("client add alpha --certificate alpha.pem --zone shop --data-center cdg", &[("id", "id")]),
+    ("client list", &[]),
     ("zone rm alpha", &[("deleted", "deleted")]),
     (
         "cert add shop --certificate alpha.pem --key-file alpha.key --policy region:EU --acknowledge few-holders",
@@ -264,6 +266,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("cluster init", "needs another store; prints by the same lines as `cluster add-voter`"),
     ("cluster replace", "prints what `cluster add-voter` does"),
     ("cluster restore", "needs voters without a store: `restore.rs`"),
+    ("client rm", "prints by the same lines as `zone rm`"),
     ("kv watch", "does not end"),
     ("kv export", "JSON in both forms"),
     ("kv bench puts", "prints by the same lines as `kv put`"),

@@ -16,7 +16,7 @@ use cinnabar_daemon::config::{self, ENV_PREFIX};
 use cinnabar_daemon::descriptors;
 use cinnabar_daemon::mtls::metrics as tls;
 use cinnabar_edge::config::{
-    AuthorityConfig, EdgeConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
+    AuthorityConfig, EdgeConfig, KeylessConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
 };
 use cinnabar_edge_api::refusal;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
@@ -140,6 +140,8 @@ fn every_metric_of_the_edge_node_has_its_row() {
         signer::PROBES,
         signer::DENIED,
         signer::CLOSED,
+        cinnabar_edge::door::metrics::CONNECTIONS,
+        cinnabar_edge::door::metrics::REQUESTS,
         agent::REJECTED,
         agent::POLICIES_OPENED,
         agent::HEAD_AGE,
@@ -207,6 +209,7 @@ fn keys<T: DeserializeOwned + Serialize>(sample: &T) -> BTreeSet<String> {
         ("limits", fields::<LimitsConfig>()),
         ("signer", fields::<SignerConfig>()),
         ("local", fields::<LocalConfig>()),
+        ("keyless", fields::<KeylessConfig>()),
         ("machine", fields::<MachineConfig>()),
         ("authority", fields::<AuthorityConfig>()),
         ("staleness", fields::<StalenessConfig>()),

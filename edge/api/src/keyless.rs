@@ -14,6 +14,8 @@ pub mod message;
 pub mod operation;
 pub mod server;
 pub mod ski;
+#[cfg(test)]
+mod tests;
 
 pub use client::{Client, ClientError};
 pub use message::{ErrorCode, Header, Message, Selector};

@@ -44,6 +44,8 @@ pub struct SignRequest {
     pub scheme: Scheme,
     /// The data to sign.
     pub input: Input,
+    /// Id of the Keyless client for which an edge node asks. Local services must leave it out.
+    pub client: Option<String>,
     /// Time that remains until the caller's deadline.
     pub budget: Duration,
     /// W3C Trace Context; empty for none.
@@ -92,6 +94,9 @@ impl TryFrom<proto::SignRequest> for SignRequest {
         if message.certificate.len() != CERTIFICATE_BYTES {
             return Err(malformed("certificate: 32 hexadecimal digits"));
         }
+        if ![0, CERTIFICATE_BYTES].contains(&message.client.len()) {
+            return Err(malformed("client: 32 hexadecimal digits"));
+        }
         let spki_sha256 = message.spki_sha256.as_ref().try_into().map_err(|_| malformed("spki_sha256: 32 bytes"))?;
         let traceparent = message.traceparent;
         if !traceparent.is_empty() && !is_traceparent(&traceparent) {
@@ -108,6 +113,7 @@ impl TryFrom<proto::SignRequest> for SignRequest {
             spki_sha256,
             scheme,
             input: input(scheme, message.input)?,
+            client: Some(message.client).filter(|client| !client.is_empty()),
             budget,
             traceparent,
         })
@@ -127,6 +133,7 @@ impl From<SignRequest> for proto::SignRequest {
             spki_sha256: Bytes::copy_from_slice(&request.spki_sha256),
             scheme: request.scheme.code().into(),
             input: Some(input),
+            client: request.client.unwrap_or_default(),
             // At least 1: 0 would mean the default budget.
             budget_ms: u32::try_from(request.budget.as_millis()).unwrap_or(u32::MAX).max(1),
             traceparent: request.traceparent,
@@ -159,6 +166,7 @@ mod tests {
             spki_sha256: Bytes::from_static(&[1; 32]),
             scheme: Scheme::RsaPssRsaeSha384.code().into(),
             input: Some(proto::sign_request::Input::Digest(Bytes::from_static(&[2; 48]))),
+            client: "ffeeddccbbaa99887766554433221100".to_owned(),
             budget_ms: 1500,
             traceparent: "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned(),
         }

@@ -69,7 +69,10 @@ fn system_state((_, _, taken): &Verified) -> Option<(Generation, SystemState)> {
 
 /// Are records of this kind verified as soon as they arrive?
 fn is_small(kind: Kind) -> bool {
-    matches!(kind, Kind::System | Kind::Schema | Kind::Policy | Kind::Machine | Kind::Revoked | Kind::Head)
+    matches!(
+        kind,
+        Kind::System | Kind::Schema | Kind::Policy | Kind::Machine | Kind::Revoked | Kind::Head | Kind::Client
+    )
 }
 
 /// Does the directory use records of this kind?
@@ -246,6 +249,7 @@ impl Directory {
         let caches = &self.shared.inner.load().caches;
         match key {
             RecordKey::Cert(zone, id) => {
+                caches.skis.changed(zone, id);
                 if let Some((_, view)) = caches.certs.remove(&(zone.clone(), id.clone())) {
                     self.keep_shown(&view);
                 }

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::records::{
-    Head, Machine, MachineState, Mode, PolicyIdField, PolicyRecord, PolicyRef, State, System,
+    Client, Head, Machine, MachineState, Mode, PolicyIdField, PolicyRecord, PolicyRef, State, System,
 };
 use cinnabar_authority_api::verify::AnyContent;
-use cinnabar_authority_api::{Checked, Generation, Kind, MachineId, RecordKey, Schema, SchemaVersion};
+use cinnabar_authority_api::{CertId, Checked, Generation, Kind, MachineId, RecordKey, Schema, SchemaVersion};
 use cinnabar_daemon::simulation;
 
 use super::{Holder, Holders};
@@ -51,6 +51,7 @@ pub(super) struct World {
     pub schemas: BTreeMap<SchemaVersion, Arc<Schema>>,
     pub machines: Arc<BTreeMap<MachineId, Arc<MachineView>>>,
     pub revoked: Arc<BTreeSet<MachineId>>,
+    pub clients: Arc<BTreeMap<CertId, Arc<Client>>>,
     pub policies: Arc<HashMap<PolicyRef, Arc<PolicyView>>>,
     /// References of destroyed policy keys; nothing else of them is kept.
     destroyed: Arc<HashSet<PolicyRef>>,
@@ -133,6 +134,7 @@ impl World {
                     Arc::make_mut(&mut self.policies).insert(view.reference(), Arc::new(view));
                 }
             }
+            AnyContent::Client(client) => drop(Arc::make_mut(&mut self.clients).insert(client.id(), Arc::new(client))),
             AnyContent::Revoked(revoked) => self.revoke(revoked.id),
             AnyContent::Head(head) => self.head = Some(head),
             _ => {}
@@ -147,6 +149,7 @@ impl World {
                 self.refused.insert(*generation);
             }
             RecordKey::Schema(version) => drop(self.schemas.remove(version)),
+            RecordKey::Client(id) => drop(Arc::make_mut(&mut self.clients).remove(id)),
             RecordKey::Machine(id) => drop(Arc::make_mut(&mut self.machines).remove(id)),
             RecordKey::Policy(id, version) => {
                 let name = PolicyRef { id: PolicyIdField(*id), version: *version };

@@ -46,7 +46,7 @@ impl Default for SignRates {
 type Limiter<K> = RateLimiter<Option<K>, HashMapStateStore<Option<K>>, LimiterClock, NoOpMiddleware<Nanos>>;
 
 /// One count for each peer, zone or key. If the maximum number of counts is reached, all use the shared count.
-struct Counts<K: Hash + Eq + Clone> {
+pub(crate) struct Counts<K: Hash + Eq + Clone> {
     limiter: Option<Limiter<K>>,
     swept: Mutex<Instant>,
     seam: LimiterClock,
@@ -55,13 +55,13 @@ struct Counts<K: Hash + Eq + Clone> {
 }
 
 impl<K: Hash + Eq + Clone> Counts<K> {
-    fn new(what: &'static str, per_second: u32, seam: &LimiterClock) -> Self {
+    pub(crate) fn new(what: &'static str, per_second: u32, seam: &LimiterClock) -> Self {
         let quota = NonZeroU32::new(per_second).map(Quota::per_second);
         let limiter = quota.map(|quota| RateLimiter::new(quota, HashMapStateStore::default(), seam.clone()));
         Self { limiter, swept: Mutex::new(seam.instant()), seam: seam.clone(), what, per_second }
     }
 
-    fn take(&self, key: &K) -> Result<(), Refusal> {
+    pub(crate) fn take(&self, key: &K) -> Result<(), Refusal> {
         let refused = || {
             let Self { what, per_second, .. } = self;
             Refusal::new(RefusalCode::Overloaded, format!("{what} limit for peers: {per_second} signatures a second"))

@@ -13,6 +13,7 @@
 
 #[cfg(test)]
 mod attacks;
+mod clients;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ mod tests;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use cinnabar_authority_api::records::KeyType;
+use cinnabar_authority_api::records::{Client, KeyType};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 use cinnabar_daemon::admission::{Admission, Full, Permit};
 use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
@@ -64,6 +65,10 @@ pub trait Records: Send + Sync + 'static {
     }
     /// A machine that has a record and is not revoked.
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>>;
+    /// A Keyless client that has a record and has not expired.
+    fn client(&self, _id: &CertId) -> Option<Arc<Client>> {
+        None
+    }
     /// Has this machine been revoked?
     fn is_revoked(&self, id: &MachineId) -> bool;
     /// Signatures per second that an operator allows for a zone on this node; none if the zone is not throttled.
@@ -299,7 +304,7 @@ impl SignService {
         self.params.records.may_sign_local()?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
-        self.check_input(&request)?;
+        self.check_input(&request, None)?;
         self.check_throttle(&zone)?;
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
@@ -328,6 +333,7 @@ impl SignService {
         // Values from a peer are logged only after they were checked.
         let certificate = message.certificate.parse::<CertId>().map_or("malformed".to_owned(), |id| id.to_string());
         let (scheme, trace) = (message.scheme, message.traceparent.get(3..35).unwrap_or_default().to_owned());
+        let client = message.client.parse::<CertId>().ok().map(tracing::field::display);
         let answer = self.sign_checked(peer, message, arrived).await;
         // A refused peer can repeat its request at any rate: its log lines must not crowd out others.
         if answer.is_err() && !self.params.rates.may_log_refusal(peer) {
@@ -336,7 +342,7 @@ impl SignService {
         let result = answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         let scheme = Scheme::from_code(scheme).map_or("none", Scheme::as_str);
         let trace = trace.escape_default();
-        tracing::info!(%peer, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
+        tracing::info!(%peer, client, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
         answer
     }
 
@@ -356,7 +362,7 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
         check_shape(&cert, &request)?;
-        self.check_input(&request)?;
+        self.check_input(&request, Some(&machine.machine.data_center))?;
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
         // If the keyring refuses, this is the answer: a peer's request is never forwarded.
@@ -371,8 +377,12 @@ impl SignService {
     }
 
     /// Refuses everything but the message of a TLS handshake. The holder of a key checks this itself: it does not trust
-    /// the machine that forwards a request.
-    fn check_input(&self, request: &SignRequest) -> Result<(), Refusal> {
+    /// the machine that forwards a request. The exception is a request for a Keyless client: `door` is the data centre
+    /// of the edge node that asks, and none for a local service.
+    fn check_input(&self, request: &SignRequest, door: Option<&DataCenterId>) -> Result<(), Refusal> {
+        if let Some(client) = &request.client {
+            return self.check_client(client, &request.zone, door);
+        }
         let problem = match &request.input {
             _ if self.params.sign_anything => return Ok(()),
             Input::Digest(_) => "digest: only unhashed TLS handshakes are signed; upgrade the terminator".to_owned(),

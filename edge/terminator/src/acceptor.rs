@@ -177,6 +177,7 @@ impl TlsServer {
             scheme: Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes"),
             input: Input::Message(wanted.message.clone().into()),
             budget: deadline.saturating_duration_since(asked),
+            client: None,
             traceparent: String::new(),
         };
         let answer = self.edge.sign_through_restarts(request).await;

@@ -190,6 +190,7 @@ fn greedy_peer(siege: &mut Siege, until: Deadline) {
             scheme: Scheme::EcdsaSecp256r1Sha256,
             input: Input::certificate_verify(&[7; 32]),
             budget: BUDGET_DEFAULT,
+            client: None,
             traceparent: String::new(),
         };
         let client = EdgeClient::over(tls.channel(&address, &[Role::Edge], None, env.net));

@@ -111,6 +111,14 @@ fn issuer() -> CertifiedIssuer<'static, KeyPair> {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
+/// Writes `door.pem` and `door.key`, which all Keyless doors show to their clients.
+fn write_door_certificate(folder: &Path) {
+    let door = rcgen::generate_simple_self_signed(["localhost", "127.0.0.1"].map(str::to_owned)).unwrap();
+    fs::write(folder.join("door.pem"), door.cert.pem()).unwrap();
+    let key = door.signing_key.serialize_pem();
+    cinnabar_daemon::file::write_synced(&folder.join("door.key"), key.as_bytes(), 0o600, true).unwrap();
+}
+
 // === building ===
 
 impl EdgeRig {
@@ -149,6 +157,7 @@ impl EdgeRig {
         fs::write(&token, rig.zone(ZONE, "shop.example", &[])).unwrap();
         let ca = issuer();
         fs::write(rig.folder.join("shop-ca.pem"), ca.pem()).unwrap();
+        write_door_certificate(rig.folder.path());
         let edges = sites.iter().map(|&id| Edge::new(&rig, id)).collect();
         let mut all = Self { rig, edges, token, round_trip_us, router, ca };
         all.enrol();
@@ -221,7 +230,7 @@ impl EdgeRig {
     }
 
     fn config(&self, edge: &Edge, upstreams: &[SocketAddr]) -> String {
-        let dir = edge.dir.display();
+        let (dir, shared) = (edge.dir.display(), self.rig.folder.path().display());
         let upstreams: Vec<String> = upstreams.iter().map(|at| format!("\"{at}\"")).collect();
         let upstreams = upstreams.join(", ");
         format!(
@@ -229,6 +238,7 @@ impl EdgeRig {
              admin_listen = \"{}\"\nupstreams = [{upstreams}]\ncache_bytes = \"{CACHE}\"\n\
              tls = {{ ca = \"{dir}/ca.pem\", cert = \"{dir}/machine.pem\", key = \"{dir}/machine.key\" }}\n\
              [signer]\nlisten = \"{}\"\n[local]\nsocket = \"{dir}/sign.sock\"\n[authority]\naddress = \"{}\"\n\
+             [keyless]\nsocket = \"{dir}/door.sock\"\ncert = \"{shared}/door.pem\"\nkey = \"{shared}/door.key\"\n\
              [machine]\nsealing_key = \"{}\"\n[router]\ndistance = \"{dir}/distances.toml\"\n{}",
             edge.store,
             edge.admin,

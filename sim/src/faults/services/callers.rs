@@ -396,6 +396,7 @@ impl Question {
             scheme: Scheme::EcdsaSecp256r1Sha256,
             input: Input::certificate_verify(&sha256(self.asked.as_bytes())),
             budget: BUDGET,
+            client: None,
             traceparent: String::new(),
         }
     }

@@ -104,6 +104,7 @@ impl Edge {
                 sign_anything: false,
             },
             local: LocalConfig { socket: file("sign.sock"), allow_uids: Vec::new(), secret_uids: Vec::new() },
+            keyless: Default::default(),
             machine: MachineConfig { trust: None, sealing_key: Some(file("sealing")), insecure_machine_key: false },
             authority: AuthorityConfig { address: authority_address(config.authority()) },
             staleness: StalenessConfig::default(),

@@ -1,0 +1,278 @@
+//! The door for clients of the Keyless protocol: a TCP port and a Unix socket, both with mutual TLS.
+//!
+//! Flow: a connection gets a permit for its handshake, in which `tls.rs` looks up the client's record. Then it gets a
+//! permit of that client, and [`keyless::serve`] reads its requests. `keys.rs` finds the certificate of each, and
+//! `server/sign/clients.rs` signs or forwards it.
+//! Invariant: no record, no signature: the record is read again for every request. No connection waits for another,
+//! and handshakes, connections, open requests and rates each have a limit for one source or client.
+
+mod keys;
+pub mod metrics;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cinnabar_authority_api::{CertId, DataCenterId};
+use cinnabar_daemon::env::{BoxIo, BoxListener};
+use cinnabar_daemon::local::{LocalListener, bind};
+use cinnabar_daemon::mtls::is_of_the_peer;
+use cinnabar_daemon::process::config;
+use cinnabar_daemon::rates::LimiterClock;
+use cinnabar_daemon::{Admission, Clock, Env, Permit, ProcessError, Shutdown, Source};
+use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
+use cinnabar_edge_api::limits::BUDGET_DEFAULT;
+use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Refusal, SignRequest};
+use tokio::time::{sleep, timeout};
+
+use self::tls::DoorTls;
+use crate::config::KeylessConfig;
+use crate::directory::Directory;
+use crate::limits::{
+    ANSWER_WAIT_MAX, CLIENT_CONNECTIONS_MAX, CLIENT_PER_SECOND, CLIENT_REQUESTS_OPEN_MAX, DOOR_ACCEPT_PAUSE,
+    DOOR_CONNECTION_OPEN_MAX, DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKE_TIMEOUT, DOOR_HANDSHAKES_MAX,
+    DOOR_HANDSHAKES_PER_SECOND, DOOR_IDLE, DOOR_REQUESTS_OPEN_MAX, REFUSALS_LOGGED_PER_SECOND, REVOKED_LOOK_EVERY,
+    SOURCE_HANDSHAKES_MAX, SOURCE_HANDSHAKES_PER_SECOND, STREAM_FAREWELL,
+};
+use crate::server::rates::Counts;
+use crate::server::sign::SignService;
+
+/// The origin of a connection, before its client is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+enum Origin {
+    Address(Source),
+    #[display("user {_0}")]
+    User(u32),
+}
+
+/// The door's sockets and certificate, before it serves.
+pub struct Listeners {
+    tcp: Option<BoxListener>,
+    unix: Option<LocalListener>,
+    tls: Arc<DoorTls>,
+}
+
+impl Listeners {
+    /// Loads the certificate and listens; none if the configuration leaves the door closed.
+    ///
+    /// # Errors
+    /// [`ProcessError`] names the setting.
+    pub fn bind(conf: &KeylessConfig, directory: &Directory, env: &Env) -> Result<Option<Self>, ProcessError> {
+        let Some(files) = conf.files().map_err(config)? else { return Ok(None) };
+        let tls = DoorTls::load(files, directory.clone()).map_err(config)?;
+        let listen = |at| env.net.listen(at).map_err(|error| config(format!("keyless.listen: {at}: {error}")));
+        // Every user may connect: the certificate decides.
+        let unix = conf.socket.as_deref().map(|path| {
+            bind(path, Some(0o666)).map_err(|error| config(format!("keyless.socket: {}: {error}", path.display())))
+        });
+        Ok(Some(Self { tcp: conf.listen.map(listen).transpose()?, unix: unix.transpose()?, tls }))
+    }
+
+    /// The next connection of either socket.
+    async fn accept(&self) -> io::Result<(BoxIo, Origin)> {
+        let tcp = async {
+            let Some(listener) = &self.tcp else { return std::future::pending().await };
+            listener.accept().await.map(|(stream, address)| (stream, Origin::Address(address.ip().into())))
+        };
+        let unix = async {
+            let Some(listener) = &self.unix else { return std::future::pending().await };
+            listener.accept().await.map(|(stream, peer)| (stream, Origin::User(peer.user)))
+        };
+        // The socket comes first: a flood from the network does not delay it.
+        tokio::select! {
+            biased;
+            accepted = unix => accepted,
+            accepted = tcp => accepted,
+        }
+    }
+}
+
+/// Serves Keyless clients.
+pub struct Door {
+    directory: Directory,
+    data_center: DataCenterId,
+    service: Arc<SignService>,
+    clock: Arc<dyn Clock>,
+    handshakes: Admission<Origin>,
+    connections: Admission<CertId>,
+    requests: Admission<CertId>,
+    origin_rate: Counts<Origin>,
+    /// Handshakes of all addresses: they use the threads that also serve this machine's visitors.
+    network_rate: Counts<()>,
+    client_rate: Counts<CertId>,
+    /// Logged refusals of each client; `None` stands for all failed handshakes.
+    log_rate: Counts<Option<CertId>>,
+}
+
+impl Door {
+    /// The door of a machine in this data centre.
+    pub fn new(
+        directory: Directory,
+        data_center: DataCenterId,
+        service: Arc<SignService>,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
+        let limiter = LimiterClock::new(clock.clone());
+        Arc::new(Self {
+            directory,
+            data_center,
+            service,
+            clock,
+            handshakes: Admission::new(DOOR_HANDSHAKES_MAX, SOURCE_HANDSHAKES_MAX),
+            connections: Admission::new(DOOR_CONNECTIONS_MAX, CLIENT_CONNECTIONS_MAX),
+            requests: Admission::new(DOOR_REQUESTS_OPEN_MAX, CLIENT_REQUESTS_OPEN_MAX),
+            origin_rate: Counts::new("source", SOURCE_HANDSHAKES_PER_SECOND, &limiter),
+            network_rate: Counts::new("door", DOOR_HANDSHAKES_PER_SECOND, &limiter),
+            client_rate: Counts::new("client", CLIENT_PER_SECOND, &limiter),
+            log_rate: Counts::new("client", REFUSALS_LOGGED_PER_SECOND, &limiter),
+        })
+    }
+
+    /// Accepts connections until the shutdown.
+    pub async fn run(self: Arc<Self>, listeners: Listeners, shutdown: Shutdown) {
+        metrics::describe();
+        shutdown.spawn(listeners.tls.clone().watch(shutdown.clone()));
+        while let Some(accepted) = shutdown.run_or_stop(listeners.accept()).await {
+            match accepted {
+                Ok((stream, origin)) if self.may_connect(origin) => {
+                    let permit = self.handshakes.admit(origin);
+                    let (door, tls, stop) = (self.clone(), listeners.tls.clone(), shutdown.clone());
+                    shutdown.spawn(async move {
+                        if let Some((stream, client)) = door.handshake(stream, &tls, (origin, permit), &stop).await {
+                            door.converse(stream, &client, &stop).await;
+                        }
+                    });
+                }
+                Ok(_) => metrics::connection("limited"),
+                Err(error) if is_of_the_peer(&error) => {}
+                Err(error) => {
+                    tracing::error!(%error, "cannot accept Keyless clients");
+                    sleep(DOOR_ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn may_connect(&self, origin: Origin) -> bool {
+        self.origin_rate.take(&origin).is_ok()
+            && (matches!(origin, Origin::User(_)) || self.network_rate.take(&()).is_ok())
+    }
+
+    /// Does the handshake, and returns the connection with its client.
+    async fn handshake(
+        &self,
+        stream: BoxIo,
+        tls: &DoorTls,
+        (origin, permit): (Origin, Permit<Origin>),
+        shutdown: &Shutdown,
+    ) -> Option<(BoxIo, CertId)> {
+        let outcome = tokio::select! {
+            biased;
+            () = shutdown.wait() => return None,
+            () = permit.revoked() => Err(io::Error::other("too many handshakes are open")),
+            outcome = timeout(DOOR_HANDSHAKE_TIMEOUT, tls.accept(stream)) => {
+                outcome.unwrap_or_else(|late| Err(late.into()))
+            }
+        };
+        metrics::connection(if outcome.is_ok() { "accepted" } else { "refused" });
+        if let Err(error) = &outcome
+            && self.log_rate.take(&None).is_ok()
+        {
+            tracing::info!(%origin, %error, "the handshake of a Keyless client failed");
+        }
+        outcome.ok()
+    }
+
+    /// Serves a connection until it ends, a newer one replaces it, or its client is removed.
+    async fn converse(&self, stream: BoxIo, client: &CertId, shutdown: &Shutdown) {
+        let permit = self.connections.admit(client.clone());
+        let limits = Limits { open_max: DOOR_CONNECTION_OPEN_MAX, idle: DOOR_IDLE, write: ANSWER_WAIT_MAX };
+        let handler = |request| {
+            permit.renew();
+            self.answer(client, request)
+        };
+        let removed = async {
+            while self.directory.client(client).is_some() {
+                sleep(REVOKED_LOOK_EVERY).await;
+            }
+        };
+        let stopped = async {
+            shutdown.wait().await;
+            sleep(STREAM_FAREWELL).await;
+        };
+        tokio::select! {
+            biased;
+            () = permit.revoked() => {}
+            () = removed => {}
+            () = stopped => {}
+            _ = keyless::serve(stream, limits, shutdown.wait(), handler) => {}
+        }
+    }
+
+    /// Answers, counts and logs a request.
+    async fn answer(&self, client: &CertId, request: Result<Request, ErrorCode>) -> Result<Bytes, ErrorCode> {
+        let request = request.inspect_err(|code| {
+            metrics::request(if *code == ErrorCode::BadOpcode { metrics::BAD_OPCODE } else { "malformed" });
+        })?;
+        let signed = timeout(BUDGET_DEFAULT, self.sign(client, &request)).await;
+        match signed.unwrap_or_else(|_| Err(Refusal::new(RefusalCode::Deadline, "no signature in time"))) {
+            Ok(signature) => {
+                metrics::request(crate::signer::metrics::SIGNED);
+                Ok(signature)
+            }
+            Err(refusal) => {
+                metrics::request(refusal.word());
+                if self.log_rate.take(&Some(client.clone())).is_ok() {
+                    tracing::info!(%client, %refusal, "refused a request of a Keyless client");
+                }
+                Err(error_code(refusal.code))
+            }
+        }
+    }
+
+    async fn sign(&self, client: &CertId, request: &Request) -> Result<Bytes, Refusal> {
+        let arrived = self.clock.now();
+        let refused = |message: &str| Refusal::new(RefusalCode::NotPermitted, message);
+        self.client_rate.take(client)?;
+        let open = self.requests.try_admit(client.clone());
+        let _open = open.map_err(|full| Refusal::new(RefusalCode::Overloaded, full.to_string()))?;
+        let record = self.directory.client(client).ok_or_else(|| refused("it was removed, or has expired"))?;
+        if !record.data_centers.contains(&self.data_center) {
+            return Err(refused("its record does not name this data centre"));
+        }
+        if request.region != 0 {
+            return Err(refused("it names a compliance region: here only a key's policy decides where it is used"));
+        }
+        let cert = keys::find(&self.directory, &record, request).await?;
+        let (scheme, input) = keys::input(&cert, &request.operation)?;
+        let request = SignRequest {
+            id: 0,
+            zone: cert.cert.zone.to_string(),
+            certificate: cert.cert.id.to_string(),
+            spki_sha256: cert.cert.spki_sha256,
+            scheme,
+            input,
+            budget: BUDGET_DEFAULT,
+            traceparent: String::new(),
+            client: Some(client.to_string()),
+        };
+        let signed = self.service.sign_for_client(request, arrived).await?;
+        let (certificate, by) = (&cert.cert.id, &signed.machine);
+        tracing::info!(%client, %certificate, %scheme, %by, "signed for a Keyless client");
+        Ok(signed.signature)
+    }
+}
+
+/// The protocol's nearest code. A key that the client may not use looks like one that does not exist.
+fn error_code(refusal: RefusalCode) -> ErrorCode {
+    match refusal {
+        RefusalCode::NotPermitted | RefusalCode::UnknownCertificate => ErrorCode::KeyNotFound,
+        RefusalCode::BadScheme | RefusalCode::Malformed => ErrorCode::Crypto,
+        RefusalCode::NoHolder | RefusalCode::Deadline => ErrorCode::Remote,
+        _ => ErrorCode::Internal,
+    }
+}

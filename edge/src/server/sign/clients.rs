@@ -1,0 +1,64 @@
+//! Signatures for clients of the Keyless door: the one exception to the rule that only handshakes are signed.
+//!
+//! Flow: the door has identified the client, and the request names it. If the key is elsewhere, the request is forwarded
+//! with that name, and the holder decides again by its own copy of the records.
+//! Invariant: a digest is signed only if a live, signed `client/` record names the key's zone and the data centre of the
+//! machine that asks. A service on the local socket cannot name a client. A client gets no more than a peer: the same
+//! limits on the age of the copy, `served_by`, rates and queue apply.
+
+#[cfg(test)]
+mod tests;
+
+use cinnabar_authority_api::{CertId, DataCenterId};
+use cinnabar_edge_api::proto::Signature;
+use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Refusal, SignRequest};
+use tokio::time::Instant;
+
+use super::{SignService, check_shape, named, refuse};
+use crate::signer::Lane;
+
+impl SignService {
+    /// Signs for the client that the request names, which the door of this machine has identified.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub(crate) async fn sign_for_client(&self, request: SignRequest, arrived: Instant) -> Result<Signature, Refusal> {
+        let params = &self.params;
+        params.records.may_sign_for_others()?;
+        let (zone, id) = named(&request)?;
+        let cert = params.records.cert(&zone, &id)?;
+        if !Self::may_ask(&*self.admitted(&params.me)?, &cert) {
+            return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {} out", params.me));
+        }
+        check_shape(&cert, &request)?;
+        self.check_input(&request, Some(&params.data_center))?;
+        self.check_throttle(&zone)?;
+        params.rates.take_key(&zone, &id)?;
+        match params.keys.key(&cert).await {
+            Ok(key) => self.sign_here(key, request, arrived, Lane::Forwarded).await,
+            Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
+                params.router.sign(&request, &params.records.holders(&cert), arrived + request.budget).await
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Checks the client that a request names. `door` is the data centre of the edge node that names it; none if a
+    /// local service does.
+    pub(super) fn check_client(&self, client: &str, zone: &str, door: Option<&DataCenterId>) -> Result<(), Refusal> {
+        let Some(door) = door else {
+            return refuse(RefusalCode::NotPermitted, "client: only the Keyless door may name one");
+        };
+        let Some(record) = client.parse::<CertId>().ok().and_then(|id| self.params.records.client(&id)) else {
+            return refuse(RefusalCode::NotPermitted, "client: it has no record, or has expired");
+        };
+        if !record.zones.iter().any(|named| named.as_str() == zone) {
+            return refuse(RefusalCode::NotPermitted, "client: its record does not name this zone");
+        }
+        if !record.data_centers.contains(door) {
+            return refuse(RefusalCode::NotPermitted, format!("client: its record does not name data centre {door}"));
+        }
+        Ok(())
+    }
+}
