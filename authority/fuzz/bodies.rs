@@ -85,6 +85,7 @@ pub fn record(data: &[u8]) -> bool {
         Enrolled,
         Token,
         Maker,
+        Client,
         Minted,
         Accepted,
         Rotation,
