@@ -51,7 +51,7 @@ impl Keyless {
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(failed)?.with_root_certificates(roots);
         let config = builder.with_client_auth_cert(certificates(cert)?, private);
-        Ok(Some((address, Arc::new(config.map_err(|error| CliError::file(key, error))?).into())))
+        Ok(Some((address.as_str(), Arc::new(config.map_err(|error| CliError::file(key, error))?).into())))
     }
 }
 

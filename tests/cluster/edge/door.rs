@@ -22,11 +22,12 @@ fn a_keyless_client_gets_signatures_from_another_data_centre_until_it_is_removed
     door.launch();
     rig.upload("shop", &["shop.example"], false, "region: EU and (not country: FR)");
     rig.await_served("shop.example");
-    let folder = rig.rig.folder.path();
+    let (folder, us) = (rig.rig.folder.path(), &rig.rig.operator);
     let command = |line: &str| {
         let mut words = line.split_whitespace();
         let mut command = words.next().filter(|word| *word != "cinnabar").map_or(Command::new(BINARY), Command::new);
-        command.args(words).current_dir(folder);
+        command.args(words).current_dir(folder).env("CINNABAR_AUTHORITY", rig.rig.listen.to_string());
+        command.envs([("CINNABAR_CA", &us.ca), ("CINNABAR_CERT", &us.cert), ("CINNABAR_KEY", &us.key)]);
         command
     };
     let shell = |line: &str| -> Result<String, Failed> {
@@ -42,11 +43,10 @@ fn a_keyless_client_gets_signatures_from_another_data_centre_until_it_is_removed
     };
     assert_eq!(sign("cdg/door.sock").unwrap_err().code, Some(4), "no record, no signature");
 
-    let certificate = folder.join("legacy.pem").display().to_string();
-    let add = ["client", "add", "legacy", "--certificate", &certificate, "--zone", "shop", "--data-center", "cdg"];
-    let id = rig.rig.operate(&add).unwrap()["id"].as_str().unwrap().to_owned();
+    shell("cinnabar client add legacy --certificate legacy.pem --zone shop --data-center cdg").unwrap();
     let fingerprint = shell("openssl x509 -in legacy.pem -noout -fingerprint -sha256").unwrap();
-    assert!(fingerprint.replace(':', "").to_lowercase().contains(&format!("={id}")), "{fingerprint}");
+    let id = fingerprint.split_once('=').unwrap().1.replace(':', "").to_lowercase()[..32].to_owned();
+    assert!(shell("cinnabar client list").unwrap().contains(&id));
     shell("openssl x509 -in shop.pem -noout -pubkey -out shop.pub").unwrap();
     for at in ["cdg/door.sock", &port] {
         eventually(READY_MAX, "a signature through the door", || sign(at).ok());
@@ -65,7 +65,7 @@ fn a_keyless_client_gets_signatures_from_another_data_centre_until_it_is_removed
     let mut reply = [0; 1024];
     openssl.stdout.as_mut().unwrap().read_exact(&mut reply).unwrap();
     assert_eq!(reply[..12], [1, 0, 3, 0xf8, 0, 0, 0, 7, 0x11, 0, 1, 0xf0]);
-    rig.rig.operate(&["client", "rm", &id]).unwrap();
+    shell(&format!("cinnabar client rm {id}")).unwrap();
     eventually(READY_MAX, "the open connection ends", || openssl.try_wait().unwrap());
     assert_eq!(sign(&port).unwrap_err().code, Some(4));
 }
