@@ -86,6 +86,7 @@ pub fn record(data: &[u8]) -> bool {
         Enrolled,
         Token,
         Maker,
+        Client,
         Minted,
         Accepted,
         Rotation,

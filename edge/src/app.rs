@@ -32,9 +32,10 @@ use crate::dialler::Dialler;
 use crate::dialler::addresses::{Sockets, system_resolver};
 use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
+use crate::door::{Door, Listeners};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
-use crate::limits::{LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
+use crate::limits::{DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
@@ -95,7 +96,8 @@ pub async fn run_seen(
     metrics::describe();
     protected.log();
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX);
+    let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
+    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door);
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
@@ -169,8 +171,9 @@ fn start_signing(
     let peers = env.net.listen(conf.signer.listen);
     let peers = peers.map_err(|error| config(format!("signer.listen: {}: {error}", conf.signer.listen)))?;
     let local = bind_local(&conf.local.socket)?;
+    let door = Listeners::bind(&conf.keyless, directory, env)?;
     replica.shutdown().spawn(async move {
-        if let Err(error) = here.start(peers, local).await {
+        if let Err(error) = here.start(peers, local, door).await {
             tracing::error!(error = %error.message, "exiting");
             threads::exit(i32::from(error.code));
         }
@@ -323,7 +326,12 @@ struct SigningSetup {
 
 impl SigningSetup {
     /// Waits until this machine's data centre and keys are known, and signs from then on.
-    async fn start(self, peers: BoxListener, local: LocalListener) -> Result<(), ProcessError> {
+    async fn start(
+        self,
+        peers: BoxListener,
+        local: LocalListener,
+        door: Option<Listeners>,
+    ) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
         let mut metrics = SignMetrics::new();
         let traced = Service { name: "cinnabar-edge", machine: Some(self.directory.me().to_string()) };
@@ -347,6 +355,10 @@ impl SigningSetup {
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
         });
+        if let Some(listeners) = door {
+            let door = Door::new(self.directory.clone(), data_center.clone(), service.clone(), self.env.clock.clone());
+            self.shutdown.spawn(door.run(listeners, self.shutdown.clone()));
+        }
         let tickets = Tickets::new(self.directory.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
         self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
         let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());

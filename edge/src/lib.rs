@@ -16,6 +16,7 @@ pub mod config;
 pub mod dialler;
 pub mod directory;
 pub mod distance;
+pub mod door;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod identity;

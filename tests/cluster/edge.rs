@@ -4,6 +4,7 @@ mod age;
 mod attacks;
 mod canaries;
 mod clock;
+mod door;
 pub mod expired;
 mod fork;
 mod key_servers;

@@ -8,6 +8,7 @@
 mod ca;
 mod certs;
 mod key_servers;
+mod clients;
 mod machines;
 mod rotation;
 mod signers;
@@ -33,6 +34,7 @@ pub use self::certs::{
     TlsVersion, Undo, wrapped_before,
 };
 pub use self::key_servers::KeyServer;
+pub use self::clients::Client;
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
 pub use self::signers::{End, SignerKey, Signers};

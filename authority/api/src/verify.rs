@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Content, DOMAIN, Enrolled, FORMAT, Head, History, KeyServer, Machine,
+    Accepted, Body, CaChange, Cert, CertRequest, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History, KeyServer, Machine,
     Maker, Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation, SchemaRecord,
     Secret, Signers, Sni, System, Token, Undo, Zone,
 };
@@ -194,6 +194,7 @@ pub enum AnyContent {
     Enrolled(Enrolled),
     Token(Token),
     Maker(Maker),
+    Client(Client),
     Minted(Minted),
     Accepted(Accepted),
     Rotation(Rotation),
@@ -368,6 +369,7 @@ impl Verifier {
             Signers => Signers, Ca => CaChange, System => System, Schema => SchemaRecord, Zone => Zone, Policy => PolicyRecord,
             PolicyCiphertext => PolicyCiphertext, Cert => Cert, Secret => Secret, Request => CertRequest, Undo => Undo, Sni => Sni,
             KeyServer => KeyServer, Machine => Machine, PastIssued => PastIssued,
+            Client => Client,
             Revoked => Revoked, Enrolled => Enrolled, Token => Token, Maker => Maker, Minted => Minted,
             Accepted => Accepted,
             Rotation => Rotation, Restriction => Restriction, Narrowed => Narrowed, Head => Head,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni,
+    Cert, CertRequest, Client, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni,
     State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
@@ -264,6 +264,7 @@ impl Healer {
             RecordKey::Enrolled(id) => put(plan, directory.enrolled(id)),
             RecordKey::Token(id) => put_or_end::<Token>(plan, key, directory.token(id)),
             RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, directory.maker(id)),
+            RecordKey::Client(id) => put_or_end::<Client>(plan, key, directory.clients().get(id)),
             RecordKey::Minted(zone) => put(plan, directory.minted(zone)),
             RecordKey::Accepted(zone, id) => put(plan, directory.accepted(zone, id)),
             RecordKey::History => {

@@ -4,6 +4,7 @@
 mod access;
 mod bad_days;
 mod canaries;
+mod clients;
 mod cluster_ca;
 mod connections;
 mod deploy;
