@@ -35,7 +35,9 @@ use crate::distance::{Distances, DistantNet};
 use crate::door::{Door, Listeners};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
-use crate::limits::{DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
+use crate::limits::{
+    DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY,
+};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
@@ -97,7 +99,9 @@ pub async fn run_seen(
     protected.log();
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
     let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
-    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door);
+    descriptors::raise(
+        2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door,
+    );
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();

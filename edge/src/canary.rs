@@ -127,6 +127,7 @@ impl Prober {
             input: input.clone(),
             budget: BUDGET_DEFAULT,
             traceparent: String::new(),
+            client: None,
         };
         let answer = tokio::time::timeout(CANARY_TIMEOUT, (self.sign)(request)).await;
         let signature = answer.map_err(|_| Refusal::new(RefusalCode::Deadline, "no answer in time"))??;

@@ -10,8 +10,8 @@ use cinnabar_daemon::config::{DurationMs, Invalid};
 use cinnabar_kv::config::ReplicaConfig;
 use serde::{Deserialize, Serialize};
 
-use crate::dialler::addresses::Network;
 pub use self::keyless::KeylessConfig;
+use crate::dialler::addresses::Network;
 use crate::directory::Staleness;
 use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, POD_MACHINES_MAX, ROUTE_DEADLINE, UIDS_MAX};
 

@@ -18,9 +18,9 @@ mod follow;
 mod generations;
 mod history;
 mod kept;
+mod key_servers;
 mod notices;
 mod siblings;
-mod key_servers;
 mod signers;
 mod standing;
 #[cfg(test)]

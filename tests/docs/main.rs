@@ -126,7 +126,9 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
 
 #[test]
 fn every_metric_of_the_edge_node_has_its_row() {
-    use cinnabar_edge::{canary::metrics as canary, metrics as agent, router::metrics as router, signer::metrics as signer};
+    use cinnabar_edge::{
+        canary::metrics as canary, metrics as agent, router::metrics as router, signer::metrics as signer,
+    };
     let page = page("metrics.md");
     let rows = rows(section(&page, "Edge node"));
     let names = BTreeSet::from([

@@ -7,8 +7,8 @@
 
 mod ca;
 mod certs;
-mod key_servers;
 mod clients;
+mod key_servers;
 mod machines;
 mod rotation;
 mod signers;
@@ -33,8 +33,8 @@ pub use self::certs::{
     BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, TlsOptions,
     TlsVersion, Undo, wrapped_before,
 };
-pub use self::key_servers::KeyServer;
 pub use self::clients::Client;
+pub use self::key_servers::KeyServer;
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
 pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
 pub use self::signers::{End, SignerKey, Signers};

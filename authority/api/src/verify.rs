@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History, KeyServer, Machine,
-    Maker, Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation, SchemaRecord,
-    Secret, Signers, Sni, System, Token, Undo, Zone,
+    Accepted, Body, CaChange, Cert, CertRequest, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History, KeyServer,
+    Machine, Maker, Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation,
+    SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
 /// The reason why a record is not used.

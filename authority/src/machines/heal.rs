@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Client, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni,
-    State, Token, Undo, Zone,
+    Cert, CertRequest, Client, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret,
+    Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
 use cinnabar_daemon::Clock;

@@ -96,6 +96,7 @@ async fn sign(dialler: &Dialler, cert: &Cert, wait: Duration) -> Result<Signed, 
         input: Input::Message("a handshake".into()),
         budget: wait,
         traceparent: String::new(),
+        client: None,
     };
     dialler.sign(&dialler.directory.cert(&cert.zone, &cert.id)?, &request, Env::system().clock.now() + wait).await
 }

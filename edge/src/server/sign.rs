@@ -13,10 +13,10 @@
 
 #[cfg(test)]
 mod attacks;
-mod relay;
 mod canary;
-mod key_server;
 mod clients;
+mod key_server;
+mod relay;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -499,6 +499,12 @@ fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Refusal> {
 fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Refusal> {
     if cert.cert.spki_sha256 != request.spki_sha256 {
         return refuse(RefusalCode::UnknownCertificate, "the certificate has another public key now");
+    }
+    let is_tls12 = |message: &[u8]| handshake::check(request.scheme, message) == Ok(handshake::Version::Tls12);
+    // The requester chooses most bytes of this message, so a site without TLS 1.2 does not take the risk.
+    if cert.cert.tls.min_tls_version == TlsVersion::Tls13 && matches!(&request.input, Input::Message(m) if is_tls12(m))
+    {
+        return refuse(RefusalCode::BadScheme, "message: the site does not allow TLS 1.2");
     }
     if fits(cert.cert.key_type, request.scheme) {
         return Ok(());

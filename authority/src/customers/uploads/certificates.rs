@@ -5,8 +5,8 @@
 //! to the store as one log entry.
 
 pub mod deploy;
-mod tls;
 pub mod key_servers;
+mod tls;
 pub mod undo;
 
 use std::sync::Arc;
