@@ -42,7 +42,7 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
-.PHONY: packages test-packages
+.PHONY: packages test-packages protos
 .PHONY: help setup demo demo-down demo-abe test test-docs test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
@@ -110,6 +110,9 @@ tidy: ## project rules that compilers and linters do not check
 
 advisories: ## compare the lock file with the public advisory database (needs the network)
 	$(CARGO) deny check advisories
+
+protos: ## generate the Rust code of the .proto files again
+	$(CARGO) run --locked --package cinnabar-protos
 
 fix: ## apply lints' suggestions and format
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged

@@ -15,7 +15,7 @@ mod tests;
 /// The generated messages between voters.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
-    tonic::include_proto!("cinnabar.raft.v1");
+    include!("../proto/cinnabar.raft.v1.rs");
 }
 
 use std::collections::BTreeMap;

@@ -25,7 +25,7 @@ fn sources() -> Vec<(PathBuf, String)> {
     files(".rs")
 }
 
-/// Path and text of every file with this ending.
+/// Path and text of every file with this ending, except generated ones.
 fn files(ending: &str) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     let mut folders = vec![root().to_path_buf()];
@@ -33,7 +33,7 @@ fn files(ending: &str) -> Vec<(PathBuf, String)> {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            if path.is_dir() && !["target", "var", ".git", "corpus", "artifacts"].contains(&name.as_str()) {
+            if path.is_dir() && !["target", "var", ".git", "corpus", "artifacts", "proto"].contains(&name.as_str()) {
                 folders.push(path);
             } else if name.ends_with(ending) {
                 let text = fs::read_to_string(&path).unwrap();
@@ -139,7 +139,7 @@ fn nothing_is_left_for_later() {
 }
 
 /// The dependencies that each crate may have on our other crates; they only point to lower layers.
-const ARROWS: [(&str, &str, &[&str]); 12] = [
+const ARROWS: [(&str, &str, &[&str]); 13] = [
     (
         "cinnabar",
         "Cargo.toml",
@@ -207,6 +207,7 @@ const ARROWS: [(&str, &str, &[&str]); 12] = [
             "cinnabar-kv-api",
         ],
     ),
+    ("cinnabar-protos", "tests/protos/Cargo.toml", &[]),
     ("cinnabar-kv-api", "kv/api/Cargo.toml", &["cinnabar-daemon"]),
     ("cinnabar-kv", "kv/Cargo.toml", &["cinnabar-daemon", "cinnabar-kv-api"]),
 ];

@@ -32,7 +32,7 @@ pub mod verify;
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
-    tonic::include_proto!("cinnabar.authority.v1");
+    include!("../proto/cinnabar.authority.v1.rs");
 }
 
 pub use keyspace::{Kind, RecordKey};

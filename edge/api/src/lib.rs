@@ -24,7 +24,7 @@ pub mod trace;
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
-    tonic::include_proto!("cinnabar.edge.v1");
+    include!("../proto/cinnabar.edge.v1.rs");
 }
 
 /// A duration in the form of the messages: microseconds, at most about 71 minutes.

@@ -14,6 +14,7 @@ use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_edge_api::proto::relay::Hop;
 use cinnabar_edge_api::proto::{self, Signature};
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
+use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Refusal, SignRequest, micros};
 use tokio::time::Instant;
 
@@ -22,6 +23,7 @@ use super::pool::{AttemptLimit, Target};
 use super::{Ranked, Router, another_may_differ, candidates};
 use crate::directory::Holders;
 use crate::limits::{OWNER_MARGIN, RELAY_PAUSE};
+use crate::signer::metrics::SIGNED;
 
 /// A request on its way to a holder.
 pub(super) struct Forward<'a> {
@@ -138,10 +140,11 @@ impl Router {
         let full = self.patience(owner.is_connected, round_trip, Duration::MAX).timeout + 2 * OWNER_MARGIN;
         let patience = AttemptLimit { timeout: left.min(full), is_full: left >= full };
         let budget = patience.timeout - OWNER_MARGIN.min(patience.timeout / 4);
-        let traceparent = self.next_span(&forward.request.traceparent);
-        let request = SignRequest { budget, traceparent, ..forward.request.clone() };
+        let mut request = SignRequest { budget, ..forward.request.clone() };
+        let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, "");
         let message = relayed(request, Hop::To(data_center.to_string()));
         let attempted = owner.target.attempt(message, patience, &*self.env.clock).await;
+        span.end(attempted.answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
         if attempted.ejected {
             self.metrics.ejections.increment(1);
             tracing::warn!(peer = %owner.target.machine, data_center = %self.data_center, "ejected a failing peer");

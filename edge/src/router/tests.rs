@@ -315,17 +315,6 @@ async fn a_peer_that_returns_gets_one_connection() {
     assert_eq!(target.open_connections(), 1);
 }
 
-#[tokio::test]
-async fn a_trace_propagates_with_a_new_span() {
-    let cluster = Cluster::new();
-    let node = cluster.node("ams-1", "ams").start().await;
-    let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    let next = node.router.next_span(parent);
-    assert_eq!((next.len(), &next[..36], &next[52..]), (parent.len(), &parent[..36], &parent[52..]));
-    assert_ne!(next, parent);
-    assert_eq!(node.router.next_span(""), "");
-}
-
 /// Data centres with four machines each, none of which exists.
 fn large(count: usize) -> Holders {
     let machine = |n: usize, m: usize| Holder {

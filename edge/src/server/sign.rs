@@ -24,7 +24,7 @@ mod tests;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use cinnabar_authority_api::records::{Client, KeyType};
+use cinnabar_authority_api::records::{Client, KeyType, TlsVersion};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 use cinnabar_daemon::admission::{Admission, Full, Permit};
 use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
@@ -495,7 +495,8 @@ fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Refusal> {
     Ok((request.zone.parse().map_err(malformed)?, request.certificate.parse().map_err(malformed)?))
 }
 
-/// Checks that the request names the certificate's public key, and a scheme for this kind of key.
+/// Checks that the request names the certificate's public key, a TLS version of its site, and a scheme for this kind of
+/// key.
 fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Refusal> {
     if cert.cert.spki_sha256 != request.spki_sha256 {
         return refuse(RefusalCode::UnknownCertificate, "the certificate has another public key now");

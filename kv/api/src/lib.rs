@@ -41,5 +41,5 @@ struct Readme;
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
-    tonic::include_proto!("cinnabar.kv.v1");
+    include!("../proto/cinnabar.kv.v1.rs");
 }

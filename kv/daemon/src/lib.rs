@@ -47,7 +47,7 @@ pub mod users;
 /// The generated gRPC messages, client and server of certificate renewal.
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
-    tonic::include_proto!("cinnabar.authority.v1");
+    include!("../proto/cinnabar.authority.v1.rs");
 }
 
 pub use admission::{Admission, Permit, Source};
