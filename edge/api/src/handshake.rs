@@ -1,7 +1,8 @@
 //! The two messages that a TLS server signs, and the check that a message is one of them.
 //!
-//! Invariant: a message that passes [`check`] is no token in text form, no ASN.1 value (certificate request,
-//! certificate, revocation list, CMS attributes), and no message of a TLS client.
+//! Invariant: a TLS 1.3 message begins with 98 fixed bytes, so it means nothing else. TLS 1.2 has no such prefix, and
+//! its sender chooses most bytes. For it, [`check`] also refuses the known other meanings: an ASN.1 value (certificate
+//! request, certificate, revocation list, CMS attributes), and a JSON Web Signature.
 //! Source: RFC 8446 section 4.4.3 (CertificateVerify), RFC 8422 section 5.4 (ServerKeyExchange).
 
 use crate::scheme::Scheme;
@@ -49,14 +50,41 @@ pub fn check(scheme: Scheme, message: &[u8]) -> Result<Version, &'static str> {
     if !is_key_exchange {
         return Err(NEITHER);
     }
-    // The caller chooses all other bytes, and a small certificate request fits into them.
-    if is_asn1(message) { Err("an ASN.1 value in the shape of a ServerKeyExchange") } else { Ok(Version::Tls12) }
+    // The caller chooses all other bytes, and a small certificate request or token fits into them.
+    if is_asn1(message) {
+        return Err("an ASN.1 value in the shape of a ServerKeyExchange");
+    }
+    if has_token_header(message) { Err("a token in the shape of a ServerKeyExchange") } else { Ok(Version::Tls12) }
 }
 
-/// Is this exactly one SEQUENCE or SET, filled with values? BER counts too, because verifiers accept it. About one in
-/// ten million random values of honest TLS 1.2 clients gives such a message.
+/// Does this contain the Base64 of a JWS header, RFC 7515 section 4? Many decoders skip bytes outside their alphabet,
+/// and some JSON parsers read UTF-16. Each header has the name `alg`, unless an escape hides it.
+fn has_token_header(message: &[u8]) -> bool {
+    let has_header = |last_digits: &[u8]| {
+        let digits = message.iter().filter_map(|byte| match byte {
+            b'A'..=b'Z' => Some(byte - b'A'),
+            b'a'..=b'z' => Some(byte - b'a' + 26),
+            b'0'..=b'9' => Some(byte - b'0' + 52),
+            _ => [0, 1, 2, 3].into_iter().zip(last_digits).find(|(_, last)| *last == byte).map(|(n, _)| 62 + n % 2),
+        });
+        let digits: Vec<u8> = digits.collect();
+        // A decoder may begin at any digit.
+        (0..4.min(digits.len())).any(|first| {
+            let pairs = digits[first..].windows(2).zip((0..4).cycle()).filter(|(_, place)| *place < 3);
+            let bytes = pairs.map(|(pair, place)| pair[0] << (2 + 2 * place) | pair[1] >> (4 - 2 * place));
+            let text: Vec<u8> = bytes.filter(|byte| *byte != 0).collect();
+            text.windows(4).any(|part| part == b"\"alg" || part == b"\\u00")
+        })
+    };
+    [&b"+/"[..], b"-_", b"+/-_"].into_iter().any(has_header)
+}
+
+/// Is this exactly one SEQUENCE or SET, filled with values? BER counts too, because verifiers accept it. 0x3f begins
+/// the long form of their tags.
 fn is_asn1(message: &[u8]) -> bool {
-    let Some((mut content, [])) = value(message).filter(|_| matches!(message[0], 0x30 | 0x31)) else { return false };
+    let Some((mut content, [])) = value(message).filter(|_| matches!(message[0], 0x30 | 0x31 | 0x3f)) else {
+        return false;
+    };
     while let Some((_, rest)) = value(content) {
         content = rest;
     }
@@ -127,8 +155,13 @@ mod tests {
 
     #[test]
     fn a_certificate_request_in_the_shape_of_a_key_exchange_is_refused() {
-        // DER, a length with more bytes than it needs, and an indefinite length.
-        for (head, end) in [(&[0x30, 0x81, 162][..], &[][..]), (&[0x30, 0x82, 0, 161], &[]), (&[0x30, 0x80], &[0, 0])] {
+        // DER, a length and a tag with more bytes than they need, and an indefinite length.
+        for (head, end) in [
+            (&[0x30, 0x81, 162][..], &[][..]),
+            (&[0x30, 0x82, 0, 161], &[]),
+            (&[0x3f, 0x10, 0x81, 161], &[]),
+            (&[0x30, 0x80], &[0, 0]),
+        ] {
             // Version, a name that contains the bytes of the group, a P-256 public key of 91 bytes, no attributes.
             let name = u8::try_from(165 - head.len() - 3 - 2 - 91 - 2 - end.len()).unwrap();
             let mut request =
@@ -138,6 +171,38 @@ mod tests {
             assert_eq!(check(ECDSA, &request), Err("an ASN.1 value in the shape of a ServerKeyExchange"));
             request[0] = 0x29;
             assert_eq!(check(ECDSA, &request), Ok(Version::Tls12), "only its first byte gives it away");
+        }
+    }
+
+    #[test]
+    fn a_token_in_the_shape_of_a_key_exchange_is_refused() {
+        // {"alg":"ES256"}; after a space; with an escape; in UTF-16; with bytes that decoders skip.
+        for header in [
+            "eyJhbGciOiJFUzI1NiJ9",
+            "IHsiYWxnIjoiRVMyNTYifQ",
+            "eyJcdTAwNjFsZyI6IkVTMjU2In0",
+            "ewAiAGEAbABnACIAOgAiAEUAUwAyADUANgAiAH0A",
+            "e\0y\nJ!h*b G\x7fciOiJFUzI1NiJ9",
+            "ey-Jh_bGciOiJFUzI1NiJ9",
+        ] {
+            let mut token = format!("{header}.{}", "eyJzdWIiOiJhZG1pbiJ9".repeat(8)).into_bytes();
+            token.truncate(165);
+            token[64..69].copy_from_slice(&[3, 0, 24, 97, 4]);
+            assert_eq!(check(ECDSA, &token), Err("a token in the shape of a ServerKeyExchange"), "{header}");
+        }
+    }
+
+    #[test]
+    fn random_values_of_honest_clients_pass() {
+        let mut state = 0;
+        for _ in 0..20_000 {
+            let mut message = key_exchange(&[3, 0, 29, 32], 32);
+            let (opening, rest) = message.split_at_mut(OPENING_BYTES);
+            for word in opening.chunks_mut(8).chain(rest[4..].chunks_mut(8)) {
+                state += 1;
+                word.copy_from_slice(&cinnabar_daemon::random::split_mix(state).to_le_bytes());
+            }
+            assert_eq!(check(ECDSA, &message), Ok(Version::Tls12), "{message:?}");
         }
     }
 

@@ -173,6 +173,10 @@ impl TlsServer {
             if let Some(wanted) = tape.wanted() {
                 break wanted;
             }
+            // In TLS 1.2, rustls has neither an alert nor a special error for this.
+            if matches!(processed, Err(HandshakeError::Tls(rustls::Error::General(_)))) {
+                return Err(HandshakeError::NoScheme);
+            }
             if processed.is_err() || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
                 wire.take_over(&mut connection, sent_before, processed)?;
                 return Ok(Flight { connection, config, tickets, signed: None });

@@ -71,6 +71,8 @@ pub enum HandshakeError {
     Certificate { id: String, problem: String },
     #[error("no signature: {0}")]
     Signature(#[from] Refusal),
+    #[error("the client offers no signature scheme that fits the site's keys")]
+    NoScheme,
     #[error("the client sent too much before its second ClientHello")]
     TooLong,
     #[error(transparent)]
@@ -81,6 +83,8 @@ pub enum HandshakeError {
 
 /// Alert `unexpected_message`, RFC 8446 section 6.2.
 pub const UNEXPECTED_MESSAGE: u8 = 10;
+/// Alert `handshake_failure`, RFC 8446 section 6.2.
+const HANDSHAKE_FAILURE: u8 = 40;
 /// Alert `internal_error`, RFC 8446 section 6.2.
 const INTERNAL_ERROR: u8 = 80;
 /// Alert `unrecognized_name`, RFC 6066 section 3.
@@ -97,6 +101,7 @@ impl HandshakeError {
         match self {
             Self::UnknownName(_) | Self::NoName => Some(alert(UNRECOGNIZED_NAME)),
             Self::Edge(_) | Self::Certificate { .. } | Self::Signature(_) => Some(alert(INTERNAL_ERROR)),
+            Self::NoScheme => Some(alert(HANDSHAKE_FAILURE)),
             Self::TooLong => Some(alert(UNEXPECTED_MESSAGE)),
             Self::Tls(_) | Self::Io(_) => None,
         }
@@ -119,7 +124,7 @@ impl From<HandshakeError> for Failed {
             HandshakeError::Signature(_) => "refused",
             HandshakeError::Tls(rustls::Error::AlertReceived(_)) => "alert",
             HandshakeError::Tls(rustls::Error::FailedToGetRandomBytes | rustls::Error::General(_)) => "internal",
-            HandshakeError::Tls(_) | HandshakeError::TooLong => "protocol",
+            HandshakeError::Tls(_) | HandshakeError::NoScheme | HandshakeError::TooLong => "protocol",
             HandshakeError::Io(_) => "closed",
         };
         Self { result, message: error.to_string() }

@@ -55,7 +55,8 @@ pub const NAMES_BYTES: u64 = 128 * 1024 * 1024;
 pub const NAMES_BYTES_MIN: u64 = 1024 * 1024;
 /// Approximate memory of a site without its certificate chains, in bytes.
 pub const SITE_BYTES: u64 = 1024;
-/// Maximum age of a cached answer. The edge node reports changes at once, except those that only time causes.
+/// Maximum age of a cached answer. Notices do not cover changes that only time causes, nor a repaired record of a
+/// certificate that is not in the answer.
 pub const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
 /// Number of counters over which notices of changes are distributed. Names that share one are requested more often.
 pub const NOTICE_SLOTS: usize = 4096;

@@ -115,7 +115,7 @@ impl ResolvesServerCert for Site {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut all = self.certificates.iter().map(|certificate| &certificate.certified);
         let first = all.clone().next();
-        // If no key fits, rustls sends the right alert for the first one.
+        // If no key fits, the handshake fails later with the right alert, unless it resumes.
         all.find(|certified| certified.key.choose_scheme(hello.signature_schemes()).is_some()).or(first).cloned()
     }
 }

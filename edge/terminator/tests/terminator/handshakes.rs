@@ -224,6 +224,16 @@ async fn answered(terminator: &Terminator, hello: Vec<u8>) -> [u8; 7] {
 }
 
 #[tokio::test]
+async fn a_client_without_a_scheme_for_the_key_gets_an_alert() {
+    let world = World::new();
+    world.edge.serve("a.example", &[&Arc::new(world.ca.issue(1, 1, Kind::P384, &["a.example"]))]);
+    let terminator = world.terminate(&echo().await).await;
+    let alert = answered(&terminator, client_hello(3, &[0xc02b], Some("a.example"))).await;
+    assert_eq!((alert[0], alert[6]), (21, 40), "handshake_failure: {alert:?}");
+    terminator.until("cinnabar_terminator_handshakes_total", &["protocol"], 1.0).await;
+}
+
+#[tokio::test]
 async fn a_server_name_that_is_an_address_is_no_name() {
     let world = World::new();
     let terminator = world.terminate(&echo().await).await;
