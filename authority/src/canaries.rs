@@ -159,6 +159,7 @@ impl Draft {
             served_by: None,
             created_ms: now_ms,
             uploaded_ms: now_ms,
+            tls: Default::default(),
             sent: EchoedOptions::default(),
             earlier: Vec::new(),
         };
