@@ -30,6 +30,8 @@ type Case = (&'static str, &'static [(&'static str, &'static str)]);
 const INDEX: (&str, &str) = ("index", "entry");
 /// The text shows the times of the record-signing key only after the key was replaced.
 const FIRST_RECORD_KEY: (&str, &str) = ("record_key", "");
+/// The text shows a minimum only if it is not the default.
+const DEFAULT_TLS: (&str, &str) = ("min_tls_version", "");
 const BACKUP: &[(&str, &str)] = &[
     ("index", "index"),
     ("records", "records"),
@@ -86,6 +88,7 @@ const PREVIEW: &[(&str, &str)] = &[
     ("issuer", ""),
     ("signature", ""),
     ("not_before", ""),
+    DEFAULT_TLS,
     ("version", ""),
 ];
 /// Fields of a certificate that was brought back or deployed.
@@ -101,6 +104,7 @@ const CERTIFICATE: &[(&str, &str)] = &[
     ("issuer", ""),
     ("signature", ""),
     ("not_before", ""),
+    DEFAULT_TLS,
     ("version", ""),
 ];
 const TOKEN: &[(&str, &str)] =
@@ -181,6 +185,7 @@ const CASES: &[Case] = &[
             ("issuer", ""),
             ("signature", ""),
             ("not_before", ""),
+            ("min_tls_version", ""),
             ("created_ms", ""),
             ("modified_ms", ""),
             ("version", ""),
