@@ -146,8 +146,8 @@ impl Rig {
         Env::system().net.dial(&self.address).await.unwrap()
     }
 
-    /// A connection that has answered a ping. The client shows the certificate of the first identity, and signs with the
-    /// key of the second.
+    /// A connection that has answered a ping. The client shows the certificate of the first identity, and signs with
+    /// the key of the second.
     async fn open(&self, stream: BoxIo, suite: CipherSuite, shows: Option<[&Identity; 2]>) -> io::Result<Connection> {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
         provider.cipher_suites.retain(|offered| offered.suite() == suite);

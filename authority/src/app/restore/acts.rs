@@ -1,8 +1,8 @@
 //! The audit log of a store that was replaced from a backup: changes that must not be undone, and changes that are
 //! lost.
 //!
-//! Invariant: a revoked machine, token or client stays revoked, whatever the backup contains. A change that was logged and then
-//! failed counts as done here: to revoke one machine or token too many is the safe mistake.
+//! Invariant: a revoked machine, token or client stays revoked, whatever the backup contains. A change that was logged
+//! and then failed counts as done here: to revoke one machine or token too many is the safe mistake.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;

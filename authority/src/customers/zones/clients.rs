@@ -45,8 +45,8 @@ impl Zones {
     /// Adds a client.
     ///
     /// # Errors
-    /// `invalid-field` for an unknown zone or data centre, `conflict` if its certificate is a client's already, `quota`,
-    /// `unavailable`.
+    /// `invalid-field` for an unknown zone or data centre, `conflict` if its certificate is a client's already,
+    /// `quota`, `unavailable`.
     pub async fn add_client(&self, actor: &str, client: Client) -> Result<ClientView, Problem> {
         check_new(&self.publisher.directory().read(), &client)?;
         let (zones, data_centers) = (words(&client.zones), words(&client.data_centers));

@@ -50,8 +50,8 @@ impl Operation {
     /// Checks the opcode and the payload of a request.
     ///
     /// # Errors
-    /// [`ErrorCode::UnexpectedOpcode`] for the opcode of a reply, [`ErrorCode::BadOpcode`] for one that is unknown or not
-    /// permitted, [`ErrorCode::Crypto`] for a digest of the wrong length.
+    /// [`ErrorCode::UnexpectedOpcode`] for the opcode of a reply, [`ErrorCode::BadOpcode`] for one that is unknown or
+    /// not permitted, [`ErrorCode::Crypto`] for a digest of the wrong length.
     pub fn parse(opcode: u8, payload: Bytes) -> Result<Self, ErrorCode> {
         let digest_bytes = match opcode {
             opcode::SUCCESS | opcode::PONG | opcode::ERROR => return Err(ErrorCode::UnexpectedOpcode),
@@ -88,8 +88,8 @@ impl Operation {
 
     /// The scheme and the input with which a key of this kind makes the signature.
     ///
-    /// TLS 1.2 permits any hash on any curve. ECDSA reads the leftmost bytes of a digest as a number (FIPS 186-5 section
-    /// 6.4.1), so a digest is cut to the curve's length, or filled with zeros on the left.
+    /// TLS 1.2 permits any hash on any curve. ECDSA reads the leftmost bytes of a digest as a number (FIPS 186-5
+    /// section 6.4.1), so a digest is cut to the curve's length, or filled with zeros on the left.
     ///
     /// # Errors
     /// [`ErrorCode::Crypto`] if the key is of another kind.

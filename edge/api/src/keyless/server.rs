@@ -18,7 +18,8 @@ use super::operation::{Operation, opcode};
 /// The limits of one connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Maximum number of open requests, at least 1. A long message counts once for each KiB. Reading pauses at the limit.
+    /// Maximum number of open requests, at least 1. A long message counts once for each KiB. Reading pauses at the
+    /// limit.
     pub open_max: u16,
     /// Longest wait for the next header, and then for its body.
     pub idle: Duration,
@@ -56,7 +57,7 @@ pub enum End {
 /// computations elsewhere. It gets the error in place of a request that is malformed or not permitted, so that it can
 /// count it, and returns that error. Pings do not reach it.
 ///
-/// When `stop` completes, or the client is idle or closes its side, reading ends and the open requests are answered.
+/// Reading ends when `stop` completes, or the client is idle or closes its side. Open requests are still answered.
 /// Dropping the future closes the connection at once.
 pub async fn serve<S, H, F>(stream: S, limits: Limits, stop: impl Future<Output = ()>, handler: H) -> End
 where

@@ -1,7 +1,7 @@
 //! Conformance with version 1.0 of the Keyless protocol, as docs/keyless.md describes it.
 //!
-//! Invariant: the client here writes and reads every byte itself, with the protocol's numbers. It shares no code with the
-//! door, so a mistake in the codec cannot hide on both sides.
+//! Invariant: the client here writes and reads every byte itself, with the protocol's numbers. It shares no code with
+//! the door, so a mistake in the codec cannot hide on both sides.
 
 use std::io;
 

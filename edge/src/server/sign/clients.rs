@@ -1,10 +1,10 @@
 //! Signatures for clients of the Keyless door: the one exception to the rule that only handshakes are signed.
 //!
-//! Flow: the door has identified the client, and the request names it. If the key is elsewhere, the request is forwarded
-//! with that name, and the holder decides again by its own copy of the records.
-//! Invariant: a digest is signed only if a live, signed `client/` record names the key's zone and the data centre of the
-//! machine that asks. A service on the local socket cannot name a client. A client gets no more than a peer: the same
-//! limits on the age of the copy, `served_by`, rates and queue apply.
+//! Flow: the door has identified the client, and the request names it. If the key is elsewhere, the request is
+//! forwarded with that name, and the holder decides again by its own copy of the records.
+//! Invariant: a digest is signed only if a live, signed `client/` record names the key's zone and the data centre of
+//! the machine that asks. A service on the local socket cannot name a client. A client gets no more than a peer: the
+//! same limits on the age of the copy, `served_by`, rates and queue apply.
 
 #[cfg(test)]
 mod tests;
