@@ -11,6 +11,7 @@ mod demo;
 mod edge;
 mod error;
 mod files;
+mod keyserver;
 mod kv;
 mod people;
 mod pki;
@@ -27,7 +28,7 @@ use std::process::ExitCode;
 use cinnabar_daemon::memory;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use authority::{cert, client, inventory, policy, restrict, rotate, zone};
+use authority::{cert, client, inventory, policy, profiles, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -84,12 +85,20 @@ enum Command {
     Terminate(store::Process),
     /// Request one signature from this machine's edge node, as a terminator does.
     Sign(sign::Sign),
+    /// Run a key server: it signs for edge nodes with keys that stay with their owner.
+    Keyserver(keyserver::Keyserver),
     /// Create a cluster and change its members.
     Cluster(Remote<store::Cluster, connect::Connect>),
     /// Show nodes: role, health, upstream, and how far behind they are.
     Status {
         #[command(flatten)]
         connect: connect::Connect,
+        /// Show instead whether each kind of key is usable from every machine: the results of the canaries.
+        #[arg(long)]
+        profiles: bool,
+        /// The authority that has these results, if the context does not name it.
+        #[arg(long, value_name = "HOST:PORT", requires = "profiles")]
+        authority: Option<String>,
     },
     /// Read and write records.
     Kv(Remote<kv::Command, connect::Connect>),
@@ -182,7 +191,10 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Cluster(Remote { at, command }) => {
             at.filled(command.names_voters()).and_then(|connect| store::cluster(command, &connect, format))
         }
-        Command::Status { connect } => connect.filled(false).and_then(|connect| status::status(&connect, format)),
+        Command::Status { connect, profiles, authority } => connect.filled(false).and_then(|connect| match profiles {
+            true => profiles::status(connect.authority(authority), connect.timeout(), format),
+            false => status::status(&connect, format),
+        }),
         Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
         Command::Pki(command) => pki::run(command, format),
         Command::Policy(Remote { at, command }) => policy::run(command, &at, format),
@@ -200,6 +212,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Context(command) => context::run(command, format),
         Command::Terminate(process) => terminate::terminate(&process),
         Command::Sign(command) => sign::sign(&command, format),
+        Command::Keyserver(command) => keyserver::run(command),
         Command::Demo(command) => demo::run(command),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "cinnabar", &mut std::io::stdout());

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use cinnabar_authority_api::client::MachineClient;
+use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{DataCenterId, MachineId, Verifier};
 use cinnabar_daemon::env::BoxListener;
@@ -17,19 +18,26 @@ use cinnabar_daemon::local::{LocalListener, bind};
 use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::threads::{self, blocking};
 use cinnabar_daemon::{AcceptorLimits, Env, ProcessError, Role, Shutdown, Tls, descriptors, memory};
+use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_kv::node::Node;
 use cinnabar_kv::process::EmbeddedReplica;
 use cinnabar_kv::replica::Replica;
 use tonic::service::Routes as Grpc;
 
 use crate::adapter::Adapter;
+use crate::canary::history::History;
+use crate::canary::{Prober, Sign};
 use crate::config::EdgeConfig;
+use crate::dialler::Dialler;
+use crate::dialler::addresses::{Sockets, system_resolver};
 use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
 use crate::door::{Door, Listeners};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
 use crate::keyring::{Keyring, MachineKeys};
-use crate::limits::{DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY};
+use crate::limits::{
+    DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY,
+};
 use crate::metrics;
 use crate::reports::Reports;
 use crate::router::{Router, RouterConfig};
@@ -37,8 +45,10 @@ use crate::server::agent::{AgentParams, AgentService};
 use crate::server::local::users;
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
-use crate::server::{peer_limits, serve_local, serve_peers, signer};
+use crate::server::tickets::TicketService;
+use crate::server::{peer_limits, serve_local, serve_peers_with, signer};
 use crate::signer::{SignMetrics, Signer};
+use crate::tickets::Tickets;
 
 /// Running parts of an edge node, for code in the same process.
 #[derive(Clone)]
@@ -89,7 +99,9 @@ pub async fn run_seen(
     protected.log();
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
     let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
-    descriptors::raise(2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + door);
+    descriptors::raise(
+        2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door,
+    );
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
@@ -100,7 +112,7 @@ pub async fn run_seen(
     let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
 
-    let routing = start_signing(&conf, &replica, &env, (&directory, &keyring), version)?;
+    let (routing, canaries) = start_signing(&conf, &replica, &env, (&directory, &keyring), version)?;
     let _ = begun.set((directory.clone(), keyring.clone()));
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
     shutdown.spawn(directory.clone().run(shutdown.clone()));
@@ -125,6 +137,8 @@ pub async fn run_seen(
         address: conf.address(),
         version: version.to_owned(),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
+        canaries,
+        clock: env.clock.clone(),
     };
     shutdown.spawn(reports.run(shutdown.clone()));
     shutdown.spawn(look(conf, directory, keyring, replica.node().clone(), shutdown.clone()));
@@ -134,15 +148,17 @@ pub async fn run_seen(
 }
 
 /// Starts to sign as soon as this machine's record and keys are known. The returned cell contains the router from then
-/// on.
+/// on; the history has the results of the probes of canaries.
 fn start_signing(
     conf: &EdgeConfig,
     replica: &EmbeddedReplica,
     env: &Env,
     (directory, keyring): (&Directory, &Keyring),
     version: &str,
-) -> Result<Routing, ProcessError> {
+) -> Result<(Routing, Arc<History>), ProcessError> {
     let routing = Routing::default();
+    let canaries = Arc::new(History::load((!conf.replica.in_memory).then(|| conf.replica.data_dir.clone())));
+    replica.shutdown().spawn(canaries.clone().run(replica.shutdown().clone()));
     let here = SigningSetup {
         distances: load_distances(conf)?,
         env: env.clone(),
@@ -151,6 +167,7 @@ fn start_signing(
         replica: replica.replica().clone(),
         tls: replica.tls().clone(),
         routing: routing.clone(),
+        canaries: canaries.clone(),
         version: version.to_owned(),
         shutdown: replica.shutdown().clone(),
         conf: conf.clone(),
@@ -165,7 +182,7 @@ fn start_signing(
             threads::exit(i32::from(error.code));
         }
     });
-    Ok(routing)
+    Ok((routing, canaries))
 }
 
 /// Trusts a new CA of the cluster as soon as the authority's records name it.
@@ -257,6 +274,8 @@ async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Ar
     loop {
         let trust = directory.trust();
         metrics::look(trust.head_age_ms, trust.is_trusted(), directory.refused(), keyring.open_policies());
+        let own = directory.machine(directory.me());
+        metrics::draining(own.is_some_and(|own| own.machine.state == MachineState::Draining));
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [
             ("data_center", directory.data_center().map(|center| center.to_string()).unwrap_or_default()),
@@ -304,6 +323,7 @@ struct SigningSetup {
     tls: Arc<Tls>,
     distances: Option<Arc<Distances>>,
     routing: Routing,
+    canaries: Arc<History>,
     version: String,
     shutdown: Shutdown,
 }
@@ -317,11 +337,14 @@ impl SigningSetup {
         door: Option<Listeners>,
     ) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
-        let metrics = SignMetrics::new();
+        let mut metrics = SignMetrics::new();
+        let traced = Service { name: "cinnabar-edge", machine: Some(self.directory.me().to_string()) };
+        metrics.tracer = Tracer::start(self.conf.trace_collector, traced, &self.env);
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
+        self.probe_canaries(service.clone());
         let agent = AgentService::server(AgentParams {
             directory: self.directory.clone(),
             keyring: self.keyring.clone(),
@@ -340,14 +363,27 @@ impl SigningSetup {
             let door = Door::new(self.directory.clone(), data_center.clone(), service.clone(), self.env.clock.clone());
             self.shutdown.spawn(door.run(listeners, self.shutdown.clone()));
         }
-        let grpc = Grpc::new(signer(service.clone())).add_service(agent);
+        let tickets = Tickets::new(self.directory.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
+        self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
+        let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());
+        let grpc = Grpc::new(signer(service.clone())).add_service(agent).add_service(tickets.clone());
         tracing::info!(machine = %self.directory.me(), %data_center, "signing");
         let stop = self.shutdown.clone();
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
         let local = serve_local(grpc, (local, listed), metrics.clone(), stop.clone());
-        let (local, peers) =
-            tokio::join!(local, serve_peers(service, self.tls.clone(), (peers, PEER_CONNECTIONS_MAX), metrics, stop));
+        let peers = (peers, PEER_CONNECTIONS_MAX);
+        let peers = serve_peers_with(Grpc::new(tickets), service, self.tls.clone(), peers, metrics, stop);
+        let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)
+    }
+
+    fn probe_canaries(&self, service: Arc<SignService>) {
+        let sign: Sign = Box::new(move |request| {
+            let service = service.clone();
+            Box::pin(async move { service.sign_canary(request).await })
+        });
+        let (directory, history, env) = (self.directory.clone(), self.canaries.clone(), self.env.clone());
+        self.shutdown.spawn(Prober { directory, sign, history, env }.run(self.shutdown.clone()));
     }
 
     /// Waits until signing may begin, and returns this machine's data centre; none at a shutdown. Refuses settings that
@@ -369,6 +405,12 @@ impl SigningSetup {
         }
     }
 
+    fn dialler(&self) -> Dialler {
+        let (allowed, is_demo) = (&self.conf.router.key_server_networks, self.directory.trust().demo);
+        let sockets = Sockets::new(self.env.clone(), system_resolver(), allowed, is_demo);
+        Dialler::new(self.directory.clone(), self.keyring.clone(), sockets, self.shutdown.clone())
+    }
+
     fn signer(
         &self,
         data_center: DataCenterId,
@@ -383,10 +425,11 @@ impl SigningSetup {
             None => self.env.clone(),
         };
         let adapter = Adapter::new(self.directory.clone(), self.keyring.clone(), self.conf.staleness());
-        let adapter = Arc::new(adapter);
+        let adapter = Arc::new(adapter.dialling(self.dialler()));
         let times = RouterConfig {
             deadline: self.conf.router.deadline.as_duration(),
             attempt_timeout: self.conf.router.attempt.as_duration(),
+            pod_size: self.conf.router.pod_size,
             ..RouterConfig::default()
         };
         let me = self.directory.me().clone();

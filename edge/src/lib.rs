@@ -3,7 +3,7 @@
 //!
 //! Flow of a signature: `server/sign.rs` receives the request, [`directory`] returns the verified record, the keyring
 //! returns the key if this machine satisfies its policy, and [`signer`] signs. Otherwise the router sends the request
-//! to a peer's `server/sign.rs`, once.
+//! to a peer's `server/sign.rs`, directly or through an owner in this machine's pod.
 //!
 //! Invariant: only records that the authority signed are used, no key leaves this process, and no key is on disk
 //! unencrypted.
@@ -11,7 +11,9 @@
 
 pub mod adapter;
 pub mod app;
+pub mod canary;
 pub mod config;
+pub mod dialler;
 pub mod directory;
 pub mod distance;
 pub mod door;
@@ -19,6 +21,7 @@ pub mod door;
 pub(crate) mod fixture;
 pub mod identity;
 pub mod keyring;
+pub mod keyserver;
 pub mod limits;
 pub mod metrics;
 pub mod reports;
@@ -27,3 +30,4 @@ pub mod server;
 pub mod signer;
 #[cfg(test)]
 mod testing;
+pub mod tickets;

@@ -50,6 +50,22 @@ pub const REOPENED_IN_A_ROW: usize = 32;
 /// millisecond.
 pub const KEYS_WAITING_MAX: usize = 1024;
 
+// === canaries ===
+
+/// Average time between two probes of a profile.
+pub const CANARY_EVERY: Duration = Duration::from_secs(60);
+/// Largest difference from this average, in both directions.
+pub const CANARY_JITTER: Duration = Duration::from_secs(15);
+/// Time between two look-ups of a profile without a canary, and the shortest wait before the first probe of a canary.
+pub const CANARY_LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Machines spread their first probes of a canary over a period of at most [`CANARY_EVERY`]. This is its length per
+/// machine of the system.
+pub const CANARY_SPREAD_PER_MACHINE: Duration = Duration::from_millis(20);
+/// Time after which a probe fails, even if the signer does not keep the request's own deadline.
+pub const CANARY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two writes of the counts. A crash loses the counts since the last one.
+pub const CANARY_SAVE_EVERY: Duration = Duration::from_secs(600);
+
 // === configuration ===
 
 /// Users in one list of allowed users.
@@ -166,6 +182,140 @@ const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis())
 // All near data centres fit twice, even if the maximum number of machines is probed in each.
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
+
+// === Keys of session tickets ===
+
+/// Time for which a key encrypts, in milliseconds. It decrypts for the same time again.
+pub const TICKET_HOUR_MS: u64 = 3_600_000;
+/// Time before its hour at which a key is created, in milliseconds, so that all siblings have it when the hour begins.
+pub const TICKET_AHEAD_MS: u64 = 5 * 60 * 1000;
+/// Keys that are kept for each of the previous, the current and the next hour.
+pub const TICKET_KEYS_PER_HOUR_MAX: usize = cinnabar_edge_api::limits::TICKET_KEYS_MAX / 3;
+/// Interval at which a node with siblings checks whether one was revoked or has left.
+pub const ROSTER_LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Minimum time between two requests for a sibling's keys, and the first step of the pause after a change.
+pub const TICKET_FETCH_PAUSE_FIRST: Duration = Duration::from_millis(100);
+/// Last step of this pause while nothing changes.
+pub const TICKET_FETCH_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Maximum time for such a request, including the handshake.
+pub const TICKET_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+// === Pods and hedged requests ===
+
+/// Machines in a pod.
+pub const POD_MACHINES_MAX: usize = 32;
+/// Number of data centres from which pods are the default.
+pub const PODS_FROM_DATA_CENTERS: usize = 50;
+/// Machines of a pod that connect to one data centre.
+pub const OWNERS_PER_DATA_CENTER: usize = 2;
+/// An owner whose last probe took longer than this gets no requests.
+pub const OWNER_SLOW: Duration = Duration::from_millis(250);
+/// Time for the way to an owner and for its checks, and again for the way back.
+pub const OWNER_MARGIN: Duration = Duration::from_millis(100);
+/// Requests per second that an owner relays for one machine. A machine that needs more connects directly.
+pub const RELAYS_PER_SECOND: u32 = 500;
+/// Open requests that an owner relays for one machine.
+pub const RELAYS_OPEN_PER_MACHINE_MAX: usize = 96;
+/// The same for all machines together.
+pub const RELAYS_OPEN_MAX: usize = POD_MACHINES_MAX * RELAYS_OPEN_PER_MACHINE_MAX;
+/// Time for which an owner relays nothing to a data centre with a machine of a version without pods.
+pub const RELAY_PAUSE: Duration = Duration::from_secs(60);
+/// Time without a request after which direct connections to a data centre with usable owners are closed.
+pub const DIRECT_IDLE: Duration = Duration::from_secs(5);
+/// Requests for each hedge: a budget of 2 %.
+pub const REQUESTS_PER_HEDGE: u32 = 50;
+/// Unused hedges that are saved.
+pub const HEDGES_SAVED_MAX: u32 = 20;
+/// Percentile of a data centre's durations after which a request is hedged.
+pub const HEDGE_PERCENTILE: usize = 95;
+/// Recent durations that are kept for each data centre.
+pub const HEDGE_SAMPLES_MAX: usize = 200;
+/// Number of new durations after which the percentile is computed; also the fewest that have one.
+pub const HEDGE_SAMPLES_STEP: usize = 20;
+
+// A whole pod leaves its owner a part of the owner's share at a holder.
+const _: () = assert!(POD_MACHINES_MAX * (RELAYS_PER_SECOND as usize) < PEER_PER_SECOND as usize);
+const _: () = assert!(RELAYS_OPEN_MAX < PEER_REQUESTS_OPEN_MAX);
+const _: () = assert!(OWNER_MARGIN.as_millis() <= WAY_MAX.as_millis());
+
+// === Customers' key servers ===
+
+/// Machines of one data centre that connect to the key servers of one zone, for each policy.
+pub const DIALLERS_PER_DATA_CENTER: usize = 2;
+/// Pairs of zone and policy for which these machines are cached.
+pub const DIALLERS_CACHED_MAX: usize = 1024;
+/// Key servers to which this machine is connected. A new one replaces the one that was not used for the longest time.
+pub const LINKS_MAX: usize = 1024;
+/// The same for one zone; more are refused.
+pub const LINKS_PER_ZONE_MAX: usize = 32;
+/// Connections to key servers.
+pub const LINK_SOCKETS_MAX: usize = LINKS_MAX * cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
+/// Requests that wait for key servers; a new one ends the oldest. They leave every peer half of its open requests.
+pub const KEY_SERVER_OPEN_MAX: usize = PEER_REQUESTS_OPEN_MAX / 2;
+/// The same for one zone; more are refused.
+pub const KEY_SERVER_OPEN_PER_ZONE_MAX: usize = 256;
+/// Time without a request after which the connections to a key server are closed.
+pub const LINK_IDLE: Duration = Duration::from_secs(600);
+/// Maximum time for name look-up, TCP and TLS together.
+pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two pings of a connection.
+pub const LINK_PING_EVERY: Duration = Duration::from_secs(5);
+/// Maximum wait for the answer to a ping.
+pub const LINK_PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// First pause before an address that failed is dialled again.
+pub const LINK_PAUSE_FIRST: Duration = Duration::from_millis(500);
+/// Maximum of this pause.
+pub const LINK_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Minimum wait for a signature before the next address is asked, too.
+pub const LINK_NEXT_AFTER: Duration = Duration::from_millis(150);
+/// The same in round trips.
+pub const LINK_NEXT_ROUND_TRIPS: u32 = 2;
+/// Time for which an address is asked last after it failed a request, or was slow.
+pub const LINK_AVOID: Duration = Duration::from_secs(10);
+/// Maximum length of the reason why an address is down, in characters.
+pub const LINK_REASON_CHARS_MAX: usize = 200;
+/// Look-ups of key servers' names that are in progress; each occupies a thread.
+pub const LOOKUPS_MAX: usize = 128;
+/// The same for one zone.
+pub const LOOKUPS_PER_ZONE_MAX: usize = 2;
+/// Pause before a look-up asks for a permit again.
+pub const LOOKUP_WAIT: Duration = Duration::from_millis(20);
+/// IP addresses of one name that are tried.
+pub const RESOLVED_MAX: usize = 3;
+
+/// Limits of `cinnabar keyserver`. A source is an IPv4 address or an IPv6 /64.
+pub mod keyserver {
+    use std::time::Duration;
+
+    /// TLS handshakes in progress; a new one ends the oldest.
+    pub const HANDSHAKES_MAX: usize = 1024;
+    /// The same for one source.
+    pub const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
+    /// Maximum time of a handshake.
+    pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// Connections of clients; a new one ends the one that has requested no signature for the longest time.
+    pub const CONNECTIONS_MAX: usize = 4096;
+    /// The same for one source.
+    pub const CONNECTIONS_PER_SOURCE_MAX: usize = 128;
+    /// Open requests of one connection; reading pauses at this number.
+    pub const CONNECTION_OPEN_MAX: u16 = 512;
+    /// Requests that wait for their signature; more are refused.
+    pub const OPEN_MAX: usize = 8192;
+    /// The same for one source.
+    pub const OPEN_PER_SOURCE_MAX: usize = 512;
+    /// Maximum time for a signature, with its wait for a thread.
+    pub const SIGN_TIMEOUT: Duration = Duration::from_secs(2);
+    /// Minimum number of threads that sign: with a token they mostly wait.
+    pub const THREADS_MIN: usize = 8;
+    /// Time without a message after which a connection is closed.
+    pub const IDLE: Duration = Duration::from_secs(60);
+    /// Maximum wait for a client to take a reply.
+    pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// Pause after a connection could not be accepted.
+    pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+    /// Maximum size of the file with a token's PIN, in bytes.
+    pub const PIN_BYTES_MAX: usize = 1024;
+}
 
 // === The Keyless door ===
 

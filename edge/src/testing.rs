@@ -112,10 +112,11 @@ impl Cluster {
             created_ms: 1,
             uploaded_ms: 1,
             sent: Default::default(),
+            tls: Default::default(),
             earlier: Vec::new(),
         };
         let served_by = served_by.map(|text| Policy::parse(text).unwrap());
-        Arc::new(CertView { cert: self.checked(cert), policy, served_by, valid_s: (0, u64::MAX) })
+        Arc::new(CertView { cert: self.checked(cert), policy, served_by, valid_s: (0, u64::MAX), key_server: None })
     }
 
     pub fn request(&self, certificate: &str, scheme: Scheme) -> SignRequest {
@@ -196,6 +197,8 @@ pub struct TestRecords {
     /// Keyless clients.
     pub clients: RwLock<HashMap<CertId, Arc<Client>>>,
     holders: RwLock<Arc<Holders>>,
+    /// All machines, if these are not only the holders.
+    peers: RwLock<Option<Arc<Holders>>>,
     /// Refuses everything as stale.
     pub stale: AtomicBool,
     /// For every zone.
@@ -228,6 +231,10 @@ impl TestRecords {
 
     pub fn set_all(&self, holders: Holders) {
         *self.holders.write() = Arc::new(holders);
+    }
+
+    pub fn set_peers(&self, peers: Holders) {
+        *self.peers.write() = Some(Arc::new(peers));
     }
 
     fn fresh(&self) -> Result<(), Refusal> {
@@ -283,7 +290,7 @@ impl Records for TestRecords {
 
 impl Peers for TestRecords {
     fn all_peers(&self) -> Arc<Holders> {
-        self.holders.read().clone()
+        self.peers.read().clone().unwrap_or_else(|| self.holders.read().clone())
     }
 }
 
@@ -412,6 +419,7 @@ impl Build<'_> {
             revoked: RwLock::default(),
             clients: RwLock::default(),
             holders: RwLock::default(),
+            peers: RwLock::default(),
             stale: AtomicBool::new(false),
             throttle: RwLock::default(),
         });

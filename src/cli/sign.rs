@@ -55,7 +55,11 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     let signed = block_on(async {
         let edge = command.local.client();
         let found = command.local.answer(edge.certificates(&command.hostname)).await?;
-        let kind = if command.scheme.as_str().starts_with("rsa") { proto::KeyKind::Rsa } else { proto::KeyKind::Ecdsa };
+        let kind = match command.scheme {
+            Scheme::Ed25519 => proto::KeyKind::Ed25519,
+            Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp384r1Sha384 => proto::KeyKind::Ecdsa,
+            _ => proto::KeyKind::Rsa,
+        };
         let certificate = found.into_iter().find(|certificate| certificate.kind() == kind).ok_or_else(|| {
             CliError::Conflict(format!("no certificate of {} has a key for {}", command.hostname, command.scheme))
         })?;
@@ -75,11 +79,14 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     if let Some(out) = &command.out {
         out.write(&signed.signature, Secrecy::Public, false)?;
     }
-    let report = json!({
+    let mut report = json!({
         "signed_by": signed.machine, "data_center": signed.data_center,
         "where": if signed.remote { "elsewhere" } else { "here" },
         "elapsed_us": signed.elapsed_us, "signature": hex::encode(&signed.signature),
     });
+    if !signed.key_server.is_empty() {
+        report["key_server"] = signed.key_server.into();
+    }
     print(format, &report, command.out.as_ref())
 }
 
@@ -92,7 +99,9 @@ fn refused(refusal: Refusal) -> CliError {
     match refusal.code {
         RefusalCode::NotPermitted => CliError::Denied(message),
         RefusalCode::UnknownCertificate => CliError::Conflict(message),
-        RefusalCode::NoHolder | RefusalCode::Deadline | RefusalCode::Stale => CliError::Unreachable(message),
+        RefusalCode::NoHolder | RefusalCode::Deadline | RefusalCode::Stale | RefusalCode::KeyServer => {
+            CliError::Unreachable(message)
+        }
         _ => CliError::Failed(message),
     }
 }

@@ -2,17 +2,22 @@
 
 mod age;
 mod attacks;
+mod canaries;
 mod clock;
 mod door;
 pub mod expired;
 mod fork;
+mod key_servers;
 mod loss;
+mod pods;
 mod policies;
 mod prometheus;
 mod record_key;
 mod renewals;
 mod rolling;
 mod simulated;
+mod sites;
+mod tickets;
 mod upgrade;
 mod visits;
 

@@ -126,7 +126,9 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
 
 #[test]
 fn every_metric_of_the_edge_node_has_its_row() {
-    use cinnabar_edge::{metrics as agent, signer::metrics as signer};
+    use cinnabar_edge::{
+        canary::metrics as canary, metrics as agent, router::metrics as router, signer::metrics as signer,
+    };
     let page = page("metrics.md");
     let rows = rows(section(&page, "Edge node"));
     let names = BTreeSet::from([
@@ -138,16 +140,29 @@ fn every_metric_of_the_edge_node_has_its_row() {
         signer::EJECTIONS,
         signer::RETRIES_WITHHELD,
         signer::PROBES,
+        router::HEDGES,
+        router::RELAYS,
+        router::CONNECTIONS,
+        router::POD_MACHINES,
         signer::DENIED,
         signer::CLOSED,
+        canary::PROBES,
+        canary::SECONDS,
+        canary::SIGNERS,
         cinnabar_edge::door::metrics::CONNECTIONS,
         cinnabar_edge::door::metrics::REQUESTS,
         agent::REJECTED,
         agent::POLICIES_OPENED,
+        agent::KEY_SERVER_REQUESTS,
+        agent::KEY_SERVER_CONNECTIONS,
         agent::HEAD_AGE,
         agent::TRUSTED,
+        agent::DRAINING,
+        cinnabar_edge_api::trace::SPANS,
         agent::REFUSED,
         agent::POLICIES_OPEN,
+        agent::TICKET_FETCHES,
+        agent::TICKET_RESETS,
         agent::INSECURE,
         agent::REPORTS,
     ]);

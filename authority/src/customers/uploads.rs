@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, wrap};
-use cinnabar_authority_api::records::{BundleMethod, PolicyRef, Zone};
+use cinnabar_authority_api::records::{BundleMethod, PolicyRef, TlsVersion, Zone};
 use cinnabar_authority_api::{DataCenterId, Kind, RecordKey, ZoneId};
 use cinnabar_daemon::id::ClusterId;
 use cinnabar_daemon::random::generator;
@@ -43,6 +43,8 @@ pub struct Upload {
     pub certificate: Option<String>,
     /// PEM key.
     pub private_key: Option<SecretText>,
+    /// The key server that has the key, in place of `private_key`.
+    pub key_server: Option<certificates::key_servers::Registration>,
     /// The policy's text; an empty one means everywhere.
     pub policy: Option<String>,
     /// The field that contained the policy.
@@ -54,6 +56,10 @@ pub struct Upload {
     /// The policy that limits which machines may request signatures, as the customer wrote it; an empty one allows
     /// every machine.
     pub served_by: Option<String>,
+    /// Should terminators offer HTTP/2?
+    pub http2: Option<bool>,
+    /// The oldest TLS version that visitors may use.
+    pub min_tls_version: Option<TlsVersion>,
     /// Warnings that the customer has acknowledged.
     pub acknowledge: Vec<String>,
     /// Could somebody else know the key or the secret that is replaced? Then the new one must be different.
@@ -221,7 +227,8 @@ fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Pr
         .hint("Replace the certificate under its id, use names that the zone had, or ask for a higher `keys_max`."))
 }
 
-fn wrapped(
+/// Wraps a secret to the public half of a policy's key.
+pub(crate) fn wrapped(
     rng: &dyn Rng,
     public_key: [u8; 32],
     context: &cinnabar_abe::envelope::Context<'_>,

@@ -5,6 +5,7 @@
 //! Invariant: the directory contains only records that the verifier accepted. Chains and ciphertexts stay in the store:
 //! the directory keeps only what decisions need.
 
+mod canaries;
 mod clients;
 mod machines;
 mod missing;
@@ -20,12 +21,12 @@ use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
     Accepted, CaChange, Cert, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked, Signers, Sni,
-    State, System, Token, Zone,
+    State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
     CertId, Checked, Fingerprint, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey,
-    Schema, SchemaVersion, SecretName, Verifier, ZoneId,
+    Schema, SchemaVersion, SecretName, Verifier, ZoneId, canary,
 };
 use cinnabar_daemon::Revocations;
 use cinnabar_kv_api::StoreId;
@@ -65,6 +66,8 @@ pub struct CertInfo {
     pub hostnames: Vec<Hostname>,
     /// Kind of its key.
     pub key_type: KeyType,
+    /// Its TLS settings.
+    pub tls: TlsOptions,
     /// SHA-256 of its public key.
     pub spki_sha256: [u8; 32],
     /// The policy key that its private key is wrapped to.
@@ -84,6 +87,7 @@ impl From<&Cert> for CertInfo {
         Self {
             hostnames: cert.hostnames.clone(),
             key_type: cert.key_type,
+            tls: cert.tls,
             spki_sha256: cert.spki_sha256,
             policy: cert.policy,
             earlier: cert.earlier.clone(),
@@ -343,10 +347,10 @@ impl Directory {
                 self.policies.entry(record.id.0).or_default().insert(record.version, record.into());
             }
             // Only its version and log index are needed.
-            Some(AnyContent::PolicyCiphertext(_)) => {}
+            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_)) => {}
             Some(AnyContent::Minted(minted)) => drop(self.minted.insert(minted.zone.clone(), minted)),
             Some(AnyContent::Accepted(accepted)) => self.put_accepted(accepted),
-            Some(AnyContent::Cert(cert)) => self.put_cert(cert),
+            Some(AnyContent::Cert(cert)) => self.put_cert_or_canary(cert),
             Some(AnyContent::Secret(secret)) => {
                 let zone = secret.zone.clone();
                 self.uses.add(&zone, secret.policy);
@@ -461,6 +465,7 @@ impl Directory {
                 self.domains.retain(|_, owner| owner != zone);
                 self.zones.remove(zone);
             }
+            RecordKey::Cert(zone, id) if canary::is_zone(zone) => self.end_canary(id),
             RecordKey::Cert(zone, id) => {
                 if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
                     self.names.remove(&info.hostnames, &info.candidate);
@@ -482,6 +487,7 @@ impl Directory {
                 }
             }
             RecordKey::Undo(zone, id) => self.end_replaced(zone, id),
+            RecordKey::KeyServer(..) => {}
             RecordKey::Restriction => self.rotations.restrict(None, self.verifier.cluster()),
             RecordKey::Sni(hostname) => drop(self.sni.remove(hostname)),
             RecordKey::Machine(id) => drop(self.machines.remove(id)),

@@ -1,5 +1,6 @@
 //! The native calls for certificates.
 
+use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
@@ -10,6 +11,7 @@ use super::{Api, Request};
 use crate::customers::expiry;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::certificates::deploy::Deployed;
+use crate::customers::uploads::certificates::key_servers::Registration;
 use crate::customers::uploads::certificates::undo::Undone;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
 use crate::customers::uploads::{Deleted, Upload, Uploads};
@@ -17,7 +19,7 @@ use crate::input::fields::Fields;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
 use crate::records::directory::CertInfo;
-use crate::server::shapes::Paging;
+use crate::server::shapes::{Paging, word};
 
 /// Seconds of a day.
 const DAY_S: u64 = 24 * 3600;
@@ -62,10 +64,17 @@ fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
     let private_key = fields.secret("private_key")?;
     let upload = Upload {
         private_key,
+        key_server: Registration::parse(&mut fields)?,
         certificate: fields.text("certificate")?,
         policy: fields.text("policy")?,
         policy_pointer: "/policy",
         served_by: fields.text("served_by")?,
+        http2: fields.optional_flag("http2")?,
+        min_tls_version: word(
+            &mut fields,
+            "min_tls_version",
+            &[("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)],
+        )?,
         acknowledge: fields.texts("acknowledge")?,
         compromised: replaces && fields.flag("compromised")?,
         ..Upload::default()

@@ -23,6 +23,7 @@ use crate::input::fields::{Fields, SecretText};
 use crate::limits::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX};
 use crate::problem::{Code, Problem, echo};
 use cinnabar_authority_api::Hostname;
+use cinnabar_authority_api::canary::STANDARD_POLICIES;
 use cinnabar_authority_api::records::BundleMethod;
 
 // === Requests ===
@@ -41,7 +42,7 @@ pub struct PolicyText {
 
 /// The labels of the older field `geo_restrictions`, each with the policy that it stands for.
 const GEO_LABELS: [(&str, &str); 3] =
-    [("us", "country: US"), ("eu", "region: EU"), ("highest_security", "tier: highest")];
+    [("us", STANDARD_POLICIES[0]), ("eu", STANDARD_POLICIES[1]), ("highest_security", STANDARD_POLICIES[2])];
 
 /// The body of `POST`.
 #[derive(Debug)]
@@ -120,7 +121,7 @@ impl EditRequest {
 }
 
 /// Takes a field whose value is one of `words`.
-fn word<T: Copy>(fields: &mut Fields, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
+pub(super) fn word<T: Copy>(fields: &mut Fields, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
     let Some(text) = fields.text(name)? else { return Ok(None) };
     if let Some((_, meaning)) = words.iter().find(|(word, _)| *word == text) {
         return Ok(Some(*meaning));

@@ -3,6 +3,7 @@
 
 mod access;
 mod bad_days;
+mod canaries;
 mod clients;
 mod cluster_ca;
 mod connections;
@@ -10,6 +11,7 @@ mod deploy;
 mod exposed;
 mod formats;
 mod issuer;
+mod key_servers;
 mod lifecycle;
 mod policies;
 mod properties;
@@ -22,6 +24,7 @@ mod sharing;
 mod signers;
 mod store;
 mod strangers;
+mod tls;
 mod tokens;
 mod undo;
 mod watch;

@@ -25,6 +25,7 @@ use crate::limits::{MESSAGE_BYTES_MAX, STREAM_OPEN_MAX};
 use crate::proto::agent_client::AgentClient;
 use crate::proto::sign_answer::Outcome;
 use crate::proto::signer_client::SignerClient;
+use crate::proto::tickets_client::TicketsClient;
 use crate::proto::{self, SignAnswer, Signature};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::request::SignRequest;
@@ -102,6 +103,11 @@ impl EdgeClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    /// The calls for the keys of session tickets.
+    pub fn tickets(&self) -> TicketsClient<Channel> {
+        TicketsClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
     fn signer(&self) -> SignerClient<Channel> {
         SignerClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -166,7 +172,15 @@ impl EdgeClient {
     /// # Errors
     /// [`Refusal`].
     pub async fn sign(&self, request: SignRequest) -> Result<Signature, Refusal> {
-        let wait = request.budget + GRACE;
+        self.sign_message(request.into()).await
+    }
+
+    /// As [`EdgeClient::sign`], for a message with fields that only edge nodes send.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn sign_message(&self, request: proto::SignRequest) -> Result<Signature, Refusal> {
+        let wait = Duration::from_millis(request.budget_ms.into()) + GRACE;
         // The time limit includes the opening of the stream, which may have to wait for another caller's attempt.
         let signing = async {
             let stream = self.stream().await?;
@@ -192,7 +206,7 @@ impl EdgeClient {
             loop {
                 let stream = self.stream_of_next_node().await?;
                 let budget = end.saturating_duration_since(Instant::now());
-                match self.exchange(&stream, SignRequest { budget, ..request.clone() }).await {
+                match self.exchange(&stream, SignRequest { budget, ..request.clone() }.into()).await {
                     Err(Failure::Unanswered(_)) => sleep(RESTART_PAUSE).await,
                     answer => return answer.map_err(Refusal::from),
                 }
@@ -209,7 +223,7 @@ impl EdgeClient {
         Ok(self.stream().await.map(drop)?)
     }
 
-    async fn exchange(&self, stream: &Stream, mut request: SignRequest) -> Result<Signature, Failure> {
+    async fn exchange(&self, stream: &Stream, mut request: proto::SignRequest) -> Result<Signature, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         request.id = id;
         let (answered, answer) = oneshot::channel();
@@ -225,7 +239,7 @@ impl EdgeClient {
         }
         // The request is also removed if the caller cancels it.
         let _forget = PendingGuard { open: &stream.open, id };
-        stream.requests.send(request.into()).await.map_err(|_| lost())?;
+        stream.requests.send(request).await.map_err(|_| lost())?;
         match answer.await.map_err(|_| lost())?.outcome {
             Some(Outcome::Signature(signature)) => Ok(signature),
             Some(Outcome::Refusal(refusal)) => Err(Failure::Refused(refusal.into())),

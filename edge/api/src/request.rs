@@ -133,6 +133,7 @@ impl From<SignRequest> for proto::SignRequest {
             spki_sha256: Bytes::copy_from_slice(&request.spki_sha256),
             scheme: request.scheme.code().into(),
             input: Some(input),
+            relay: None,
             client: request.client.unwrap_or_default(),
             // At least 1: 0 would mean the default budget.
             budget_ms: u32::try_from(request.budget.as_millis()).unwrap_or(u32::MAX).max(1),
@@ -143,7 +144,7 @@ impl From<SignRequest> for proto::SignRequest {
 
 /// Is this a `traceparent`: `00-<32 hex>-<16 hex>-<2 hex>`, W3C Trace Context section 3.2.2? Later versions may be
 /// longer and are not accepted.
-fn is_traceparent(text: &str) -> bool {
+pub(crate) fn is_traceparent(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() == TRACEPARENT_BYTES
         && bytes.iter().enumerate().all(|(n, byte)| match n {
@@ -166,6 +167,7 @@ mod tests {
             spki_sha256: Bytes::from_static(&[1; 32]),
             scheme: Scheme::RsaPssRsaeSha384.code().into(),
             input: Some(proto::sign_request::Input::Digest(Bytes::from_static(&[2; 48]))),
+            relay: None,
             client: "ffeeddccbbaa99887766554433221100".to_owned(),
             budget_ms: 1500,
             traceparent: "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned(),

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::records::KeyKind;
-use cinnabar_authority_api::{Hostname, SecretName, ZoneId};
+use cinnabar_authority_api::records::{KeyKind, TlsVersion};
+use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
 use cinnabar_daemon::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
@@ -110,6 +110,7 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
     let kind = match record.key_type.kind() {
         KeyKind::Ecdsa => proto::KeyKind::Ecdsa,
         KeyKind::Rsa => proto::KeyKind::Rsa,
+        KeyKind::Ed25519 => proto::KeyKind::Ed25519,
     };
     proto::Certificate {
         zone: record.zone.to_string(),
@@ -119,8 +120,13 @@ fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
         chain: record.chain.clone(),
         spki_sha256: record.spki_sha256.to_vec().into(),
         serves: serves.to_string(),
-        alpn: Vec::new(),
-        min_tls_version: 0,
+        alpn: Vec::from_iter(record.tls.http2.then(|| "h2".to_owned())),
+        min_tls_version: match record.tls.min_tls_version {
+            TlsVersion::Tls12 => 0x0303,
+            TlsVersion::Tls13 => 0x0304,
+        },
+        // With the shared keys, a machine that `served_by` leaves out could resume the certificate's sessions.
+        shares_tickets: view.served_by.is_none(),
     }
 }
 
@@ -132,6 +138,8 @@ impl Agent for AgentService {
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
         let certificates = match self.params.directory.serving(&hostname) {
+            // Visitors must not be able to use up the rate limits of canaries.
+            Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
             Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
             Err(error) => {
                 let refusal = Refusal::from(error.clone());

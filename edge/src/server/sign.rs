@@ -6,14 +6,17 @@
 //! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the message; the
 //! rates of zone and key; the key itself.
 //! Invariant: every request passes all checks, also inside a stream. No key is opened for a scheme that does not fit
-//! it. A peer's request is never forwarded (one hop). Every signature for a peer is logged. A peer that sends and does
-//! not read costs a limited amount of memory: its streams and its unanswered requests are counted for the machine, not
-//! for the connection. Requests that wait for another machine are counted separately: a data centre that does not
-//! answer does not block local keys.
+//! it. A peer's request is forwarded only by an owner for its pod (`relay`), so it makes one hop between data centres.
+//! Every signature for a peer is logged. A peer that sends and does not read costs a limited amount of memory: its
+//! streams and its unanswered requests are counted for the machine, not for the connection. Requests that wait for
+//! another machine are counted separately: a data centre that does not answer does not block local keys.
 
 #[cfg(test)]
 mod attacks;
+mod canary;
 mod clients;
+mod key_server;
+mod relay;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -28,17 +31,20 @@ use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake, micros};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::relay::Sender;
 use self::stream::Answered;
 use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
 use super::local::check_user;
 use super::rates::Rates;
+use crate::dialler::Signed;
 use crate::directory::{CertRef, CertView, Holders, MachineView};
 use crate::limits::{
     ANSWERS_QUEUED_MAX, LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX, PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX,
@@ -97,6 +103,18 @@ pub trait Keys: Send + Sync + 'static {
     /// `NOT_PERMITTED` if this machine's attributes do not satisfy the key's policy; any other code means a problem
     /// with the record or the node.
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>>;
+    /// A signature by a certificate's key server, until the deadline.
+    ///
+    /// # Errors
+    /// `NOT_PERMITTED` if this machine does not connect to that server; `KEY_SERVER`.
+    fn ask_key_server<'a>(
+        &'a self,
+        _cert: &'a CertRef,
+        _request: &'a SignRequest,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<Signed, Refusal>> {
+        Box::pin(async { refuse(RefusalCode::NotPermitted, "this machine connects to no key server") })
+    }
 }
 
 /// Parameters of a [`SignService`].
@@ -264,16 +282,22 @@ impl SignService {
     async fn sign_for(
         &self,
         caller: &Caller,
-        message: proto::SignRequest,
+        mut message: proto::SignRequest,
         arrived: Instant,
         permit: &mut RequestPermit,
     ) -> Result<Signature, Refusal> {
         let scheme = Scheme::from_code(message.scheme);
         let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
+        let source = if let Caller::Peer(peer) = caller { peer.as_str() } else { "" };
+        let span = self.params.metrics.tracer.child("sign", Kind::Server, &mut message.traceparent, source);
+        if place == SignPath::Peer && relay::is_to_relay(&message) {
+            place = SignPath::Relay;
+        }
         let answer = match caller {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
         };
+        span.end(answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
         let took = self.params.clock.now().saturating_duration_since(arrived);
         self.params.metrics.answered(
             place,
@@ -282,13 +306,14 @@ impl SignService {
             took.as_secs_f64(),
         );
         let mut signature = answer?;
+        signature.elapsed_us = micros(took);
         let count = match place {
             SignPath::Local => &self.here,
             SignPath::Remote => &self.elsewhere,
             SignPath::Peer => &self.for_others,
+            SignPath::Relay => return Ok(signature),
         };
         count.fetch_add(1, Ordering::Relaxed);
-        signature.elapsed_us = micros(took);
         Ok(signature)
     }
 
@@ -306,6 +331,10 @@ impl SignService {
         check_shape(&cert, &request)?;
         self.check_input(&request, None)?;
         self.check_throttle(&zone)?;
+        if cert.key_server.is_some() {
+            *place = SignPath::Remote;
+            return Box::pin(self.ask_key_server_or_peers(&cert, &request, arrived, permit)).await;
+        }
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
             Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
@@ -333,6 +362,7 @@ impl SignService {
         // Values from a peer are logged only after they were checked.
         let certificate = message.certificate.parse::<CertId>().map_or("malformed".to_owned(), |id| id.to_string());
         let (scheme, trace) = (message.scheme, message.traceparent.get(3..35).unwrap_or_default().to_owned());
+        let (asker, relay_to) = relay::logged(&message);
         let client = message.client.parse::<CertId>().ok().map(tracing::field::display);
         let answer = self.sign_checked(peer, message, arrived).await;
         // A refused peer can repeat its request at any rate: its log lines must not crowd out others.
@@ -342,30 +372,39 @@ impl SignService {
         let result = answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
         let scheme = Scheme::from_code(scheme).map_or("none", Scheme::as_str);
         let trace = trace.escape_default();
-        tracing::info!(%peer, client, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
+        tracing::info!(%peer, asker, relay_to, client, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
         answer
     }
 
     async fn sign_checked(
         &self,
         peer: &MachineId,
-        message: proto::SignRequest,
+        mut message: proto::SignRequest,
         arrived: Instant,
     ) -> Result<Signature, Refusal> {
         let machine = self.admitted(peer)?;
         self.params.rates.take_peer(peer)?;
         self.params.records.may_sign_for_others()?;
+        let sender = self.sender(&machine, &mut message)?;
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         if !Self::may_ask(&machine, &cert) {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
+        self.check_other(&sender, &cert)?;
         check_shape(&cert, &request)?;
         self.check_input(&request, Some(&machine.machine.data_center))?;
+        if let Sender::Member(to) = &sender {
+            let holders = self.params.records.holders(&cert);
+            return self.params.router.relay((peer, to), &request, &holders, arrived + request.budget).await;
+        }
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
-        // If the keyring refuses, this is the answer: a peer's request is never forwarded.
+        if cert.key_server.is_some() {
+            return self.ask_key_server(&cert, &request, arrived).await;
+        }
+        // If the keyring refuses, this is the answer: the request is not forwarded again.
         let key = match self.params.keys.key(&cert).await {
             Err(_) if simulation::is_planted("second-hop") => {
                 let holders = self.params.records.holders(&cert);
@@ -433,8 +472,7 @@ impl SignService {
             signature: signature.into(),
             machine: self.params.me.to_string(),
             data_center: self.params.data_center.to_string(),
-            remote: false,
-            elapsed_us: 0,
+            ..Signature::default()
         })
     }
 
@@ -447,7 +485,8 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, "only edge nodes probe");
         };
         self.admitted(&peer)?;
-        Ok(ProbeResponse { signs: self.params.records.may_sign_for_others().is_ok() })
+        let signs = self.params.records.may_sign_for_others().is_ok();
+        Ok(ProbeResponse { signs, routes: self.params.router.routes(&peer) })
     }
 }
 
@@ -460,6 +499,12 @@ fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Refusal> {
 fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Refusal> {
     if cert.cert.spki_sha256 != request.spki_sha256 {
         return refuse(RefusalCode::UnknownCertificate, "the certificate has another public key now");
+    }
+    let is_tls12 = |message: &[u8]| handshake::check(request.scheme, message) == Ok(handshake::Version::Tls12);
+    // The requester chooses most bytes of this message, so a site without TLS 1.2 does not take the risk.
+    if cert.cert.tls.min_tls_version == TlsVersion::Tls13 && matches!(&request.input, Input::Message(m) if is_tls12(m))
+    {
+        return refuse(RefusalCode::BadScheme, "message: the site does not allow TLS 1.2");
     }
     if fits(cert.cert.key_type, request.scheme) {
         return Ok(());
@@ -480,7 +525,7 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
         }
         EcdsaSecp256r1Sha256 => matches!(key, KeyType::P256),
         EcdsaSecp384r1Sha384 => matches!(key, KeyType::P384),
-        Ed25519 => false,
+        Ed25519 => matches!(key, KeyType::Ed25519),
     }
 }
 

@@ -3,6 +3,7 @@
 
 use cinnabar_edge_api::Scheme;
 use cinnabar_edge_api::refusal::{CODES, RefusalCode, word};
+use cinnabar_edge_api::trace::Tracer;
 use metrics::{Counter, Histogram, counter, histogram};
 
 cinnabar_daemon::metric_names! {
@@ -34,11 +35,13 @@ pub enum SignPath {
     Remote,
     /// A peer made the request.
     Peer,
+    /// A machine of this machine's pod made the request, for a relay to another data centre.
+    Relay,
 }
 
 impl SignPath {
     /// Every value.
-    pub const ALL: [Self; 3] = [Self::Local, Self::Remote, Self::Peer];
+    pub const ALL: [Self; 4] = [Self::Local, Self::Remote, Self::Peer, Self::Relay];
 
     /// The label's value.
     pub const fn as_str(self) -> &'static str {
@@ -46,6 +49,7 @@ impl SignPath {
             Self::Local => "local",
             Self::Remote => "remote",
             Self::Peer => "peer",
+            Self::Relay => "relay",
         }
     }
 }
@@ -69,6 +73,8 @@ pub struct SignMetrics {
     pub(crate) probes_answered: Counter,
     pub(crate) probes_failed: Counter,
     pub(crate) closed: Counter,
+    /// Begins the spans of sampled requests; off until it is replaced.
+    pub(crate) tracer: Tracer,
 }
 
 impl SignMetrics {
@@ -101,6 +107,7 @@ impl SignMetrics {
             probes_answered: started(counter!(PROBES, "result" => "answered")),
             probes_failed: started(counter!(PROBES, "result" => "failed")),
             closed: started(counter!(CLOSED)),
+            tracer: Tracer::default(),
         }
     }
 

@@ -50,14 +50,16 @@ fn the_table_names_every_call_of_every_service_and_nothing_else() {
 
 #[test]
 fn the_table_matches_the_specified_permissions() {
-    use Role::{Authority, Edge, Operator, Replica, Voter};
+    use Role::{Authority, Edge, Operator, Replica, Service, Voter};
     let decided = |path: &str| -> (&[Role], bool) {
         match path.rsplit_once('/').expect("a path has a method") {
-            ("/cinnabar.kv.v1.Kv", "Write") => (&[Authority, Operator], false),
-            ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator], true),
+            ("/cinnabar.kv.v1.Kv", "Write") => (&[Authority, Operator, Service], false),
+            ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
-            ("/cinnabar.kv.v1.Replication", "History") => (&[Voter, Replica, Edge, Authority, Operator], false),
+            ("/cinnabar.kv.v1.Replication", "History") => {
+                (&[Voter, Replica, Edge, Authority, Operator, Service], false)
+            }
             ("/cinnabar.kv.v1.Cluster", "Init" | "Restore") => (&[Operator], false),
             ("/cinnabar.kv.v1.Cluster", "Revoke") => (&[Operator, Authority], false),
             ("/cinnabar.kv.v1.Cluster", "PublishHistory") => (&[Voter, Authority], false),
@@ -133,13 +135,19 @@ fn callers(pki: &Pki, node: &TestNode) -> Vec<Caller> {
     callers
 }
 
+/// An empty request. Reads name a key or prefix (field 1) that the service `x` may read, too.
+fn request(rule: &Rule) -> Request<Bytes> {
+    let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| rule.path.ends_with(call));
+    Request::new(Bytes::from_static(if reads { b"\x0a\x0aservice/x/" } else { b"" }))
+}
+
 /// Tries every cell of the table; returns the numbers of refused and of admitted calls.
 async fn try_every_cell(pki: &Pki, node: &TestNode) -> (usize, usize) {
     let (mut refused, mut admitted) = (0, 0);
     let before = node.point();
     for caller in callers(pki, node) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, Request::new(Bytes::new())).await;
+            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
             let may = caller.sees.may(rule);
             let what = format!("{} by {}: {answer:?}", rule.path, caller.name);
             if may {
@@ -165,7 +173,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_voter() {
     let (refused, admitted) = try_every_cell(&pki, &node).await;
     let rows = ACCESS.len();
     let allowed_cells: usize = ACCESS.iter().map(|rule| rule.roles.len() + usize::from(rule.local)).sum();
-    assert_eq!((refused, admitted), (rows * 44 - allowed_cells, allowed_cells));
+    assert_eq!((refused, admitted), (rows * 50 - allowed_cells, allowed_cells));
     for role in Role::MEMBERS {
         let denied = ACCESS.iter().filter(|rule| !rule.roles.contains(&role)).count();
         let metric = format!("cinnabar_kv_denied_total{{role=\"{role}\"}}");
@@ -188,7 +196,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_replica_and_on_a_voter_witho
     let fresh = TestNode::start(&pki, Role::Voter, "v9");
     for caller in callers(&pki, &fresh) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, Request::new(Bytes::new())).await;
+            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
             let may = caller.sees.may(rule);
             assert_eq!(is_admitted(&answer), may, "{} by {}: {answer:?}", rule.path, caller.name);
             assert_eq!(is_refused(&answer), !may, "{} by {}: {answer:?}", rule.path, caller.name);

@@ -84,18 +84,44 @@ pub struct Upload {
     /// PEM private key; '-' is standard input.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<Source>,
+    #[command(flatten)]
+    pub key_server: KeyServer,
     /// Policy for the machines that may hold the key; left out of a new certificate, all machines.
     #[arg(long, value_name = "POLICY")]
     policy: Option<String>,
     /// Policy for the machines that may request signatures; left out, all machines.
     #[arg(long, value_name = "POLICY")]
     served_by: Option<String>,
+    /// Offer HTTP/2 to visitors; left out of a new certificate, false.
+    #[arg(long, value_name = "BOOL")]
+    http2: Option<bool>,
+    /// The oldest TLS version that visitors may use; left out of a new certificate, 1.2.
+    #[arg(long, value_name = "VERSION", value_parser = ["1.2", "1.3"])]
+    min_tls_version: Option<String>,
     /// Accept this warning: few-holders.
     #[arg(long, value_name = "WARNING")]
     acknowledge: Vec<String>,
     /// Check everything and store nothing.
     #[arg(long)]
     dry_run: bool,
+}
+
+/// The key server of an upload: all of these options, or none.
+#[derive(clap::Args)]
+pub struct KeyServer {
+    /// A key server that has the private key, in place of --key-file. May be given 4 times.
+    #[arg(long = "key-server", value_name = "HOST:PORT", conflicts_with = "key_file")]
+    #[arg(requires_all = ["key_server_ca", "client_certificate", "client_key"])]
+    pub addresses: Vec<String>,
+    /// PEM certificates that verify the key servers.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    key_server_ca: Option<PathBuf>,
+    /// PEM chain with which edge nodes log in at the key servers.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    client_certificate: Option<PathBuf>,
+    /// PEM key of --client-certificate; it is stored under the policy. '-' is standard input.
+    #[arg(long, value_name = "FILE", requires = "addresses")]
+    client_key: Option<Source>,
 }
 
 /// `cinnabar secret ...`
@@ -157,16 +183,29 @@ impl Upload {
     /// The request's body.
     pub fn body(&self) -> Result<Value, CliError> {
         let mut body = Map::new();
-        if let Some(path) = &self.certificate {
+        let KeyServer { addresses, key_server_ca, client_certificate, client_key } = &self.key_server;
+        for (name, path) in [
+            ("certificate", &self.certificate),
+            ("key_server_ca", key_server_ca),
+            ("client_certificate", client_certificate),
+        ] {
+            let Some(path) = path else { continue };
             let text = std::fs::read_to_string(path).map_err(|error| CliError::file(path, error))?;
-            body.insert("certificate".to_owned(), text.into());
+            body.insert(name.to_owned(), text.into());
         }
-        if let Some(source) = &self.key_file {
-            body.insert("private_key".to_owned(), text_of(source)?.into());
+        for (name, source) in [("private_key", &self.key_file), ("client_key", client_key)] {
+            let Some(source) = source else { continue };
+            body.insert(name.to_owned(), text_of(source)?.into());
         }
-        for (name, text) in [("policy", &self.policy), ("served_by", &self.served_by)] {
+        if !addresses.is_empty() {
+            body.insert("key_servers".to_owned(), json!(addresses));
+        }
+        for (name, text) in
+            [("policy", &self.policy), ("served_by", &self.served_by), ("min_tls_version", &self.min_tls_version)]
+        {
             body.extend(text.as_ref().map(|text| (name.to_owned(), text.as_str().into())));
         }
+        body.extend(self.http2.map(|http2| ("http2".to_owned(), http2.into())));
         if !self.acknowledge.is_empty() {
             body.insert("acknowledge".to_owned(), json!(self.acknowledge));
         }
@@ -183,6 +222,9 @@ fn stored(answer: &Value, dry_run: bool) -> String {
     let mut out = preview(answer);
     if len(&answer["hostnames"]) > 0 {
         out += &serves(answer);
+    }
+    if len(&answer["key_servers"]) > 0 {
+        out += &format!("Key on   {}; the holders have only the client key\n", names(&answer["key_servers"]));
     }
     if let Some(machines) = answer["served_by"].as_str() {
         out += &format!("Asked by {}\n", people::plain(machines));
@@ -220,7 +262,7 @@ fn before(answer: &Value) -> String {
 }
 
 /// Secret fields of the request's body.
-pub const SECRETS: &[&str] = &["private_key"];
+pub const SECRETS: &[&str] = &["private_key", "client_key"];
 
 /// Runs `cert`.
 pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
@@ -270,10 +312,12 @@ fn brought_back(answer: &Value) -> String {
     format!("brought back {}, entry {}\n{}", text_in(answer, "id"), answer["index"], serves(answer))
 }
 
-/// Names, kind of key and expiry of a certificate.
+/// Names, kind of key, TLS settings and expiry of a certificate.
 pub fn serves(answer: &Value) -> String {
     let (kind, end) = (text_in(answer, "key_type"), people::value("not_after", &answer["not_after"]));
-    format!("Serves   {} with {kind}, expires {end}\n", names(&answer["hostnames"]))
+    let http2 = if answer["http2"] == true { ", HTTP/2" } else { "" };
+    let version = if answer["min_tls_version"] == "1.3" { ", TLS 1.3 only" } else { "" };
+    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n", names(&answer["hostnames"]))
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.

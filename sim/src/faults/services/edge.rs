@@ -97,6 +97,7 @@ impl Edge {
             in_memory: false,
         };
         let conf = EdgeConfig {
+            trace_collector: None,
             replica,
             signer: SignerConfig {
                 listen: ([0, 0, 0, 0], PORT).into(),
