@@ -346,8 +346,7 @@ impl Directory {
             Some(AnyContent::Policy(record)) => {
                 self.policies.entry(record.id.0).or_default().insert(record.version, record.into());
             }
-            // Only its version and log index are needed.
-            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_)) => {}
+            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_)) => {} // Only the standing is needed.
             Some(AnyContent::Minted(minted)) => drop(self.minted.insert(minted.zone.clone(), minted)),
             Some(AnyContent::Accepted(accepted)) => self.put_accepted(accepted),
             Some(AnyContent::Cert(cert)) => self.put_cert_or_canary(cert),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_abe::{Policy, envelope};
-use cinnabar_authority_api::records::{Cert, Client, Content, KeyType, Mode};
+use cinnabar_authority_api::records::{Cert, Client, Content, KeyServer, KeyType, Mode};
 use cinnabar_edge_api::keyless::Ski;
 use rcgen::{CertifiedKey, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, ServerName};
@@ -292,6 +292,19 @@ async fn the_data_centre_served_by_and_the_age_of_the_copy_limit_a_client() {
     // A machine that is cut off would not learn of a removal.
     rig.world.store.clock.0.fetch_add(2 * HOUR_MS, Ordering::Relaxed);
     assert_eq!(connection.ecdsa(&ski(&key)).await, Reply::Error(0x08));
+}
+
+#[tokio::test]
+async fn a_key_on_its_owners_key_server_is_not_for_clients() {
+    let (mut rig, key) = (Rig::new(), KeyPair::generate().unwrap());
+    let Cert { zone, id, chain, .. } = rig.store("shop", &key);
+    let addresses = vec!["keys.shop.example:2407".to_owned()];
+    let server = KeyServer { zone, id, addresses, ca: chain.clone(), client_chain: chain };
+    rig.change(|world| drop(world.store.put(server)));
+    let operation = keyless::Operation::parse(0x15, vec![7; 32].into()).unwrap();
+    let request = Request { selector: Ski::of_public_key(key.public_key_raw()).into(), operation, region: 0 };
+    let refusal = rig.door.sign(&record(&rig.client, "shop", "fra").id(), &request).await.unwrap_err();
+    assert!(refusal.code == RefusalCode::NotPermitted && refusal.message.contains("only handshakes"), "{refusal}");
 }
 
 #[tokio::test]

@@ -329,7 +329,7 @@ impl SignService {
         self.params.records.may_sign_local()?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
-        self.check_input(&request, None)?;
+        self.check_input(&cert, &request, None)?;
         self.check_throttle(&zone)?;
         if cert.key_server.is_some() {
             *place = SignPath::Remote;
@@ -394,7 +394,7 @@ impl SignService {
         }
         self.check_other(&sender, &cert)?;
         check_shape(&cert, &request)?;
-        self.check_input(&request, Some(&machine.machine.data_center))?;
+        self.check_input(&cert, &request, Some(&machine.machine.data_center))?;
         if let Sender::Member(to) = &sender {
             let holders = self.params.records.holders(&cert);
             return self.params.router.relay((peer, to), &request, &holders, arrived + request.budget).await;
@@ -418,9 +418,9 @@ impl SignService {
     /// Refuses everything but the message of a TLS handshake. The holder of a key checks this itself: it does not trust
     /// the machine that forwards a request. The exception is a request for a Keyless client: `door` is the data centre
     /// of the edge node that asks, and none for a local service.
-    fn check_input(&self, request: &SignRequest, door: Option<&DataCenterId>) -> Result<(), Refusal> {
+    fn check_input(&self, cert: &CertView, request: &SignRequest, door: Option<&DataCenterId>) -> Result<(), Refusal> {
         if let Some(client) = &request.client {
-            return self.check_client(client, &request.zone, door);
+            return self.check_client(client, cert, door);
         }
         let problem = match &request.input {
             _ if self.params.sign_anything => return Ok(()),

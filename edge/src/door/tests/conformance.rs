@@ -111,6 +111,7 @@ async fn every_permitted_opcode_makes_a_signature_that_verifies() {
     let rsa = store(&mut rig, &rcgen::PKCS_RSA_SHA256, KeyType::Rsa(2048));
     let p256 = store(&mut rig, &rcgen::PKCS_ECDSA_P256_SHA256, KeyType::P256);
     let p384 = store(&mut rig, &rcgen::PKCS_ECDSA_P384_SHA384, KeyType::P384);
+    let ed25519 = store(&mut rig, &rcgen::PKCS_ED25519, KeyType::Ed25519);
     let [sha256, sha384, sha512] = [&SHA256, &SHA384, &SHA512].map(|hash| digest(hash, MESSAGE).as_ref().to_vec());
     let cases: Vec<(u8, &[u8], &KeyPair, &'static dyn VerificationAlgorithm)> = vec![
         (0x05, &sha256, &rsa, &signature::RSA_PKCS1_2048_8192_SHA256),
@@ -125,6 +126,7 @@ async fn every_permitted_opcode_makes_a_signature_that_verifies() {
         (0x15, &sha256, &p384, &signature::ECDSA_P384_SHA256_ASN1),
         (0x16, &sha384, &p384, &signature::ECDSA_P384_SHA384_ASN1),
         (0x17, &sha512, &p384, &signature::ECDSA_P384_SHA512_ASN1),
+        (0x18, MESSAGE, &ed25519, &signature::ED25519),
     ];
     let mut connection = rig.connect().await;
     for (opcode, payload, key, algorithm) in cases {

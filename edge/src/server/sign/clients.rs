@@ -16,6 +16,7 @@ use cinnabar_edge_api::{Refusal, SignRequest};
 use tokio::time::Instant;
 
 use super::{SignService, check_shape, named, refuse};
+use crate::directory::CertView;
 use crate::signer::Lane;
 
 impl SignService {
@@ -32,7 +33,7 @@ impl SignService {
             return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {} out", params.me));
         }
         check_shape(&cert, &request)?;
-        self.check_input(&request, Some(&params.data_center))?;
+        self.check_input(&cert, &request, Some(&params.data_center))?;
         self.check_throttle(&zone)?;
         params.rates.take_key(&zone, &id)?;
         match params.keys.key(&cert).await {
@@ -46,18 +47,27 @@ impl SignService {
 
     /// Checks the client that a request names. `door` is the data centre of the edge node that names it; none if a
     /// local service does.
-    pub(super) fn check_client(&self, client: &str, zone: &str, door: Option<&DataCenterId>) -> Result<(), Refusal> {
+    pub(super) fn check_client(
+        &self,
+        client: &str,
+        cert: &CertView,
+        door: Option<&DataCenterId>,
+    ) -> Result<(), Refusal> {
         let Some(door) = door else {
             return refuse(RefusalCode::NotPermitted, "client: only the Keyless door may name one");
         };
         let Some(record) = client.parse::<CertId>().ok().and_then(|id| self.params.records.client(&id)) else {
             return refuse(RefusalCode::NotPermitted, "client: it has no record, or has expired");
         };
-        if !record.zones.iter().any(|named| named.as_str() == zone) {
+        if !record.zones.contains(&cert.cert.zone) {
             return refuse(RefusalCode::NotPermitted, "client: its record does not name this zone");
         }
         if !record.data_centers.contains(door) {
             return refuse(RefusalCode::NotPermitted, format!("client: its record does not name data centre {door}"));
+        }
+        // Its owner kept the key at home, and cannot see what a digest is: no operator may widen its use.
+        if cert.key_server.is_some() {
+            return refuse(RefusalCode::NotPermitted, "client: a key on its owner's key server signs only handshakes");
         }
         Ok(())
     }
