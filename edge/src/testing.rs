@@ -16,6 +16,7 @@ use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::keyspace::RecordKey;
 use cinnabar_authority_api::records::{
     Cert, Client, Content, Issued, KeyType, Machine, MachineState, PolicyIdField, PolicyRef, Signer as RecordSigner,
+    TlsOptions,
 };
 use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, MachineId, PolicyKeyVersion, Verifier, ZoneId,
@@ -95,7 +96,7 @@ impl Cluster {
         verifier.read::<T>(&key.to_bytes(), &bytes).unwrap().live().unwrap()
     }
 
-    fn certificate(&self, id: &'static str, served_by: Option<&str>) -> CertRef {
+    fn certificate(&self, id: &'static str, served_by: Option<&str>, tls: TlsOptions) -> CertRef {
         let policy = Policy::parse("country: DE").unwrap();
         let wrapped_key = wrapped();
         let cert = Cert {
@@ -112,7 +113,7 @@ impl Cluster {
             created_ms: 1,
             uploaded_ms: 1,
             sent: Default::default(),
-            tls: Default::default(),
+            tls,
             earlier: Vec::new(),
         };
         let served_by = served_by.map(|text| Policy::parse(text).unwrap());
@@ -161,6 +162,7 @@ impl Cluster {
             uids: vec![rustix::process::getuid().as_raw()],
             rates: SignRates::default(),
             served_by: None,
+            site: TlsOptions::default(),
             holds: true,
             sign_anything: false,
             net: Env::system().net,
@@ -338,6 +340,7 @@ pub struct Build<'a> {
     pub uids: Vec<u32>,
     pub rates: SignRates,
     pub served_by: Option<String>,
+    pub site: TlsOptions,
     pub holds: bool,
     pub sign_anything: bool,
     pub net: Arc<dyn Net>,
@@ -401,6 +404,7 @@ impl Build<'_> {
             uids,
             rates,
             served_by,
+            site,
             holds,
             sign_anything,
             net,
@@ -412,7 +416,7 @@ impl Build<'_> {
         let tls = cluster.tls(&format!("spiffe://acme/edge/{machine}"));
         let mut metrics = SignMetrics::new();
         metrics.closed = closed;
-        let certs = [EC, RSA].map(|id| (id.parse().unwrap(), cluster.certificate(id, served_by.as_deref())));
+        let certs = [EC, RSA].map(|id| (id.parse().unwrap(), cluster.certificate(id, served_by.as_deref(), site)));
         let records = Arc::new(TestRecords {
             certs: certs.into(),
             machines: RwLock::default(),

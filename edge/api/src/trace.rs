@@ -59,7 +59,7 @@ impl Tracer {
     /// Begins a new trace at one of `one_in` calls.
     pub fn root(&self, name: &'static str, one_in: NonZeroU32) -> Span {
         let is_due =
-            |shared: &&Arc<Shared>| shared.roots.fetch_add(1, Ordering::Relaxed) % u64::from(one_in.get()) == 0;
+            |shared: &&Arc<Shared>| shared.roots.fetch_add(1, Ordering::Relaxed).is_multiple_of(one_in.get().into());
         let shared = self.0.as_ref().filter(is_due);
         shared.and_then(|shared| shared.begin(name, Kind::Server, None, "")).unwrap_or_default()
     }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use rcgen::{CertificateParams, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
@@ -77,4 +78,21 @@ async fn forgeries(sign_anything: bool) -> usize {
 async fn a_token_and_a_certificate_request_are_signed_only_by_a_holder_that_signs_anything() {
     assert_eq!(forgeries(true).await, 12, "as in versions that signed digests");
     assert_eq!(forgeries(false).await, 0);
+}
+
+#[tokio::test]
+async fn a_site_that_needs_tls_1_3_gets_no_signature_of_a_key_exchange() {
+    let cluster = Cluster::new();
+    let handshake = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
+    let input = Input::Message([&[7; 64][..], &[3, 0, 29, 32], &[9; 32]].concat().into());
+    for (name, version, refusal) in
+        [("a-1", TlsVersion::Tls12, None), ("b-1", TlsVersion::Tls13, Some(RefusalCode::BadScheme))]
+    {
+        let mut holder = cluster.node(name, "fra");
+        holder.site.min_tls_version = version;
+        let holder = holder.start().await;
+        holder.local().sign(handshake.clone()).await.unwrap();
+        let answer = holder.local().sign(SignRequest { input: input.clone(), ..handshake.clone() }).await;
+        assert_eq!(answer.err().map(|refusal| refusal.code), refusal);
+    }
 }
