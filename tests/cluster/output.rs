@@ -30,8 +30,6 @@ type Case = (&'static str, &'static [(&'static str, &'static str)]);
 const INDEX: (&str, &str) = ("index", "entry");
 /// The text shows the times of the record-signing key only after the key was replaced.
 const FIRST_RECORD_KEY: (&str, &str) = ("record_key", "");
-/// The text shows a minimum only if it is not the default.
-const DEFAULT_TLS: (&str, &str) = ("min_tls_version", "");
 const BACKUP: &[(&str, &str)] = &[
     ("index", "index"),
     ("records", "records"),
@@ -88,7 +86,9 @@ const PREVIEW: &[(&str, &str)] = &[
     ("issuer", ""),
     ("signature", ""),
     ("not_before", ""),
-    DEFAULT_TLS,
+    // Shown only if they are not the defaults.
+    ("http2", ""),
+    ("min_tls_version", ""),
     ("version", ""),
 ];
 /// Fields of a certificate that was brought back or deployed.
@@ -104,7 +104,9 @@ const CERTIFICATE: &[(&str, &str)] = &[
     ("issuer", ""),
     ("signature", ""),
     ("not_before", ""),
-    DEFAULT_TLS,
+    // Shown only if they are not the defaults.
+    ("http2", ""),
+    ("min_tls_version", ""),
     ("version", ""),
 ];
 const TOKEN: &[(&str, &str)] =
@@ -187,6 +189,7 @@ const CASES: &[Case] = &[
             ("issuer", ""),
             ("signature", ""),
             ("not_before", ""),
+            ("http2", ""),
             ("min_tls_version", ""),
             ("created_ms", ""),
             ("modified_ms", ""),
