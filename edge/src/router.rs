@@ -191,6 +191,30 @@ impl Router {
         holders: &Holders,
         deadline: Instant,
     ) -> Result<Signature, Refusal> {
+        self.forward(request, holders, deadline, true).await
+    }
+
+    /// As [`Router::sign`], for a request whose time depends on a customer's key server. It would always be late, so it
+    /// would use up the hedges of other zones, and make its data centre look slow.
+    ///
+    /// # Errors
+    /// As [`Router::sign`].
+    pub async fn sign_unhedged(
+        &self,
+        request: &SignRequest,
+        holders: &Holders,
+        deadline: Instant,
+    ) -> Result<Signature, Refusal> {
+        self.forward(request, holders, deadline, false).await
+    }
+
+    async fn forward(
+        &self,
+        request: &SignRequest,
+        holders: &Holders,
+        deadline: Instant,
+        may_hedge: bool,
+    ) -> Result<Signature, Refusal> {
         let deadline = deadline.min(self.env.clock.now() + self.config.deadline);
         let order = self.order(holders);
         let forward = Forward { request, holders, order: &order, deadline };
@@ -211,7 +235,7 @@ impl Router {
                 }
             }
             let answer = match turn {
-                0 => self.hedged(&forward, way).await,
+                0 if may_hedge => self.hedged(&forward, way).await,
                 _ => self.ask(&forward, way, &tried).await.map_err(|refusal| vec![refusal]),
             };
             let refusals = match answer {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair,
+    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
 };
 use bytes::Bytes;
 use cinnabar_daemon::pki::PEM_BYTES_MAX;
@@ -25,7 +25,6 @@ use crate::signer::SigningKey;
 
 enum Key {
     Memory(SigningKey),
-    Ed25519(Ed25519KeyPair),
     Token(TokenKey),
 }
 
@@ -76,7 +75,6 @@ impl Keys {
         let (scheme, input) = operation.for_key(*kind)?;
         let signature = match key {
             Key::Memory(key) => key.sign(scheme, &input).ok(),
-            Key::Ed25519(key) => Some(key.sign(operation.payload()).as_ref().to_vec()),
             Key::Token(key) => key.sign(scheme, &input),
         };
         signature.map(Bytes::from).ok_or(ErrorCode::Crypto)
@@ -85,14 +83,13 @@ impl Keys {
 
 /// Parses PKCS #8, PKCS #1 or SEC 1.
 fn parse(der: &[u8]) -> Option<(Ski, KeyKind, Key)> {
-    if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
-        return Some((Ski::of_public_key(key.public_key().as_ref()), KeyKind::Ed25519, Key::Ed25519(key)));
-    }
     let ecdsa = |algorithm| EcdsaKeyPair::from_private_key_der(algorithm, der).ok();
     let (kind, key) = if let Some(key) = ecdsa(&ECDSA_P256_SHA256_ASN1_SIGNING) {
         (KeyKind::P256, SigningKey::P256(key))
     } else if let Some(key) = ecdsa(&ECDSA_P384_SHA384_ASN1_SIGNING) {
         (KeyKind::P384, SigningKey::P384(key))
+    } else if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
+        (KeyKind::Ed25519, SigningKey::Ed25519(key))
     } else {
         (KeyKind::Rsa, SigningKey::Rsa(rsa::KeyPair::from_pkcs8(der).or_else(|_| rsa::KeyPair::from_der(der)).ok()?))
     };

@@ -158,7 +158,9 @@ impl Router {
             holders.iter().map(|known| &known.machine).find(|known| holder.is_some_and(|h| h == known.as_str()));
         match (attempted.answer, holder) {
             (Ok(signature), Some(_)) => {
-                self.latency.requested(data_center, attempted.took, self.env.clock.now());
+                if signature.key_server.is_empty() {
+                    self.latency.requested(data_center, attempted.took, self.env.clock.now());
+                }
                 Relayed::Done(Ok(Signature { data_center: data_center.to_string(), remote: true, ..signature }))
             }
             // The holder may refuse the owner and accept us. And no owner can end a request with a final refusal.

@@ -36,6 +36,20 @@ async fn a_late_request_is_hedged_within_the_budget_and_its_loser_has_not_failed
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_a_key_server_uses_no_hedge() {
+    let world = World::new(RouterConfig { deadline: PATIENCE, attempt_timeout: PATIENCE, ..fast() }).await;
+    let (router, fra) = (&world.asking.router, &world.fra.data_center);
+    for _ in 0..REQUESTS_PER_HEDGE {
+        router.hedges.begin(fra);
+        router.hedges.measured(fra, Duration::from_millis(1));
+    }
+    world.fra.keys.park(EC);
+    let (all, request) = (holders(&[&world.fra, &world.iad]), world.cluster.request(EC, Scheme::EcdsaSecp256r1Sha256));
+    let late = router.sign_unhedged(&request, &all, SystemClock.now() + Duration::from_millis(300)).await;
+    assert_eq!((late.unwrap_err().code, world.iad.keys_opened()), (RefusalCode::Deadline, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_refused_hedge_does_not_end_the_first_attempt() {
     let world = World::new(RouterConfig { deadline: PATIENCE, attempt_timeout: PATIENCE, ..fast() }).await;
     let (router, fra) = (&world.asking.router, &world.fra.data_center);

@@ -29,7 +29,7 @@ impl SignService {
                 answer => return answer,
             };
             let holders = self.params.records.holders(cert);
-            self.params.router.sign(request, &holders, arrived + request.budget).await.map_err(|refusal| {
+            self.params.router.sign_unhedged(request, &holders, arrived + request.budget).await.map_err(|refusal| {
                 let reported = refusal.tried.iter().find(|attempt| attempt.code() == RefusalCode::KeyServer);
                 match own.or_else(|| reported.map(|attempt| attempt.message.clone())) {
                     Some(message) => Refusal { code: RefusalCode::KeyServer, message, ..refusal },
