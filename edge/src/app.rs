@@ -97,11 +97,7 @@ pub async fn run_seen(
     let replica = EmbeddedReplica::start(env.clone(), &conf.replica, version, believed, checks).await?;
     metrics::describe();
     protected.log();
-    // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
-    descriptors::raise(
-        2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door,
-    );
+    descriptors::raise(descriptors_needed(&conf));
     let me = who(&conf, &pins, replica.tls())?;
     let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
@@ -183,6 +179,13 @@ fn start_signing(
         }
     });
     Ok((routing, canaries))
+}
+
+/// Maximum number of file descriptors for connections.
+fn descriptors_needed(conf: &EdgeConfig) -> usize {
+    let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
+    // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
+    2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door
 }
 
 /// Trusts a new CA of the cluster as soon as the authority's records name it.

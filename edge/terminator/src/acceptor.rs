@@ -1,8 +1,8 @@
 //! TLS handshakes with rustls, for keys that only an edge node has.
 //!
 //! Flow: the server name selects a site. A first connection processes the ClientHello. It resumes a session, or asks
-//! for another key share and processes the second ClientHello too, or stops at the signature. The edge node signs, and a
-//! second connection repeats the steps ([`crate::replay`]). tokio-rustls does the rest of the handshake.
+//! for another key share and processes the second ClientHello too, or stops at the signature. The edge node signs, and
+//! a second connection repeats the steps ([`crate::replay`]). tokio-rustls does the rest of the handshake.
 //!
 //! Invariant: before the signature, the visitor receives at most a HelloRetryRequest, which depends on neither
 //! randomness nor certificates. So a handshake can start again if its certificate was removed a moment ago. There are

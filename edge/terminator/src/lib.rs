@@ -1,8 +1,8 @@
 //! Terminates visitors' TLS connections without a key: certificates and signatures come from the machine's edge node.
 //!
-//! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`resolver`] finds the [`site`] for
-//! its name, [`acceptor`] performs the handshake with rustls, [`replay`] lets it wait for the signature, [`tickets`]
-//! allows it to resume, [`upstream`] forwards the decrypted bytes.
+//! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`resolver`] finds the [`site`]
+//! for its name, [`acceptor`] performs the handshake with rustls, [`replay`] lets it wait for the signature,
+//! [`tickets`] allows it to resume, [`upstream`] forwards the decrypted bytes.
 //! Invariant: this crate depends only on the edge node's contract and the process kit, so it cannot contain a key.
 //! Every wait has a time limit, every number of connections has a maximum, and no bytes from a client can end the
 //! process.

@@ -1,8 +1,8 @@
 //! Lets a handshake wait for its signature without a thread, although rustls signs synchronously.
 //!
-//! Flow: a connection processes the ClientHello while a [`Tape`] records its random bytes and its key exchange. [`sign`]
-//! notes the message and fails, and the connection is dropped. When the signature has arrived, a second connection
-//! processes the same bytes and takes the same values from the tape. So it has the same message to sign.
+//! Flow: a connection processes the ClientHello while a [`Tape`] records its random bytes and its key exchange.
+//! [`sign`] notes the message and fails, and the connection is dropped. When the signature has arrived, a second
+//! connection processes the same bytes and takes the same values from the tape. So it has the same message to sign.
 //!
 //! Invariant: a tape is replayed at most once, and only if the first connection has sent nothing that depends on it. So
 //! no random value is used for two handshakes. The signature is used only for the recorded message. A tape belongs to

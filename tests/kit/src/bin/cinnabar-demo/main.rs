@@ -7,6 +7,7 @@
 
 mod customer;
 mod keys;
+mod pod;
 mod probe;
 mod proof;
 mod steps;
@@ -114,6 +115,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     steps::visits(&world, &visitor, false)?;
     steps::visits(&world, &visitor, true)?;
     tickets::resume(&world)?;
+    pod::relay(&world)?;
     steps::mistakes(&world)?;
     proof::cannot_open(&world)?;
     steps::lose(&mut world, &visitor)?;

@@ -14,7 +14,7 @@ const ELSEWHERE: &str = "nrt";
 /// Maximum time until two machines that have just started share their keys.
 const SHARED_MAX: Duration = Duration::from_secs(30);
 
-/// One visitor connects to both machines of a data centre, and then to another data centre.
+/// One visitor connects to two machines of a data centre, and then to another data centre.
 pub fn resume(world: &World) -> Fallible<()> {
     say("   One visitor at three machines: a session ticket works in its whole data centre, and only there")?;
     let places = [SIBLINGS[0], SIBLINGS[1], ELSEWHERE];
@@ -32,5 +32,5 @@ pub fn resume(world: &World) -> Fallible<()> {
     if visits[2].is_resumed() {
         return Err(format!("{ELSEWHERE} resumed a session of {}", places[0]).into());
     }
-    say("   ✔ only the first connection to a data centre waits for a signature\n")
+    say("   ✔ only the first connection to a data centre waits for a signature")
 }

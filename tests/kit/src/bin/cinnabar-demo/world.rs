@@ -30,8 +30,8 @@ const FILE: &str = "cluster.json";
 const MARK: &str = "DEMONSTRATION";
 /// The replica between voters and edge nodes.
 const RELAY: &str = "relay";
-/// The one data centre with a second machine, and this machine.
-pub const SIBLINGS: [&str; 2] = ["syd", "syd-2"];
+/// The one data centre with more machines, and these machines. Three are the smallest pod.
+pub const SIBLINGS: [&str; 3] = ["syd", "syd-2", "syd-3"];
 /// Time limit of a command.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
 /// Maximum time for the processes to end once asked.
@@ -70,8 +70,9 @@ pub fn core(dir: &Path) -> Rig {
     let mut cluster = Cluster::prepared(3, Folder::at(dir));
     let voters = cluster.names_of(true);
     cluster.prepare(RELAY, Some(&voters.iter().rev().map(String::as_str).collect::<Vec<_>>()));
-    let [center, second] = SIBLINGS;
-    let inventory = format!("{}[[machine]]\nid = \"{second}\"\ndata_center = \"{center}\"\n", sites::inventory());
+    let [center, more @ ..] = SIBLINGS;
+    let more = more.map(|id| format!("[[machine]]\nid = \"{id}\"\ndata_center = \"{center}\"\n"));
+    let inventory = sites::inventory() + &more.concat();
     Rig::renewing_with(cluster, &Setup { demo: true, inventory: &inventory, schema: None }, Rig::keep_canaries)
 }
 
@@ -79,7 +80,7 @@ impl World {
     /// Adds the data centres, and unseals the authority's keys for as long as somebody may want to try something.
     pub fn new(dir: PathBuf, core: Rig) -> Self {
         let ids = [&SITES.map(|site| site.id)[..], &SIBLINGS[1..]].concat();
-        let rig = EdgeRig::over(core, &ids, sites::round_trip_us);
+        let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, "pod_size = 32\n");
         let unsealed = rig.rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.rig.passphrase()]);
         unsealed.expect("it was unsealed a moment ago");
         Self { dir, rig }
