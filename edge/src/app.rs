@@ -131,6 +131,7 @@ pub async fn run_seen(
         directory: directory.clone(),
         keyring: keyring.clone(),
         address: conf.address(),
+        has_old_terminators: conf.signer.sign_anything,
         version: version.to_owned(),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
         canaries,

@@ -294,7 +294,8 @@ impl Router {
         // An answer after our time limit is useless. So the peer gets this limit, less the round trip.
         let budget = patience.timeout.saturating_sub(round_trip.min(WAY_MAX)).max(Duration::from_millis(1));
         let mut request = SignRequest { budget, ..request.clone() };
-        let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, "");
+        let source = asker.map_or("", MachineId::as_str);
+        let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, source);
         let message = match asker {
             Some(asker) => relayed(request, Hop::Asker(asker.to_string())),
             None => request.into(),
