@@ -250,8 +250,9 @@ pub const LINKS_MAX: usize = 1024;
 pub const LINKS_PER_ZONE_MAX: usize = 32;
 /// Connections to key servers.
 pub const LINK_SOCKETS_MAX: usize = LINKS_MAX * cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
-/// Requests that wait for key servers; a new one ends the oldest. They leave every peer half of its open requests.
-pub const KEY_SERVER_OPEN_MAX: usize = PEER_REQUESTS_OPEN_MAX / 2;
+/// Requests that wait for key servers; a new one ends the oldest. With those of a door, they leave every peer a quarter
+/// of its open requests.
+pub const KEY_SERVER_OPEN_MAX: usize = PEER_REQUESTS_OPEN_MAX / 4;
 /// The same for one zone; more are refused.
 pub const KEY_SERVER_OPEN_PER_ZONE_MAX: usize = 256;
 /// Time without a request after which the connections to a key server are closed.
@@ -353,6 +354,7 @@ pub const ZONES_INDEXED_MAX: usize = 16 * 1024;
 pub const CERTS_PER_SKI_MAX: usize = 8;
 
 // A holder counts a door's requests together with those of the machine's visitors: these must keep their room.
+const _: () = assert!(DOOR_REQUESTS_OPEN_MAX + KEY_SERVER_OPEN_MAX < PEER_REQUESTS_OPEN_MAX);
 const _: () = assert!(2 * DOOR_REQUESTS_OPEN_MAX <= PEER_REQUESTS_OPEN_MAX && 4 * CLIENT_PER_SECOND <= PEER_PER_SECOND);
 
 // === Simulated distance ===

@@ -17,7 +17,9 @@ use crate::server::sign::fits;
 pub(super) async fn find(directory: &Directory, client: &Client, request: &Request) -> Result<CertRef, Refusal> {
     let Selector { ski, server_name, certificate_id } = &request.selector;
     let is_meant = |view: &CertRef| {
+        // A certificate on a key server may claim any public key, and must not hide the real one.
         client.zones.contains(&view.cert.zone)
+            && view.key_server.is_none()
             && ski.is_none_or(|ski| Ski::of_certificate(&view.cert.chain[0]) == Some(ski))
     };
     if let Some(id) = certificate_id.as_deref().and_then(|id| id.parse::<CertId>().ok())

@@ -423,7 +423,7 @@ impl SignService {
             return self.check_client(client, cert, door);
         }
         let problem = match &request.input {
-            _ if self.params.sign_anything => return Ok(()),
+            _ if self.params.sign_anything && cert.key_server.is_none() => return Ok(()),
             Input::Digest(_) => "digest: only unhashed TLS handshakes are signed; upgrade the terminator".to_owned(),
             Input::Message(message) => match handshake::check(request.scheme, message) {
                 Ok(_) => return Ok(()),

@@ -54,6 +54,16 @@ async fn a_key_moves_to_a_key_server_and_back_and_no_copy_stays() {
 }
 
 #[tokio::test]
+async fn a_hook_does_not_store_the_key_of_a_key_server_for_other_names() {
+    let (world, key) = (World::new().await, new_key());
+    let body =
+        |name| json!({ "certificate": certificate_for(&[name], &key, |_| ()), "private_key": key.serialize_pem() });
+    world.stored(&at_home(body(NAME))).await;
+    let hook = world.shop("POST", "certificates:deploy", &body("api.shop.example")).await;
+    assert_eq!(hook.code(), "invalid-field");
+}
+
+#[tokio::test]
 async fn a_registration_needs_the_names_and_the_client_key() {
     let world = World::new().await;
     let site = upload(&[NAME]);

@@ -77,6 +77,13 @@ impl Uploads {
         let fresh = self.blocking(move |_| certificate::check(&chain, None, now_s).map_err(|error| error.problem()));
         let fresh = fresh.await?;
         let found = find(&self.publisher.directory().read(), zone, &fresh);
+        if !matches!(found, ExistingCert::Same(_)) {
+            // The key of a key server must not be stored for other names either.
+            let has_key =
+                |(id, info): (&CertId, &CertInfo)| (info.spki_sha256 == fresh.spki_sha256).then(|| id.clone());
+            let same_key: Vec<CertId> = self.publisher.directory().read().certs_of(zone).filter_map(has_key).collect();
+            same_key.iter().try_for_each(|id| self.check_stays_home(zone, id, &upload))?;
+        }
         let is_changed = upload.policy.is_some() || upload.served_by.is_some() || upload.key_server.is_some();
         let is_changed = is_changed || upload.http2.is_some() || upload.min_tls_version.is_some();
         match found {
