@@ -152,7 +152,8 @@ impl EdgeRig {
         round_trip_us: fn(&str, &str) -> u32,
         router: &'static str,
     ) -> Self {
-        rig.unseal();
+        // For as long as somebody may want to try something in the demonstration.
+        rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.passphrase()]).unwrap();
         let token = rig.folder.join("token");
         fs::write(&token, rig.zone(ZONE, "shop.example", &[])).unwrap();
         let ca = issuer();
@@ -176,7 +177,12 @@ impl EdgeRig {
         let cluster = &self.rig.cluster;
         let relays = cluster.names_of(false).into_iter().map(|name| cluster.node(&name).advertise);
         let upstreams: Vec<SocketAddr> = relays.chain(cluster.voter_addresses()).collect();
-        self.edges.iter().for_each(|edge| self.enrol_one(edge, &upstreams));
+        let upstreams = &upstreams;
+        std::thread::scope(|threads| {
+            for half in self.edges.chunks(self.edges.len().div_ceil(2).max(1)) {
+                threads.spawn(move || half.iter().for_each(|edge| self.enrol_one(edge, upstreams)));
+            }
+        });
     }
 
     /// Adds a data centre whose node follows these nodes. The node is not started: its folder contains the files from

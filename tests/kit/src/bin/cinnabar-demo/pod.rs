@@ -14,11 +14,14 @@ const KNOWN_MAX: Duration = Duration::from_secs(30);
 
 /// Visits the machines of the pod, and names the one whose request an owner relayed.
 pub fn relay(world: &World) -> Fallible<()> {
-    let is_relayed = |id: &&&str| {
-        let relayed = || world.rig.edge(id).metric("cinnabar_forward_relays_total{result=\"relayed\"}") > 0.0;
-        relayed() || world.rig.visitor().visit(HOST, world.at(id)).is_ok() && relayed()
-    };
-    let asker = poll(KNOWN_MAX, || SIBLINGS.iter().find(is_relayed)).ok_or("no machine of the pod relays")?;
+    let is_relayed = |id: &&&str| world.rig.edge(id).metric("cinnabar_forward_relays_total{result=\"relayed\"}") > 0.0;
+    let asker = poll(KNOWN_MAX, || {
+        SIBLINGS.iter().find(is_relayed).or_else(|| {
+            SIBLINGS.iter().for_each(|id| drop(world.rig.visitor().visit(HOST, world.at(id))));
+            None
+        })
+    });
+    let asker = asker.ok_or("no machine of the pod relays")?;
     let (center, machine) = (SIBLINGS[0], world.rig.edge(asker).machine());
     say(format!("   ✔ the three machines in {center} are a pod: {machine} used the connection of another one\n"))
 }

@@ -23,7 +23,7 @@ const SERVED_MAX: Duration = Duration::from_secs(20);
 /// Maximum time until a revoked machine is refused.
 const REFUSED_MAX: Duration = Duration::from_secs(20);
 /// Duration of the visits after a data centre is stopped.
-const AFTER_LOSS: Duration = Duration::from_secs(2);
+const AFTER_LOSS: Duration = Duration::from_secs(1);
 /// Exit code of a command whose policy is refused.
 const EXIT_POLICY: i32 = 6;
 /// Time between two visits at one data centre in this period.
@@ -43,14 +43,19 @@ pub fn upload(world: &World, visitor: &Visitor, curl: bool) -> Fallible<()> {
         say(format!("   ✔ {}: stored as {id} in {:.0} ms", certificate.0, begun.elapsed().as_secs_f64() * 1000.0))?;
     }
     let begun = Stopwatch::start();
-    for site in &SITES {
-        while let Err(problem) = visit(visitor, world.at(site.id)) {
+    let served = |id: &str| {
+        while let Err(problem) = visit(visitor, world.at(id)) {
             if begun.elapsed() > SERVED_MAX {
-                return Err(format!("{} does not serve {HOST}: {problem}", site.id).into());
+                return Err(format!("{id} does not serve {HOST}: {problem}"));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-    }
+        Ok(())
+    };
+    std::thread::scope(|threads| {
+        let waiting = SITES.each_ref().map(|site| threads.spawn(|| served(site.id)));
+        waiting.into_iter().try_for_each(|thread| thread.join().expect("a visit does not panic"))
+    })?;
     let held = world.rig.customer(&["policy", "check", POLICY])?;
     let names: Vec<&str> =
         held["holders"]["data_centers"].as_array().into_iter().flatten().filter_map(|name| name.as_str()).collect();

@@ -77,12 +77,10 @@ pub fn core(dir: &Path) -> Rig {
 }
 
 impl World {
-    /// Adds the data centres, and unseals the authority's keys for as long as somebody may want to try something.
+    /// Adds the data centres, and unseals the authority's keys for an hour.
     pub fn new(dir: PathBuf, core: Rig) -> Self {
         let ids = [&SITES.map(|site| site.id)[..], &SIBLINGS[1..]].concat();
         let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, "pod_size = 32\n");
-        let unsealed = rig.rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.rig.passphrase()]);
-        unsealed.expect("it was unsealed a moment ago");
         Self { dir, rig }
     }
 
