@@ -84,8 +84,15 @@ pub fn visits(world: &World, visitor: &Visitor, rsa: bool) -> Fallible<()> {
         say("   The same with the RSA certificate, in TLS 1.2, where curl takes no tickets and so resumes nothing")?;
     }
     say("   data centre  country  key here?  signed by  signature ms  handshake ms  resumed ms")?;
-    for site in &SITES {
-        let visited = visitor.twice(HOST, world.at(site.id), rsa);
+    // Distances take most of the time, so visits overlap. They do not begin together, which would show in their times.
+    let visited = std::thread::scope(|threads| {
+        let visits = SITES.each_ref().map(|site| {
+            std::thread::sleep(VISIT_EVERY);
+            threads.spawn(move || visitor.twice(HOST, world.at(site.id), rsa))
+        });
+        visits.map(|thread| thread.join().expect("a visit does not panic"))
+    });
+    for (site, visited) in SITES.iter().zip(visited) {
         let (first, second) = visited.map_err(|problem| format!("{}: {problem}", site.id))?;
         let holds = HOLDERS.contains(&site.id);
         let by = first.signed_by.as_str();
