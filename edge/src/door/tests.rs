@@ -297,14 +297,30 @@ async fn the_data_centre_served_by_and_the_age_of_the_copy_limit_a_client() {
 #[tokio::test]
 async fn a_key_on_its_owners_key_server_is_not_for_clients() {
     let (mut rig, key) = (Rig::new(), KeyPair::generate().unwrap());
-    let Cert { zone, id, chain, .. } = rig.store("shop", &key);
-    let addresses = vec!["keys.shop.example:2407".to_owned()];
+    let Cert { zone, id, chain, spki_sha256, .. } = rig.store("shop", &key);
+    let (addresses, certificate) = (vec!["keys.shop.example:2407".to_owned()], id.to_string());
     let server = KeyServer { zone, id, addresses, ca: chain.clone(), client_chain: chain };
     rig.change(|world| drop(world.store.put(server)));
     let operation = keyless::Operation::parse(0x15, vec![7; 32].into()).unwrap();
     let request = Request { selector: Ski::of_public_key(key.public_key_raw()).into(), operation, region: 0 };
-    let refusal = rig.door.sign(&record(&rig.client, "shop", "fra").id(), &request).await.unwrap_err();
+    let client = record(&rig.client, "shop", "fra").id();
+    assert_eq!(rig.door.sign(&client, &request).await.unwrap_err().code, RefusalCode::UnknownCertificate);
+    // A door that names the certificate all the same is refused, too.
+    let named = SignRequest {
+        id: 0,
+        zone: "shop".to_owned(),
+        certificate,
+        spki_sha256,
+        scheme: cinnabar_edge_api::Scheme::EcdsaSecp256r1Sha256,
+        input: cinnabar_edge_api::Input::Digest(vec![7; 32].into()),
+        budget: BUDGET_DEFAULT,
+        traceparent: String::new(),
+        client: Some(client.to_string()),
+    };
+    let refusal = rig.door.service.sign_for_client(named, rig.door.clock.now()).await.unwrap_err();
     assert!(refusal.code == RefusalCode::NotPermitted && refusal.message.contains("only handshakes"), "{refusal}");
+    rig.store("shop", &key);
+    rig.door.sign(&client, &request).await.expect("the key server's certificate does not hide a stored key");
 }
 
 #[tokio::test]
