@@ -1,6 +1,6 @@
 //! Canaries: the authority's own certificates, with which every machine checks that each kind of key is usable.
 //!
-//! Flow: [`choice`] derives the wanted canaries from the records. [`Canaries::look`] deletes all others, and issues
+//! Flow: `choice` derives the wanted canaries from the records. [`Canaries::look`] deletes all others, and issues
 //! those that are missing, expire soon, or are wrapped to another policy key than a customer's new key would be.
 //! [`shares`] adds up the counts that machines report.
 //! Invariant: a canary is replaced by one with a new key pair, never unwrapped. So it needs no system secret key, and
