@@ -1,0 +1,140 @@
+// Operators' actions: revoke, drain and restrict. Each shows the API's dry run before it can be confirmed.
+
+import { api } from './api.js';
+import { confirmAction } from './dialog.js';
+import { h } from './dom.js';
+import { announce, badge, facts, field, note, sentence, table } from './widgets.js';
+import { count, listed, number, signedMs } from './words.js';
+
+/** Rows of a table in a dialog. */
+const ROWS_MAX = 50;
+
+function done(...message) {
+  announce(...message);
+  dispatchEvent(new Event('changed'));
+}
+
+export function revoke(machine) {
+  const reason = h('input', { required: true, placeholder: 'such as: stolen' });
+  const call = (fields) => api('POST', '/v1/machines:revoke', { machines: [machine], ...fields });
+  confirmAction({
+    title: `Revoke ${machine}?`,
+    label: 'Revoke machine',
+    after: field('Reason', reason, 'It is kept in the machine’s record.'),
+    assess: async () => ({ effect: blastRadius((await call({ reason: 'dry run', dry_run: true })).blast_radius) }),
+    async perform() {
+      const { blast_radius: radius } = await call({ reason: reason.value });
+      const next = ` To replace the keys that it could open, run \`cinnabar rotate start --because-of ${machine}\`.`;
+      done(`${machine} is revoked.`, radius.policies.length > 0 && sentence(next));
+    },
+  });
+}
+
+function blastRadius({ policies, certificates, replaced_certificates: replaced, secrets }) {
+  const rows = [
+    ...certificates.map(({ zone, hostnames }) => ['certificate', zone, listed(hostnames, 3)]),
+    ...replaced.map(({ zone, hostnames }) => ['replaced certificate', zone, listed(hostnames, 3)]),
+    ...secrets.map(({ zone, name }) => ['secret', zone, name]),
+  ];
+  return [
+    note('warning', 'This cannot be undone. The machine gets no more signatures, and its id is never used again.'),
+    h('h3', 'What it could open'),
+    facts(
+      ['Policies', number(policies.length)],
+      ['Certificates', number(certificates.length + replaced.length)],
+      ['Secrets', number(secrets.length)],
+    ),
+    firstRows('Keys that it could open', ['Kind', 'Zone', 'Name'], rows),
+    rows.length > 0 && h('p', 'The machine may have copied these keys. Their owners should replace them.'),
+  ];
+}
+
+export function drain(center) {
+  const call = (fields) => api('POST', '/v1/data_centers:drain', { data_center: center, ...fields });
+  confirmAction({
+    title: `Drain ${center}?`,
+    label: 'Drain data centre',
+    async assess() {
+      const { machines, effects } = await call({ dry_run: true, force: true });
+      const text = `Its ${count(machines, 'machine')} will get no new requests from others. You can take it back later.`;
+      return { effect: [h('p', text), effectTable(effects)], risk: outage(effects) };
+    },
+    perform: (force) => call({ force }).then(() => done(`${center} is draining.`)),
+  });
+}
+
+export function undrain(center) {
+  const call = (fields) => api('POST', '/v1/data_centers:undrain', { data_center: center, ...fields });
+  confirmAction({
+    title: `Take ${center} back?`,
+    label: 'Take back',
+    async assess() {
+      const { machines, effects } = await call({ dry_run: true });
+      return { effect: [h('p', `Its ${count(machines, 'machine')} will get requests again.`), effectTable(effects)] };
+    },
+    perform: () => call({}).then(() => done(`${center} is back.`)),
+  });
+}
+
+export function restrict(present = '') {
+  const policy = h('input.policy', { required: true, spellcheck: 'false', autocapitalize: 'off', value: present });
+  const call = (agreed, fields) =>
+    api('PUT', '/v1/restriction', { policy: policy.value, acknowledge: agreed ? ['few-holders'] : [], ...fields });
+  confirmAction({
+    title: 'Restrict all keys',
+    label: 'Restrict keys',
+    before: field('Keys may be used only where', policy, sentence('For example: `not country: DE`')),
+    watch: policy,
+    async assess() {
+      if (!policy.value.trim()) return null;
+      const answer = await call(true, { dry_run: true });
+      return { effect: restrictionEffect(answer), risk: outage(answer.few_holders) };
+    },
+    perform: (agreed) => call(agreed).then(() => done('The restriction is in force.')),
+  });
+}
+
+export function lift() {
+  confirmAction({
+    title: 'Lift the restriction?',
+    label: 'Lift restriction',
+    assess: async () => ({ effect: restrictionEffect(await api('DELETE', '/v1/restriction?dry_run=true')) }),
+    perform: () => api('DELETE', '/v1/restriction').then(() => done('The restriction is lifted.')),
+  });
+}
+
+function restrictionEffect(answer) {
+  const places = (machines) => listed(Object.entries(machines).map(([id, some]) => `${id} (${count(some, 'machine')})`));
+  const [losing, regaining] = [places(answer.loses_keys), places(answer.regains_keys)];
+  const slower = answer.slower.map(({ region, keys, extra_ms: wait }) => [region, keys, signedMs(wait.p50), signedMs(wait.p95)]);
+  return [
+    facts(
+      ['Keys to wrap again', `${number(answer.keys)}, under ${count(answer.policies, 'policy', 'policies')}`],
+      losing && ['Lose their keys', losing],
+      regaining && ['Get their keys back', regaining],
+    ),
+    firstRows('Slower regions', ['Slower region', 'Keys#', 'Median#', 'p95#'], slower),
+    answer.few_holders.length > 0 && [h('h3', 'Held by fewer data centres than advised'), effectTable(answer.few_holders)],
+  ];
+}
+
+function effectTable(effects) {
+  const rows = effects.map(({ canonical, zones, keys, before, after, least }) => [
+    h('code', canonical),
+    listed(zones, 3),
+    keys,
+    badge(after === 0 ? 'bad' : after < least ? 'warning' : 'plain', `${before} → ${after}`),
+  ]);
+  return firstRows('Policies', ['Policy', 'Zones', 'Keys#', 'Holders#'], rows) || h('p', 'No policy in use is affected.');
+}
+
+/** The sentence to agree to, if keys would lose their last holder. */
+function outage(effects) {
+  const keys = effects.filter(({ after }) => after === 0).reduce((sum, effect) => sum + effect.keys, 0);
+  return keys > 0 && `I accept that no data centre can use ${count(keys, 'key')}. Their sites go offline.`;
+}
+
+function firstRows(name, columns, rows) {
+  const more = rows.length > ROWS_MAX && h('p.footnote', `And ${number(rows.length - ROWS_MAX)} more.`);
+  return rows.length > 0 && [h('div.tall', table(name, columns, rows.slice(0, ROWS_MAX))), more];
+}

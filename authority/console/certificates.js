@@ -1,0 +1,154 @@
+// A zone's certificates: the list, the first upload, and the page of one certificate.
+
+import { api, get, path, policyText } from './api.js';
+import { confirmAction } from './dialog.js';
+import { h, render } from './dom.js';
+import { PolicyEditor } from './editor.js';
+import { policyForm } from './form.js';
+import { pemFiles } from './pem.js';
+import { badge, button, card, checkbox, empty, facts, heading, link, liveView } from './widgets.js';
+import { navigate, note, pager, sentence, table, time } from './widgets.js';
+import { count, listed, utc } from './words.js';
+import { PAGE_LEN, chooseZone } from './zone.js';
+
+const addressOf = ({ zone, id }) => path`/v1/zones/${zone}/certificates/${id}`;
+const pageOf = ({ zone, id }) => link('certificate', { zone, id });
+
+export async function certificateList(context) {
+  const { zone, picker } = await chooseZone(context, 'certificates');
+  const address = path`/v1/zones/${zone}/certificates?per_page=${PAGE_LEN}&page=${context.parameters.page ?? 1}`;
+  return liveView(async () => {
+    const page = await get(address);
+    const rows = page.certificates.map((certificate) => [
+      h('a', { href: pageOf(certificate) }, listed(certificate.hostnames, 3)),
+      certificate.key_type,
+      h('code', certificate.policy),
+      time(certificate.not_after * 1000),
+      condition(certificate),
+    ]);
+    const upload = h('a.button.primary', { href: link('upload', { zone }) }, 'Upload a certificate');
+    const columns = ['Host names', 'Key', 'Policy', 'Expires', 'State'];
+    const list = rows.length > 0 ? table('Certificates', columns, rows) : empty('This zone has no certificate yet.');
+    return [
+      heading('Certificates', 'Open a certificate to see where its key is, and to change its policy.', picker?.(), upload),
+      card(null, list, pager('certificates', { zone }, page)),
+    ];
+  });
+}
+
+function condition({ not_after: end, renewal_due: isDue, warnings }) {
+  const serious = warnings.filter(({ severity }) => severity === 'warning');
+  const isExpired = end * 1000 < Date.now();
+  const badges = [
+    isExpired ? badge('bad', 'expired') : isDue && badge('warning', 'renewal due'),
+    ...serious.map(({ code }) => badge('warning', code.replaceAll('-', ' '))),
+  ];
+  return badges.some(Boolean) ? badges : badge('good', 'valid');
+}
+
+export async function certificateUpload(context) {
+  const { zone } = await chooseZone(context);
+  const [{ domains }, editor, files] = await Promise.all([
+    get(path`/v1/zones/${zone}`),
+    PolicyEditor.open(),
+    pemFiles('Drop the certificate and its key here'),
+  ]);
+  async function save(fields) {
+    const stored = await files.store(zone, fields);
+    navigate(pageOf(stored), `Stored. ${holders(stored)}`);
+  }
+  const first = h('div.stack.tight', h('h2', 'Certificate and private key'), files.element);
+  const element = h(
+    'div.stack',
+    heading('Upload a certificate', `For ${listed(domains)} and its subdomains. The files are not sent before you save.`),
+    policyForm(editor, { first, label: 'Save certificate', save }),
+  );
+  return { element, refresh: () => editor.refresh() };
+}
+
+export async function certificatePage({ parameters: { zone = '', id = '' } }) {
+  let certificate = await get(addressOf({ zone, id }));
+  const [editor, files] = await Promise.all([
+    PolicyEditor.open(policyText(certificate.policy)),
+    pemFiles('Drop the key or a new certificate here'),
+  ]);
+  const compromised = h('input', { type: 'checkbox' });
+  async function save(fields) {
+    const stored = await files.store(zone, { ...fields, compromised: compromised.checked }, certificate.id);
+    navigate(pageOf(stored), `Saved. ${holders(stored)} `, stored.before && formerHolders(stored.before));
+  }
+  const last = h(
+    'div.stack.tight',
+    h('h2', 'Private key, or a replacement'),
+    h('p.quiet', 'The stored key is encrypted to its policy, so a new policy needs the key again.'),
+    files.element,
+    checkbox(compromised, 'The old key may be known to others. Allow no undo.'),
+  );
+  const top = h('div.stack');
+  render(top, details(certificate));
+  async function refresh() {
+    certificate = await get(addressOf(certificate));
+    render(top, details(certificate));
+    await editor.refresh(policyText(certificate.policy));
+  }
+  return { element: h('div.stack', top, policyForm(editor, { last, label: 'Save changes', save })), refresh };
+}
+
+const holders = ({ holders: { count: some, of } }) => `${some} of ${count(of, 'data centre')} can open the key.`;
+
+/** The API's note about data centres that may have copied a key. */
+export const formerHolders = (before) => [sentence(before.note), ` (${listed(before.could_open)})`];
+
+function details(certificate) {
+  const { active_on: active, undo_until_ms: undoUntil, not_after: end } = certificate;
+  const serious = certificate.warnings.filter(({ severity }) => severity === 'warning');
+  return [
+    heading(
+      listed(certificate.hostnames, 3),
+      ['Certificate ', h('code', certificate.id), ` of the zone ${certificate.zone}`],
+      undoUntil && button('Undo replacement', () => undo(certificate), { key: 'undo' }),
+      button('Delete', () => remove(certificate), { key: 'delete', class: 'risky' }),
+    ),
+    card(
+      null,
+      facts(
+        ['State', condition(certificate)],
+        ['Expires', time(end * 1000), h('small', utc(end * 1000))],
+        active && ['Active on', `${active.machines} of ${count(active.of, 'machine')}`, h('small', 'that hold the key')],
+        ['Key', certificate.key_type, h('small', `TLS ${certificate.min_tls_version} or newer`)],
+        ['Issuer', certificate.issuer],
+        ['Changed', time(certificate.modified_ms)],
+        certificate.served_by && ['Served by', h('code', certificate.served_by)],
+        certificate.key_servers && ['Key servers', listed(certificate.key_servers)],
+        certificate.hostnames.length > 3 && ['All names', certificate.hostnames.join(', ')],
+      ),
+    ),
+    serious.map(({ message }) => note('warning', sentence(message))),
+  ];
+}
+
+function undo(certificate) {
+  const effect = [
+    h('p', 'The previous certificate returns, with its key and its policy. The present one is deleted.'),
+    h('p.quiet', `This is possible until ${utc(certificate.undo_until_ms)}.`),
+  ];
+  confirmAction({
+    title: 'Undo the last replacement?',
+    label: 'Undo replacement',
+    assess: () => ({ effect }),
+    perform: async () => navigate(pageOf(await api('POST', `${addressOf(certificate)}/undo`)), 'Brought back.'),
+  });
+}
+
+function remove(certificate) {
+  const effect = h('p', 'Visitors get another certificate for these names if there is one. This cannot be undone.');
+  confirmAction({
+    title: `Delete the certificate for ${listed(certificate.hostnames, 3)}?`,
+    label: 'Delete certificate',
+    assess: () => ({ effect }),
+    async perform() {
+      const { before } = await api('DELETE', addressOf(certificate));
+      navigate(link('certificates', { zone: certificate.zone }), 'Deleted. ', formerHolders(before));
+    },
+  });
+}

@@ -1,0 +1,64 @@
+// The form around the policy editor, with which certificates and secrets are stored, and its field for files.
+
+import { Problem } from './api.js';
+import { h, render } from './dom.js';
+import { checkbox, submitting } from './widgets.js';
+
+/** A larger file is not read: it cannot be a certificate, a key or a secret. */
+const FILE_BYTES_MAX = 1 << 20;
+
+/**
+ * The editor as a form, next to its preview. `first` and `last` are further fields, around the policy.
+ * `save(fields)` receives the API's fields `policy` and `acknowledge`.
+ */
+export function policyForm(editor, { first, last, label, save }) {
+  const errors = h('div', { role: 'alert' });
+  const agreed = h('input', { type: 'checkbox' });
+  const agreement = checkbox(agreed, 'I accept that fewer data centres hold this key than advised.');
+  let agreedText = null;
+  agreement.hidden = true;
+  editor.onChecked = (check) => {
+    // An agreement is valid for one policy only.
+    if (editor.text !== agreedText) {
+      [agreedText, agreed.checked] = [editor.text, false];
+      agreement.hidden = check?.verdict !== 'needs_acknowledgement';
+      render(errors);
+    }
+  };
+  const onsubmit = submitting(errors, async () => {
+    const acknowledge = agreed.checked && editor.text === agreedText ? ['few-holders'] : [];
+    try {
+      await save({ policy: editor.text, acknowledge });
+    } catch (problem) {
+      // A zone can ask for more holders than an operator's check assumes.
+      if (problem.code === 'few-holders') [agreedText, agreement.hidden] = [editor.text, false];
+      throw problem;
+    }
+  });
+  const policy = h('div.stack.tight', h('h2', h('label', { for: 'policy' }, 'Policy')), editor.controls, agreement);
+  const submit = label && h('button.primary', label);
+  return h('div.workbench', h('form.card.stack', { onsubmit }, first, policy, last, errors, submit), editor.preview);
+}
+
+/** A field that takes files by drag and drop or from a file chooser. `take(name, bytes)` may throw a `Problem`. */
+export function dropField(label, take, { multiple = false } = {}) {
+  const errors = h('p.error', { role: 'alert' });
+  async function read(files) {
+    render(errors);
+    for (const file of [...files].slice(0, multiple ? undefined : 1)) {
+      try {
+        if (file.size > FILE_BYTES_MAX) throw new Problem({ detail: `${file.name} is larger than 1 MiB.` });
+        take(file.name, new Uint8Array(await file.arrayBuffer()));
+      } catch (problem) {
+        render(errors, problem.message);
+      }
+    }
+    input.value = '';
+  }
+  const input = h('input', { type: 'file', multiple, onchange: () => read(input.files) });
+  const hover = (isOver) => (event) => (event.preventDefault(), area.classList.toggle('over', isOver));
+  const ondrop = (event) => (hover(false)(event), read(event.dataTransfer.files));
+  const text = h('span', label, ', or ', h('span.link', multiple ? 'choose files' : 'choose a file'));
+  const area = h('label.drop', { ondragover: hover(true), ondragleave: hover(false), ondrop }, input, text);
+  return h('div', area, errors);
+}

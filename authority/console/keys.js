@@ -1,0 +1,93 @@
+// The generations of the system keys, the progress of a rotation, and the restriction.
+
+import { lift, restrict } from './actions.js';
+import { get, getAll } from './api.js';
+import { h } from './dom.js';
+import { badge, button, card, empty, facts, heading, liveView, note, sentence, table, time } from './widgets.js';
+import { count, listed, number } from './words.js';
+
+/** The steps of a rotation in their order. A routine one has no `renew` and no `wrap`. */
+const STEPS = {
+  encrypt: 'Encrypt policy keys',
+  issue: 'Issue machine keys',
+  switch: 'Switch',
+  renew: 'Renew policy keys',
+  wrap: 'Wrap customers’ keys',
+  prove: 'Collect proofs',
+  destroy: 'Destroy the old generation',
+};
+const TONES = { 'under-way': 'info', paused: 'warning', ended: 'good', cancelled: 'plain' };
+
+export function keyGenerations({ session }) {
+  return liveView(async () => {
+    const [status, restriction, machines] = await Promise.all([
+      get('/v1/rotation'),
+      get('/v1/restriction'),
+      getAll('/v1/machines', 'machines'),
+    ]);
+    const side = h('div.stack', generations(status, machines), restrictionCard(restriction, session.may.includes('restrict')));
+    const how = sentence('The console cannot start or change a rotation. Use `cinnabar rotate start`.');
+    return [
+      heading('Keys', `Generation ${status.generation} of the system keys is in use.`),
+      h('div.columns', card('Rotation', h('div.stack', rotation(status.rotation)), h('p.footnote', how)), side),
+    ];
+  });
+}
+
+function rotation(view) {
+  if (!view) return empty('There has been no rotation yet.');
+  const isRoutine = view.because === 'routine';
+  const reasons = { routine: 'routine', machines: `loss of ${listed(view.machines)}`, compromised: 'a key may be known' };
+  const steps = Object.keys(STEPS).filter((step) => !isRoutine || !['renew', 'wrap'].includes(step));
+  const reached = view.step === 'done' ? steps.length : steps.indexOf(view.step);
+  const item = (step, n) => h('li', { class: n < reached && 'done', 'aria-current': n === reached && 'step' }, STEPS[step]);
+  const blocker = ({ machine, reason, advice }) =>
+    note('warning', h('p', 'Waits for ', machine && `${machine}: `, sentence(reason)), advice && h('p', sentence(advice)));
+  return [
+    facts(
+      ['Generation', `${view.replaces} → ${view.generation}`],
+      ['State', badge(TONES[view.state], view.state.replace('-', ' '))],
+      ['Reason', reasons[view.because]],
+      view.ended_on ? ['Ended', time(view.ended_on)] : ['Started', time(view.started_on)],
+    ),
+    view.state !== 'cancelled' && h('ol.steps', steps.map(item)),
+    h(
+      'div.stack.tight',
+      progress('Policy keys', view.policy_keys),
+      progress('Machine keys', view.machine_keys),
+      !isRoutine && progress('Customers’ keys', view.customer_keys),
+      progress('Proofs', view.proofs),
+    ),
+    view.waits_for.map(blocker),
+    view.not_waited_for.length > 0 && h('p.quiet', `Not waited for: ${listed(view.not_waited_for)}`),
+  ];
+}
+
+function progress(name, { done, of }) {
+  const bar = h('progress', { max: of || 1, value: done, 'aria-label': name });
+  return h('div.progress', h('span', name), bar, h('span', `${number(done)} of ${number(of)}`));
+}
+
+function generations({ generation: active }, machines) {
+  const reporting = machines.filter(({ report, revoked }) => report?.generation && !revoked);
+  const byGeneration = Map.groupBy(reporting, ({ report }) => report.generation);
+  const state = (each) => (each === active ? badge('good', 'in use') : badge('plain', each > active ? 'next' : 'replaced'));
+  const rows = [...new Set([active, ...byGeneration.keys()])]
+    .sort((a, b) => b - a)
+    .map((each) => [each, state(each), number(byGeneration.get(each)?.length ?? 0)]);
+  return card('Generations', table('Generations', ['Generation', 'State', 'Newest key of machines#'], rows));
+}
+
+function restrictionCard({ restriction, customer_keys_left: left }, mayRestrict) {
+  const state = restriction
+    ? note('warning', 'Keys are used only where ', h('code', restriction.policy), ' holds. Set ', time(restriction.since), '.')
+    : h('p', 'None. In a crisis, a restriction stops the use of all keys in a place, whatever their policies say.');
+  const actions = h(
+    'div.actions',
+    button(restriction ? 'Change…' : 'Restrict…', () => restrict(restriction?.policy), { class: 'risky' }),
+    restriction && button('Lift…', lift),
+  );
+  const without = h('p.quiet', sentence('A token cannot restrict keys. Sign in with `cinnabar console`.'));
+  const wrapping = h('p', { hidden: left === 0 }, `${count(left, 'key')} must still be wrapped again.`);
+  return card('Restriction', h('div.stack', state, wrapping, mayRestrict ? actions : without));
+}
