@@ -81,6 +81,11 @@ test-docs: ## run the shell lines of the pages and the expressions of the dashbo
 	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
 	@python3 -B tests/docs/examples $(or $(BIN),target/debug/cinnabar)
 
+.PHONY: test-console
+test-console: ## test the web console in Chromium, against a demonstration; BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@scripts/test-console $(or $(BIN),target/debug/cinnabar)
+
 test-planted: ## plant each known defect and check that the attack tests fail
 	@scripts/test-planted
 

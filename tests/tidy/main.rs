@@ -295,6 +295,8 @@ fn scripts_can_be_run() {
         "scripts/bench-edge",
         "scripts/bench-kv",
         "scripts/bench-rotate",
+        "scripts/world-map",
+        "scripts/test-console",
     ] {
         let mode = fs::metadata(root().join(script)).unwrap().permissions().mode();
         assert_ne!(mode & 0o100, 0, "{script} is not executable");

@@ -1,0 +1,67 @@
+// The demonstration that the tests run against, and its command line.
+
+import { execFile } from 'node:child_process';
+import { existsSync, mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { promisify } from 'node:util';
+
+/** Time limit of a command; starting the demonstration is one. */
+const COMMAND_MS_MAX = 300_000;
+/** Time limit of a wait for a condition. */
+export const WAIT_MS_MAX = Number(process.env.WAIT_MS ?? 60_000);
+
+const scratch = mkdtempSync(join(tmpdir(), 'console-'));
+const folder = process.env.DEMO ?? join(scratch, 'demo');
+const env = { ...process.env, CINNABAR_HOME: join(folder, 'home') };
+const run = async (program, ...words) => (await promisify(execFile)(program, words, { env, timeout: COMMAND_MS_MAX })).stdout;
+
+/** The content of the demonstration's `cluster.json`. */
+export const demo = {};
+
+export async function start() {
+  for (const signal of ['SIGINT', 'SIGTERM']) process.once(signal, () => stop().finally(() => process.exit(1)));
+  if (!process.env.DEMO) await run(process.env.BIN, 'demo', 'up', '--dir', folder);
+  Object.assign(demo, JSON.parse(readFileSync(join(folder, 'cluster.json'))));
+}
+
+export async function stop() {
+  if (!process.env.DEMO && existsSync(join(folder, 'cluster.json'))) await run(process.env.BIN, 'demo', 'down', '--dir', folder);
+  rmSync(scratch, { recursive: true });
+}
+
+/** Runs a command as the operator, and returns its JSON. */
+export const cinnabar = async (...words) => JSON.parse(await run(process.env.BIN, ...words, '-o', 'json'));
+
+/** Makes a certificate and its key; returns the paths. */
+export async function certificate(host, file = host) {
+  const [chain, key] = ['pem', 'key'].map((ending) => join(scratch, `${file}.${ending}`));
+  const kind = ['-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:P-256', '-nodes', '-days', '90', '-subj', `/CN=${host}`];
+  const extensions = ['-addext', `subjectAltName=DNS:${host}`, '-addext', 'basicConstraints=critical,CA:FALSE'];
+  await run('openssl', 'req', '-x509', ...kind, ...extensions, '-keyout', key, '-out', chain);
+  return { chain, key };
+}
+
+/** The stored certificate for this name, as the command line shows it. */
+export async function stored(host) {
+  return (await cinnabar('cert', 'list', 'shop')).certificates.find(({ hostnames }) => hostnames.includes(host));
+}
+
+/** Repeats a check until it does not throw. */
+export async function eventually(check) {
+  const deadline = Date.now() + WAIT_MS_MAX;
+  for (;;) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 50));
+    }
+  }
+}
+
+/** The files of the operator's context. */
+export function operatorCertificate() {
+  const { cert, key } = JSON.parse(readFileSync(join(folder, 'home', 'contexts.json'))).contexts.operator;
+  return { certPath: cert, keyPath: key };
+}
