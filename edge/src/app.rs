@@ -39,7 +39,7 @@ use crate::limits::{
     DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY,
 };
 use crate::metrics;
-use crate::reports::Reports;
+use crate::reports::{Reports, UpstreamPath};
 use crate::router::{Router, RouterConfig};
 use crate::server::agent::{AgentParams, AgentService};
 use crate::server::local::users;
@@ -134,6 +134,7 @@ pub async fn run_seen(
         has_old_terminators: conf.signer.sign_anything,
         version: version.to_owned(),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
+        upstream_path: upstream_path(replica.replica().clone()),
         canaries,
         clock: env.clock.clone(),
     };
@@ -142,6 +143,11 @@ pub async fn run_seen(
     let ended = replica.run().await;
     drop(key);
     ended
+}
+
+/// The replica's path while it has an upstream.
+fn upstream_path(replica: Arc<Replica>) -> UpstreamPath {
+    Box::new(move || replica.upstreams().current_name().map_or_else(Vec::new, |_| replica.path()))
 }
 
 /// Starts to sign as soon as this machine's record and keys are known. The returned cell contains the router from then

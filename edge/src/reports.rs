@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use cinnabar_authority_api::client::{ClientError, MachineClient};
 use cinnabar_authority_api::records::FORMAT;
-use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, VERSION_BYTES_MAX};
+use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX};
 use cinnabar_authority_api::{DataCenterId, proto};
-use cinnabar_daemon::{Clock, Shutdown};
+use cinnabar_daemon::{Clock, NodeName, Shutdown};
 
 use crate::canary::history::History;
 use crate::directory::Directory;
@@ -29,6 +29,9 @@ const FORMAT_OF_OLD_TERMINATORS: u8 = 2;
 /// Round trips to other data centres, in microseconds, as the router measures them.
 pub type RoundTrips = Arc<dyn Fn() -> BTreeMap<DataCenterId, u32> + Send + Sync>;
 
+/// Names of the nodes through which this machine copies the store, the voter first; empty without an upstream.
+pub type UpstreamPath = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+
 /// Sources of the reports.
 pub struct Reports {
     /// The authority.
@@ -45,6 +48,8 @@ pub struct Reports {
     pub has_old_terminators: bool,
     /// The round trips that the router measured.
     pub round_trips: RoundTrips,
+    /// The path of the store's log to this machine.
+    pub upstream_path: UpstreamPath,
     /// The counts of the probes of canaries.
     pub canaries: Arc<History>,
     /// The clock.
@@ -57,7 +62,14 @@ impl Reports {
         let trips =
             trips.map(|(center, micros)| proto::RoundTrip { data_center: center.to_string(), micros: micros.max(1) });
         let visible = |c: &char| c.is_ascii_graphic() || *c == ' ';
+        let (local, mut upstream_path) = (self.directory.local(), (self.upstream_path)());
+        // An upstream chooses these names, and must not be able to make the whole report invalid.
+        upstream_path.retain(|name| name.parse::<NodeName>().is_ok());
+        upstream_path.drain(..upstream_path.len().saturating_sub(UPSTREAM_PATH_MAX));
         proto::ReportRequest {
+            upstream_path,
+            behind_ms: local.behind_ms(self.clock.unix_ms()).max(1),
+            behind_entries: local.committed().saturating_sub(local.applied_index()),
             applied_index: self.directory.local().applied_index(),
             generation: self.keyring.generation(),
             schema: self.directory.schema().map_or(0, |(version, _)| version.get()),
@@ -143,6 +155,7 @@ mod tests {
             address: "[::1]:7001".to_owned(),
             version: format!("0.1.0\u{7f} {}", "x".repeat(100)),
             round_trips: Arc::new(move || trips.clone()),
+            upstream_path: Box::new(|| (0..20).map(|n| format!("relay{n}")).chain(["a b".to_owned()]).collect()),
             canaries: Arc::default(),
             clock: Env::system().clock,
         };
@@ -151,6 +164,7 @@ mod tests {
         assert_eq!(report.store_id(), world.store.local.point().store_id().map(|id| id.0));
         assert_eq!(report.round_trips().len(), 51, "one of 0, and those up to the bound");
         assert_eq!(report.address(), "[::1]:7001");
+        assert_eq!(report.replication().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
         assert_eq!(reports.report().record_format, u32::from(FORMAT));
         reports.has_old_terminators = true;
         assert_eq!(reports.report().record_format, 2, "no site may rely on its minimum TLS version yet");

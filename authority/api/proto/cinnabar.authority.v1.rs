@@ -70,6 +70,15 @@ pub struct ReportRequest {
     /// Its probes of canaries; at most 12.
     #[prost(message, repeated, tag = "20")]
     pub canaries: ::prost::alloc::vec::Vec<CanaryCounts>,
+    /// Names of the nodes through which it copies the store, the voter first; at most 16. Empty without an upstream.
+    #[prost(string, repeated, tag = "50")]
+    pub upstream_path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Age of its newest checkpoint, in milliseconds, at least 1; 0 from builds that do not report it.
+    #[prost(uint64, tag = "51")]
+    pub behind_ms: u64,
+    /// Committed entries that it knows of and has not applied.
+    #[prost(uint64, tag = "52")]
+    pub behind_entries: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CanaryCounts {

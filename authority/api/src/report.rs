@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use cinnabar_daemon::NodeName;
 use cinnabar_daemon::codec::CodecError;
 
 use crate::canary::{self, Windows};
@@ -18,6 +19,19 @@ pub const VERSION_BYTES_MAX: usize = 64;
 pub const ROUND_TRIPS_MAX: usize = 64;
 /// Longest round trip, in microseconds.
 pub const ROUND_TRIP_US_MAX: u32 = 60_000_000;
+/// Most names in the path from a voter to a machine.
+pub const UPSTREAM_PATH_MAX: usize = 16;
+
+/// A machine's place in the replication of the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replication {
+    /// The nodes through which it copies the store, the voter first; empty while it has no upstream.
+    pub upstream_path: Vec<NodeName>,
+    /// Age of its newest checkpoint, in milliseconds; `u64::MAX` before the first one.
+    pub behind_ms: u64,
+    /// Committed entries that it knows of and has not applied.
+    pub behind_entries: u64,
+}
 
 /// A report within its bounds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -33,9 +47,15 @@ pub struct Report {
     proven_generation: u32,
     refuses_record: bool,
     canaries: BTreeMap<CertId, Windows>,
+    replication: Option<Replication>,
 }
 
 impl Report {
+    /// The machine's place in the replication; none from builds that do not report it.
+    pub fn replication(&self) -> Option<&Replication> {
+        self.replication.as_ref()
+    }
+
     /// The machine's probes, by the id of the canary.
     pub fn canaries(&self) -> &BTreeMap<CertId, Windows> {
         &self.canaries
@@ -134,7 +154,14 @@ impl TryFrom<proto::ReportRequest> for Report {
                 return Err(malformed("round trips: one data centre twice"));
             }
         }
+        if message.upstream_path.len() > UPSTREAM_PATH_MAX {
+            return Err(malformed("upstream path: more than 16 names"));
+        }
+        let upstream_path = message.upstream_path.iter().map(|name| name.parse()).collect::<Result<_, _>>();
+        let upstream_path = upstream_path.map_err(|_| malformed("upstream path: invalid node name"))?;
+        let (behind_ms, behind_entries) = (message.behind_ms, message.behind_entries);
         Ok(Self {
+            replication: (behind_ms > 0).then_some(Replication { upstream_path, behind_ms, behind_entries }),
             applied_index,
             generation,
             schema,
@@ -167,6 +194,9 @@ mod tests {
             proven_generation: 1,
             refuses_record: true,
             canaries: Vec::new(),
+            upstream_path: vec!["voter1".to_owned(), "relay".to_owned()],
+            behind_ms: 40,
+            behind_entries: 2,
         }
     }
 
@@ -178,7 +208,9 @@ mod tests {
         assert_eq!((report.version(), report.address()), ("0.1.0 (abc)", "[::1]:7000"));
         assert_eq!(report.round_trips()[&"ams".parse().unwrap()], 6_500);
         let silent = Report::try_from(proto::ReportRequest::default()).unwrap();
-        assert!(silent.address().is_empty());
+        assert!(silent.address().is_empty() && silent.replication().is_none());
+        let Replication { upstream_path, behind_ms, behind_entries } = report.replication().unwrap();
+        assert_eq!((upstream_path[1].as_str(), *behind_ms, *behind_entries), ("relay", 40, 2));
         assert_eq!((report.store_id(), silent.store_id()), (Some([3; 16]), None));
         assert_eq!((report.record_format(), silent.record_format()), (2, 1), "older builds do not say");
     }
@@ -202,6 +234,8 @@ mod tests {
         assert!(with(&|message| message.round_trips = vec![trip("ams", ROUND_TRIP_US_MAX + 1)]).is_err());
         assert!(with(&|message| message.round_trips = vec![trip("AMS", 1)]).is_err());
         assert!(with(&|message| message.round_trips = vec![trip("ams", 1), trip("ams", 2)]).is_err());
+        assert!(with(&|message| message.upstream_path = vec!["<b>".to_owned()]).is_err());
+        assert!(with(&|message| message.upstream_path = vec!["a".to_owned(); UPSTREAM_PATH_MAX + 1]).is_err());
         let many = (0..65).map(|n| trip(&format!("dc{n}"), 1)).collect::<Vec<_>>();
         assert!(with(&|message| message.round_trips.clone_from(&many)).is_err());
     }
