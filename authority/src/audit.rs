@@ -17,6 +17,7 @@
 
 pub mod acts;
 mod ends;
+mod newest;
 mod read;
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -33,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use self::ends::{read_ends, set_aside};
+pub use self::newest::AuditLine;
 pub use self::read::{Act, Verified, read_acts, verify};
 
 /// Name of the audit log in the data folder.

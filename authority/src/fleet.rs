@@ -2,5 +2,6 @@
 
 pub mod format;
 pub mod inventory;
+pub mod losses;
 pub mod preview;
 pub mod reports;

@@ -362,6 +362,44 @@ pub const PAGE_LEN_DEFAULT: u32 = 20;
 /// Maximum number of certificates on one page of a list.
 pub const PAGE_LEN_MAX: u32 = 50;
 
+// === Console ===
+
+/// Lifetime of an operator's session.
+pub const OPERATOR_SESSION_LIFE: Duration = Duration::from_secs(15 * 60);
+/// Lifetime of a customer's session.
+pub const CUSTOMER_SESSION_LIFE: Duration = Duration::from_secs(8 * 3600);
+/// Lifetime of a sign-in link.
+pub const LINK_LIFE: Duration = Duration::from_secs(120);
+/// Sessions and links of all customers; operators have as many.
+pub const SESSIONS_MAX: usize = 4_096;
+/// The same for one zone or operator.
+pub const SESSIONS_PER_CLIENT_MAX: usize = 32;
+/// Streams of events of all customers; operators have as many.
+pub const EVENT_STREAMS_MAX: usize = 256;
+/// The same for one zone or operator.
+pub const EVENT_STREAMS_PER_CLIENT_MAX: usize = 16;
+/// The same for one session. Over HTTP/1.1, a browser has six connections for all its tabs.
+pub const EVENT_STREAMS_PER_SESSION_MAX: usize = 4;
+// Streams leave room for ordinary calls: on their connection, and among the connections.
+const _: () = assert!(EVENT_STREAMS_PER_CLIENT_MAX <= STREAMS_MAX as usize / 2);
+const _: () = assert!(2 * EVENT_STREAMS_MAX <= AUTHENTICATED_CONNECTIONS_MAX / 2);
+/// Interval at which a stream of events checks its session and the records.
+pub const EVENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of these intervals between two events for measurements.
+pub const MEASUREMENT_INTERVALS: u32 = 5;
+/// Longest wait for a voter's status.
+pub const VOTER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the voters' answers are used again.
+pub const VOTER_STATUS_AGE_MAX: Duration = Duration::from_secs(2);
+/// Machines on one page of the list of nodes; also the largest number of relays in it.
+pub const NODES_PAGE: usize = 1_000;
+/// Number of round trips after which a page ends with the current data centre.
+pub const ROUND_TRIPS_PAGE: usize = 10_000;
+/// Newest lines of the audit log that a call returns.
+pub const AUDIT_LINES_MAX: usize = 200;
+/// Largest part of the audit log that is read for them, in bytes.
+pub const AUDIT_READ_BYTES_MAX: u64 = 256 * 1024;
+
 // === Exposed keys ===
 
 /// Names of keys and hosts on one page of the list of keys that may be known: some megabytes.

@@ -390,7 +390,7 @@ fn serve_callers(
     until_shutdown(shutdown, app.wrapping.clone().run());
     until_shutdown(shutdown, undo::expire(app.uploads.clone()));
     let api = Api::new(app.uploads.clone(), zones, Some(machines.clone()));
-    let _ = api.rotations.set(rotations);
+    let _ = (api.rotations.set(rotations), api.shutdown.set(shutdown.clone()));
     let (publisher, custody) = (app.publisher.clone(), app.custody.clone());
     let signers = Arc::new(Signers::new(publisher, custody, app.audit.clone(), app.env.clone()));
     let _ = api.signers.set(signers.clone());
@@ -411,7 +411,8 @@ fn serve_callers(
     }
     let grpc = Routes::new(MachineService::server(machines)).add_service(renewals.server());
     let calls = ServiceBuilder::new().layer(guard()).service(grpc);
-    let calls = MapRequest::new(calls, |request: axum::extract::Request| request.map(tonic::body::Body::new));
+    let calls =
+        MapRequest::new(calls, |request| server::browser::without_identity(request).map(tonic::body::Body::new));
     let router = router.route_service("/cinnabar.authority.v1.Machine/{call}", calls.clone());
     let router = router.route_service("/cinnabar.authority.v1.Renewal/{call}", calls);
     // The inventory may grow while this process runs.

@@ -5,16 +5,18 @@
 //! a handler answers. [`answers`] builds the response: problem details on the native addresses, the envelope under
 //! `/client/v4`. [`https`] accepts the connections. Invariant: what no row allows is refused, and before that nothing
 //! is looked up that the answer could reveal. A request that reached its handler runs to completion even if the client
-//! disconnects.
+//! disconnects. Only the console's files have no row.
 
 pub mod access;
 pub mod answers;
 pub mod bodies;
+pub mod browser;
 pub mod callers;
 mod certificates;
 mod clients;
 mod cluster_ca;
 pub mod connections;
+mod console;
 mod exposed;
 mod facade;
 pub mod https;
@@ -30,6 +32,7 @@ mod restriction;
 mod rotation;
 pub mod routes;
 mod secrets;
+mod sessions;
 pub mod shapes;
 #[cfg(test)]
 mod tests;
@@ -44,7 +47,7 @@ use axum::http::{HeaderMap, Method, header};
 use axum::response::Response;
 use axum::{Router, extract};
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::{Admission, Env, PeerInfo};
+use cinnabar_daemon::{Admission, Env, PeerInfo, Shutdown};
 use tokio::sync::oneshot;
 use tracing::{Instrument, Span, field};
 use zeroize::Zeroizing;
@@ -56,6 +59,7 @@ use self::connections::Authentication;
 use self::query::Query;
 use self::rates::Rates;
 use self::routes::{Cost, PathNames, Route, RouteMatch};
+use self::sessions::{Session, Sessions};
 use crate::app::App;
 use crate::app::restore::Restore;
 use crate::canaries::Canaries;
@@ -96,8 +100,12 @@ pub struct Api {
     pub canaries: OnceLock<Arc<Canaries>>,
     /// The whole process, to reload the inventory.
     pub app: OnceLock<Arc<App>>,
+    /// The end of the process, which also ends the streams of events.
+    pub shutdown: OnceLock<Shutdown>,
     env: Env,
     rates: Rates,
+    sessions: Sessions,
+    voters: console::nodes::Voters,
     bodies: Bodies,
     /// Pieces of answers that clients have not read yet.
     unread: Admission<Client>,
@@ -109,6 +117,11 @@ pub struct Api {
 struct Request {
     api: Arc<Api>,
     caller: Caller,
+    /// The console session in which the caller acts.
+    session: Option<Arc<Session>>,
+    /// For the calls that read credentials themselves.
+    headers: HeaderMap,
+    peer: Option<PeerInfo>,
     named: PathNames,
     query: Query,
     body: Zeroizing<Vec<u8>>,
@@ -133,8 +146,11 @@ impl Api {
             watch: OnceLock::new(),
             canaries: OnceLock::new(),
             app: OnceLock::new(),
+            shutdown: OnceLock::new(),
             env,
             rates,
+            sessions: Sessions::default(),
+            voters: console::nodes::Voters::default(),
             bodies: Bodies::default(),
             unread: Admission::new(all, one),
             unread_by_operators: Admission::new(all, one),
@@ -211,7 +227,10 @@ async fn serve(
             let detail = format!("This path allows {allow}.");
             return Err(Refusal::from(Problem::new(Code::MethodNotAllowed, detail)).allow(allow));
         }
-        RouteMatch::Nothing => return Err(Problem::new(Code::NotFound, "There is no such path.").into()),
+        RouteMatch::Nothing => {
+            let nothing = || Problem::new(Code::NotFound, "There is no such path.").into();
+            return console::files::find(&parts).ok_or_else(nothing);
+        }
     };
     if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > TARGET_BYTES_MAX) {
         let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
@@ -223,12 +242,13 @@ async fn serve(
     }
     let peer = parts.extensions.get::<PeerInfo>();
     let source = peer.and_then(|peer| peer.peer_addr).map(|address| address.ip());
-    let caller = admit(&api, route, &named, &parts.headers, peer)?;
+    let (caller, session) = admit(&api, route, &named, &parts)?;
     if let (Some(connection), false) = (parts.extensions.get::<Authentication>(), caller == Caller::Anonymous) {
         connection.succeeded(caller.client(source));
     }
     let zone = named.zone.as_deref().and_then(|zone| zone.parse::<ZoneId>().ok());
-    Span::current().record("caller", caller.actor()).record("zone", zone.map(|zone| zone.to_string()));
+    let actor = actor(&caller, session.as_deref());
+    Span::current().record("caller", actor).record("zone", zone.map(|zone| zone.to_string()));
     spend(&api, route, &caller)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default())?;
     let (body, _turn) = if route.body.is_some() {
@@ -245,9 +265,11 @@ async fn serve(
         return Err(Problem::new(Code::Unavailable, "The client disconnected; nothing was changed.").into());
     }
     // Checked again: the token may have been revoked while the body arrived or the request waited for its turn.
-    let caller = admit(&api, route, &named, &parts.headers, peer)?;
+    let (caller, session) = admit(&api, route, &named, &parts)?;
     let reader = (caller != Caller::Anonymous && route.cost == Cost::Read).then(|| caller.client(source));
-    let answered = (route.handler)(Request { api: api.clone(), caller, named, query, body }).await;
+    let (peer, headers) = (peer.cloned(), parts.headers);
+    let request = Request { api: api.clone(), caller, session, headers, peer, named, query, body };
+    let answered = (route.handler)(request).await;
     match (answered.map_err(Refusal::from), reader) {
         (Ok(answer), Some(client @ Client::Operator(_))) => answer.counted(&api.unread_by_operators, &client),
         (Ok(answer), Some(client)) => answer.counted(&api.unread, &client),
@@ -266,18 +288,28 @@ fn admit(
     api: &Api,
     route: &Route,
     named: &PathNames,
-    headers: &HeaderMap,
-    peer: Option<&PeerInfo>,
-) -> Result<Caller, Refusal> {
-    if route.allows(Kind::Anonymous) {
-        return Ok(Caller::Anonymous);
+    parts: &Parts,
+) -> Result<(Caller, Option<Arc<Session>>), Refusal> {
+    let (headers, peer) = (&parts.headers, parts.extensions.get::<PeerInfo>());
+    let is_browser = browser::is_browser(headers);
+    if is_browser && route.id != "openApi" {
+        browser::check_origin(parts)?;
     }
-    let caller = match callers::identify(headers, peer, &api.zones) {
-        Ok(caller) => caller,
+    if route.allows(Kind::Anonymous) {
+        return Ok((Caller::Anonymous, None));
+    }
+    // A browser presents its certificate for any script of the page, so there the certificate only signs in.
+    let identified = match (is_browser, browser::cookie(headers)) {
+        (true, Some(_)) => api.session(headers).map(|(caller, session)| (caller, Some(session))).ok_or(Failure),
+        (true, None) => Ok((Caller::Anonymous, None)),
+        (false, _) => callers::identify(headers, peer, &api.zones).map(|caller| (caller, None)),
+    };
+    let (caller, session) = match identified {
+        Ok(identified) => identified,
         Err(Failure) => {
             metrics::count_failure();
             api.rates.failed(peer.and_then(|peer| peer.peer_addr).map(|address| address.ip()))?;
-            let detail = "The token or certificate is not one of ours, was revoked, or has expired.";
+            let detail = "The token, certificate or session is not one of ours, was revoked, or has expired.";
             return Err(Problem::new(Code::Unauthenticated, detail).into());
         }
     };
@@ -288,12 +320,21 @@ fn admit(
             let is_for_operators = route.allows(Kind::Operator);
             Err(if is_for_operators { refused.hint("It needs an operator's certificate.") } else { refused }.into())
         }
+        _ if session.is_some() && !route.allows_sessions() => {
+            let refused = Problem::new(Code::Forbidden, "A session of the console may not do this.");
+            Err(refused.hint("Use the command line.").into())
+        }
         // Another customer's zone looks like one that does not exist.
         Caller::Zone(holder) if named.zone.as_ref().is_some_and(|zone| *zone != holder.zone.as_str()) => {
             Err(not_found("zone").into())
         }
-        _ => Ok(caller),
+        _ => Ok((caller, session)),
     }
+}
+
+/// The caller's name in the logs, with its session.
+fn actor(caller: &Caller, session: Option<&Session>) -> String {
+    session.map_or_else(|| caller.actor(), |session| format!("{} in console session {}", caller.actor(), session.id()))
 }
 
 /// Subtracts the cost of the call from the minute's limit of its zone or provisioner.
@@ -347,6 +388,6 @@ impl Request {
     }
 
     fn actor(&self) -> String {
-        self.caller.actor()
+        actor(&self.caller, self.session.as_deref())
     }
 }

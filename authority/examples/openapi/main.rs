@@ -88,10 +88,11 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         };
         json!({ "name": name, "in": "query", "required": false, "schema": schema })
     }));
+    let media_type = if id == "events" { "text/event-stream" } else { "application/json" };
     let answered = json!({
         "description": summary,
         "headers": { "x-request-id": { "schema": { "type": "string" } } },
-        "content": { "application/json": { "schema": answer(generator) } },
+        "content": { media_type: { "schema": answer(generator) } },
     });
     let mut responses = Map::new();
     if creates {

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// Every schema with its name.
 pub fn all() -> Vec<(&'static str, Value)> {
-    [customers(), machines(), rotations()].concat()
+    [customers(), console(), machines(), rotations()].concat()
 }
 
 /// A whole number within bounds.
@@ -92,7 +92,7 @@ fn customers() -> Vec<(&'static str, Value)> {
                 &[("policy", policy()), ("acknowledge", acknowledge()), ("compromised", flag())],
             ),
         ),
-        ("PolicyQuestion", request(&[], &[("policy", policy()), ("acknowledge", acknowledge())])),
+        ("PolicyQuestion", request(&[], &[("policy", policy()), ("acknowledge", acknowledge()), ("details", flag())])),
         (
             "NewZone",
             request(&[("id", text("a-z, 0-9, `-` and `.`")), ("domains", domains())], &[("limits", limits.clone())]),
@@ -112,6 +112,11 @@ fn customers() -> Vec<(&'static str, Value)> {
         ("FacadeUpload", request(&both, &facade)),
         ("FacadeChange", request(&[], &[&both[..], &facade].concat())),
     ]
+}
+
+fn console() -> Vec<(&'static str, Value)> {
+    let token = text("a zone's or an operator's token; without it and `link`, the connection's certificate signs in");
+    vec![("SignIn", request(&[], &[("token", token), ("link", text("the secret of a sign-in link"))]))]
 }
 
 fn limits() -> Value {

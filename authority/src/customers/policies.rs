@@ -10,6 +10,7 @@ pub mod effective;
 pub mod exposure;
 pub mod fleet;
 pub mod key;
+mod map;
 pub mod retirement;
 
 use std::collections::{BTreeSet, HashMap};

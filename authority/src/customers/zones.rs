@@ -248,7 +248,11 @@ impl Zones {
 
     /// The caller that this text identifies; none if it is not a token, or a machine's, revoked or expired.
     pub fn authenticate(&self, text: &str) -> Option<TokenOwner> {
-        let presented = PresentedToken::parse(text).ok()?;
+        self.owner(&PresentedToken::parse(text).ok()?)
+    }
+
+    /// As [`Zones::authenticate`], for a token that was presented earlier.
+    pub fn owner(&self, presented: &PresentedToken) -> Option<TokenOwner> {
         let directory = self.publisher.directory().read();
         let token = presented.record(&directory, self.env.clock.unix_ms()).ok()?;
         match &token.scope {

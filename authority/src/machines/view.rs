@@ -96,6 +96,11 @@ pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<Machi
 }
 
 impl Machines {
+    /// The machines' reports.
+    pub fn reports(&self) -> &Reports {
+        &self.deps.reports
+    }
+
     /// Data centres of `among` whose machines do not report.
     pub fn silent(&self, among: &[DataCenterId]) -> Vec<DataCenterId> {
         self.deps.reports.silent(among)

@@ -47,7 +47,10 @@ pub type Reply<T> = Result<Answer<T>, Problem>;
 pub struct Answer<T = ()> {
     status: StatusCode,
     body: Bytes,
-    location: Option<String>,
+    /// Sent in place of `body`.
+    stream: Option<Body>,
+    /// They replace the usual headers of the same name.
+    headers: Vec<(HeaderName, String)>,
     of: PhantomData<fn() -> T>,
 }
 
@@ -63,7 +66,7 @@ impl<T: Serialize> Answer<T> {
 
     /// Status 200 with JSON that already exists.
     pub fn json(body: Bytes) -> Self {
-        Self { status: StatusCode::OK, body, location: None, of: PhantomData }
+        Self { status: StatusCode::OK, body, stream: None, headers: Vec::new(), of: PhantomData }
     }
 
     /// Status 201 with this value and its address.
@@ -71,12 +74,35 @@ impl<T: Serialize> Answer<T> {
     /// # Errors
     /// `internal` for a value that cannot be written as JSON.
     pub fn created(value: &T, location: String) -> Reply<T> {
-        Ok(Self { status: StatusCode::CREATED, location: Some(location), ..Self::ok(value)? })
+        Ok(Self::ok(value)?.status(StatusCode::CREATED).header(header::LOCATION, location))
+    }
+
+    /// Status 200 with bytes of another type than JSON.
+    pub fn bytes(media_type: &str, body: Bytes) -> Self {
+        Self::json(body).header(header::CONTENT_TYPE, media_type)
+    }
+
+    /// Status 200 with a body that is sent as it is made.
+    pub fn stream(media_type: &str, body: Body) -> Self {
+        Self { stream: Some(body), ..Self::bytes(media_type, Bytes::new()) }
+    }
+
+    /// The same answer with another status.
+    #[must_use]
+    pub fn status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// The same answer with this header.
+    #[must_use]
+    pub fn header(mut self, name: HeaderName, value: impl Into<String>) -> Self {
+        self.headers.push((name, value.into()));
+        self
     }
 
     /// The same answer without its type.
     pub fn untyped(self) -> Answer {
-        Answer { status: self.status, body: self.body, location: self.location, of: PhantomData }
+        Answer { status: self.status, body: self.body, stream: self.stream, headers: self.headers, of: PhantomData }
     }
 
     /// Counts the answer's bytes for its client until the last one is sent, unless the answer is small.
@@ -162,9 +188,8 @@ impl Refusal {
 /// Builds the response. `head`: without its body.
 pub fn response(outcome: Result<Answer, Refusal>, style: Style, id: &str, head: bool) -> Response {
     let (status, media_type, body, extra) = match outcome {
-        Ok(answer) => {
-            let location = answer.location.map(|location| (header::LOCATION, location));
-            (answer.status, "application/json", answer.body, [location, None, None])
+        Ok(Answer { status, body, stream, headers, .. }) => {
+            (status, "application/json", stream.unwrap_or_else(|| body.into()), headers)
         }
         Err(refusal) => {
             let status = StatusCode::from_u16(refusal.problem.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -176,10 +201,10 @@ pub fn response(outcome: Result<Answer, Refusal>, style: Style, id: &str, head: 
                 refusal.retry_after_s.map(|seconds| (header::RETRY_AFTER, seconds.to_string())),
                 challenge.map(|scheme| (header::WWW_AUTHENTICATE, scheme)),
             ];
-            (status, media_type, body, extra)
+            (status, media_type, body, extra.into_iter().flatten().collect())
         }
     };
-    let mut response = Response::new(if head { Body::empty() } else { Body::from(body) });
+    let mut response = Response::new(if head { Body::empty() } else { body });
     *response.status_mut() = status;
     let headers = response.headers_mut();
     for (name, value) in [
@@ -191,8 +216,7 @@ pub fn response(outcome: Result<Answer, Refusal>, style: Style, id: &str, head: 
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    let named = [Some((REQUEST_ID, id.to_owned()))];
-    for (name, value) in extra.into_iter().chain(named).flatten() {
+    for (name, value) in extra.into_iter().chain([(REQUEST_ID, id.to_owned())]) {
         // A value that is not valid in a header is left out; all of these are our own words, numbers and addresses.
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);

@@ -124,7 +124,7 @@ pub fn identify(headers: &HeaderMap, peer: Option<&PeerInfo>, zones: &Zones) -> 
 }
 
 /// The token of a request, from `Authorization: Bearer`, or from `X-Auth-Key` together with `X-Auth-Email`.
-fn token(headers: &HeaderMap) -> Result<Option<&str>, Failure> {
+pub(super) fn token(headers: &HeaderMap) -> Result<Option<&str>, Failure> {
     if let Some(value) = one(headers, header::AUTHORIZATION.as_str())? {
         let (scheme, token) = value.split_once(' ').ok_or(Failure)?;
         return if scheme.eq_ignore_ascii_case("bearer") { Ok(Some(token.trim())) } else { Err(Failure) };

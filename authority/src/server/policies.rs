@@ -9,6 +9,7 @@ use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::acknowledged;
+use crate::fleet::losses::Details;
 use crate::fleet::preview::{Holders, Latency, Survives};
 use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
@@ -39,6 +40,9 @@ pub(super) struct PolicyCheck {
     equivalent_today: String,
     /// Would a new data centre hold the key if it has the same attributes as a current holder?
     matches_new_data_centers: bool,
+    /// Only if the request has `"details": true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    details: Option<Details>,
 }
 
 pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
@@ -49,6 +53,7 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     let mut fields = Fields::parse(&request.body)?;
     let text = fields.text("policy")?.unwrap_or_default();
     let acknowledge = fields.texts("acknowledge")?;
+    let wants_details = fields.flag("details")?;
     fields.finish()?;
     request.query.finish()?;
     let acknowledged = acknowledged(&acknowledge)?;
@@ -56,9 +61,10 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     let decided = request.api.uploads.blocking(move |_| {
         let decision = policies.decide(&text, "/policy")?;
         let matches_new = policies.matches_new_data_centers(&decision)?;
-        Ok((decision, matches_new))
+        let details = wants_details.then(|| policies.details(&decision)).transpose()?;
+        Ok((decision, matches_new, details))
     });
-    let (decision, matches_new_data_centers) = decided.await?;
+    let (decision, matches_new_data_centers, details) = decided.await?;
     let warnings = decision.warnings(least);
     let verdict = match decision.redundancy(least, acknowledged, "/policy") {
         Err(_) => "needs_acknowledgement",
@@ -79,6 +85,7 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
         warnings,
         equivalent_today: names,
         matches_new_data_centers,
+        details,
         holders: decision.preview.holders,
         latency: decision.preview.latency,
         survives: decision.preview.survives,

@@ -3,7 +3,7 @@
 //! Invariant: default deny. A row names every kind of caller that it allows; a test checks all combinations. Only a
 //! certificate allows calls that create credentials for customers, programs and machines, revoke machines (which cannot
 //! be undone), replace or restrict keys, or accept a restored store. A provisioner's certificate allows one of them:
-//! tokens for new machines.
+//! tokens for new machines. A session of the console has a part of its credential's rights: [`Route::allows_sessions`].
 
 use std::sync::LazyLock;
 
@@ -18,8 +18,8 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, clients, cluster_ca, exposed, facade, machines, policies, restore, restriction, rotation,
-    secrets, watch, zones,
+    Request, certificates, clients, cluster_ca, console, exposed, facade, machines, policies, restore, restriction,
+    rotation, secrets, watch, zones,
 };
 use crate::problem::Problem;
 
@@ -92,6 +92,14 @@ impl Route {
         self.callers.contains(&kind)
     }
 
+    /// May a session of the console make this call, if its credential may? It reads, manages the keys of zones, and
+    /// takes machines out of use. It makes no credentials, not even the link to another session.
+    pub fn allows_sessions(&self) -> bool {
+        const OF_OPERATORS: [&str; 5] = ["drain", "undrain", "revokeMachines", "restrict", "liftRestriction"];
+        let is_of_zones = self.allows(Kind::Zone) && self.path != SESSION_LINKS;
+        self.method == "GET" || is_of_zones || OF_OPERATORS.contains(&self.id)
+    }
+
     fn doc(self, id: &'static str, summary: &'static str) -> Self {
         Self { id, summary, ..self }
     }
@@ -145,6 +153,8 @@ const UNDO: &str = "/v1/zones/{zone}/certificates/{id}/undo";
 const SECRETS: &str = "/v1/zones/{zone}/secrets";
 const SECRET: &str = "/v1/zones/{zone}/secrets/{name}";
 const RESTRICTION: &str = "/v1/restriction";
+const SESSION: &str = "/v1/session";
+const SESSION_LINKS: &str = "/v1/session_links";
 const FACADE: &str = "/client/v4/zones/{zone}/custom_certificates";
 const FACADE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
 
@@ -287,6 +297,26 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .doc("takeStore", "Takes a store that was restored from a backup, and says what is lost")
             .reads("StoreRequest")
             .unguarded(),
+        route("GET", SESSION, EVERYBODY, console::current).doc("getSession", "Shows the session of the cookie"),
+        route("POST", SESSION, EVERYBODY, console::sign_in)
+            .doc("signIn", "Begins a session of the console, and sets its cookie")
+            .reads("SignIn"),
+        route("DELETE", SESSION, EVERYBODY, console::sign_out).doc("signOut", "Ends the session of the cookie"),
+        route("POST", SESSION_LINKS, CALLERS, console::link)
+            .doc("createSessionLink", "Makes a secret that begins one session of the caller")
+            .costs(Cost::Check),
+        route("GET", "/v1/events", CALLERS, console::events::stream)
+            .doc("events", "Tells a session when to read again: `records`, `measurements`, `end`"),
+        route("GET", "/v1/map", CALLERS, console::views::map)
+            .doc("getMap", "Lists the places of data centres, and common policies"),
+        route("GET", "/v1/round_trips", OPERATORS, console::views::round_trips)
+            .doc("listRoundTrips", "Lists measured round trips between data centres")
+            .query(&["after"]),
+        route("GET", "/v1/nodes", OPERATORS, console::nodes::list)
+            .doc("listNodes", "Lists the nodes of the store with their upstreams and lag")
+            .query(&["after"]),
+        route("GET", "/v1/audit", OPERATORS, console::views::audit)
+            .doc("getAudit", "Shows the newest lines of the audit log"),
         route("GET", "/v1/alarms", OPERATORS, watch::alarms)
             .doc("getAlarms", "Alarms about policies in use and machines"),
         route("GET", "/v1/canaries", OPERATORS, watch::canaries)

@@ -41,7 +41,7 @@ pub struct PolicyText {
 }
 
 /// The labels of the older field `geo_restrictions`, each with the policy that it stands for.
-const GEO_LABELS: [(&str, &str); 3] =
+pub(super) const GEO_LABELS: [(&str, &str); 3] =
     [("us", STANDARD_POLICIES[0]), ("eu", STANDARD_POLICIES[1]), ("highest_security", STANDARD_POLICIES[2])];
 
 /// The body of `POST`.

@@ -12,6 +12,7 @@ use super::CertInfo;
 pub struct Uses {
     zones: HashMap<ZoneId, HashMap<PolicyRef, usize>>,
     all: HashMap<PolicyRef, usize>,
+    changes: HashMap<ZoneId, u64>,
     /// The canaries, which are in neither count.
     pub(super) canaries: BTreeMap<CertId, CertInfo>,
 }
@@ -20,9 +21,11 @@ impl Uses {
     pub(super) fn add(&mut self, zone: &ZoneId, policy: PolicyRef) {
         *self.zones.entry(zone.clone()).or_default().entry(policy).or_default() += 1;
         *self.all.entry(policy).or_default() += 1;
+        *self.changes.entry(zone.clone()).or_default() += 1;
     }
 
     pub(super) fn remove(&mut self, zone: &ZoneId, policy: PolicyRef) {
+        *self.changes.entry(zone.clone()).or_default() += 1;
         release(&mut self.all, policy);
         if let Some(policies) = self.zones.get_mut(zone) {
             release(policies, policy);
@@ -30,6 +33,11 @@ impl Uses {
                 self.zones.remove(zone);
             }
         }
+    }
+
+    /// A number that changes with each certificate, secret and request of this zone, and with nothing else.
+    pub fn changes_of(&self, zone: &ZoneId) -> u64 {
+        self.changes.get(zone).copied().unwrap_or(0)
     }
 
     /// The policy keys in use.
