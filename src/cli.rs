@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use cinnabar_daemon::memory;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use authority::{cert, client, inventory, policy, profiles, restrict, rotate, zone};
+use authority::{cert, client, console, inventory, policy, profiles, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -132,6 +132,13 @@ enum Command {
         #[command(flatten)]
         command: restrict::Restrict,
     },
+    /// Print a link that signs you in to the web console, or serve the console on this machine.
+    Console {
+        #[command(flatten)]
+        at: authority::AuthorityArgs,
+        #[command(flatten)]
+        command: console::Console,
+    },
     /// Reload the authority's inventory and schema.
     Inventory(Remote<inventory::Inventory>),
     /// Save a system's addresses and credentials under a name, so that commands need no options.
@@ -209,6 +216,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Inventory(Remote { at, command }) => inventory::run_inventory(command, &at, format),
         Command::Rotate(Remote { at, command }) => rotate::run(command, &at, format, is_csv),
         Command::Restrict { at, command } => restrict::run(command, &at, format),
+        Command::Console { at, command } => console::run(command, at, format),
         Command::Context(command) => context::run(command, format),
         Command::Terminate(process) => terminate::terminate(&process),
         Command::Sign(command) => sign::sign(&command, format),

@@ -4,6 +4,7 @@
 pub mod ca;
 pub mod cert;
 pub mod client;
+pub mod console;
 mod csv;
 mod deploy;
 mod history;

@@ -1,5 +1,6 @@
 //! The real authority over a real store of three voters.
 
+mod console;
 mod crash;
 mod full_disk;
 mod issuer;

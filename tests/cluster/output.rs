@@ -220,6 +220,8 @@ const CASES: &[Case] = &[
     ("dc list", &[]),
     ("dc drain ams --force --dry-run", &[("index", ""), ("policy", "")]),
     ("dc undrain ams", &[("index", "")]),
+    // Each call makes another link.
+    ("console", &[("url", "/console/#link="), ("expires_on", "expires")]),
     ("inventory reload", &[("taken", "reloaded")]),
     ("schema show", &[("kind", "")]),
     ("schema check schema.toml", &[("kind", ""), ("changes", "changes")]),

@@ -8,12 +8,14 @@ use bytes::Bytes;
 use cinnabar_daemon::mtls::{REVOKED, certificate_refusal, server_refusal};
 use cinnabar_daemon::{Env, Role, Tls, TlsFiles, file};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request};
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::{Value, json};
 use tonic::Status;
+use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
 use crate::cli::connect::block_on;
@@ -206,7 +208,7 @@ impl AuthorityArgs {
     }
 
     /// Fills in the options that the flags left out.
-    fn filled(mut self) -> Result<Self, CliError> {
+    pub(super) fn filled(mut self) -> Result<Self, CliError> {
         let mut fields = match (&self.context, &self.authority, &self.url) {
             // Another system's than the current context's.
             (None, Some(_), _) => context::environment(),
@@ -225,9 +227,21 @@ impl AuthorityArgs {
     }
 
     async fn send(&self, call: &Call<'_>) -> Result<(u16, Bytes), CliError> {
+        let mut request = Self::request(call);
+        if let (None, Some(_), Some(path)) = (&self.authority, &self.url, &self.token_file) {
+            request = request.header(AUTHORIZATION, format!("Bearer {}", token(path)?));
+        }
+        let answer = self.exchange(request.body(Full::new(Self::body(call))).map_err(failed)?).await?;
+        let status = answer.status().as_u16();
+        let bytes = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
+        Ok((status, bytes))
+    }
+
+    /// Sends a request over a new connection, without adding the token. Returns before the answer's body has arrived.
+    pub(super) async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
         match (&self.authority, &self.url) {
-            (Some(address), _) => self.send_as_operator(address, call).await,
-            (None, Some(url)) => self.send_as_customer(url, call).await,
+            (Some(address), _) => self.send_as_operator(address, request).await,
+            (None, Some(url)) => self.send_as_customer(url, request).await,
             (None, None) => Err(CliError::Usage(
                 "specify the authority: --authority HOST:PORT for operators, --url https://HOST for customers, \
                  or `cinnabar context add`"
@@ -236,10 +250,10 @@ impl AuthorityArgs {
         }
     }
 
-    fn request(call: &Call<'_>, origin: &str) -> Result<hyper::http::request::Builder, CliError> {
-        let builder = Request::builder().method(call.method.clone()).uri(format!("{origin}{}", call.path));
+    fn request(call: &Call<'_>) -> hyper::http::request::Builder {
+        let builder = Request::builder().method(call.method.clone()).uri(&call.path);
         let builder = builder.header("accept", "application/json, application/problem+json");
-        Ok(if call.body.is_some() { builder.header("content-type", "application/json") } else { builder })
+        if call.body.is_some() { builder.header("content-type", "application/json") } else { builder }
     }
 
     fn body(call: &Call<'_>) -> Bytes {
@@ -267,12 +281,10 @@ impl AuthorityArgs {
         Ok(TlsFiles { ca: need(&self.ca, "ca")?, cert: need(&self.cert, "cert")?, key: need(&self.key, "key")? })
     }
 
-    async fn send_as_operator(&self, address: &str, call: &Call<'_>) -> Result<(u16, Bytes), CliError> {
+    async fn send_as_operator(&self, address: &str, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
         let env = Env::system();
         let tls = Tls::load_client(&self.operator_files()?, env.clock.clone()).map_err(CliError::tls)?;
         let mut channel = tls.channel(address, &[Role::Authority], None, env.net.clone());
-        let body = tonic::body::Body::new(Full::new(Self::body(call)));
-        let request = Self::request(call, "http://cinnabar.invalid")?.body(body).map_err(failed)?;
         let unreachable = |error: tonic::transport::Error| {
             let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
             match certificate_refusal(&Status::from_error(Box::new(error))) {
@@ -281,13 +293,10 @@ impl AuthorityArgs {
                 None => CliError::Unreachable(format!("the authority at {address} does not answer: {cause}")),
             }
         };
-        let answer = channel.ready().await.map_err(unreachable)?.call(request).await.map_err(unreachable)?;
-        let status = answer.status().as_u16();
-        let bytes = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
-        Ok((status, bytes))
+        channel.ready().await.map_err(unreachable)?.call(request.map(Body::new)).await.map_err(unreachable)
     }
 
-    async fn send_as_customer(&self, url: &str, call: &Call<'_>) -> Result<(u16, Bytes), CliError> {
+    async fn send_as_customer(&self, url: &str, mut request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
         let wrong = || CliError::Usage(format!("--url {url}: write https://HOST or https://HOST:PORT"));
         let origin: hyper::Uri = url.trim_end_matches('/').parse().map_err(|_| wrong())?;
         let host = origin.host().filter(|_| origin.scheme_str() == Some("https")).ok_or_else(wrong)?;
@@ -306,15 +315,9 @@ impl AuthorityArgs {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
         tokio::spawn(connection);
-        let mut request = Self::request(call, "")?.header("host", origin.authority().map_or(host, |at| at.as_str()));
-        if let Some(path) = &self.token_file {
-            request = request.header("authorization", format!("Bearer {}", token(path)?));
-        }
-        let request = request.body(Full::new(Self::body(call))).map_err(failed)?;
-        let answer = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
-        let status = answer.status().as_u16();
-        let bytes = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
-        Ok((status, bytes))
+        let host = origin.authority().map_or(host, |at| at.as_str());
+        request.headers_mut().insert(HOST, host.parse().map_err(|_| wrong())?);
+        Ok(sender.send_request(request).await.map_err(|error| unreachable(&error))?.map(Body::new))
     }
 
     fn client_config(&self) -> Result<rustls::ClientConfig, CliError> {
