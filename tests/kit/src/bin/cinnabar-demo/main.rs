@@ -5,6 +5,7 @@
 //! machine; [`keys`] replaces keys and restricts their use while visitors come.
 //! Invariant: only distance is simulated, and the output says so; every number is measured in the run that prints it.
 
+mod console;
 mod customer;
 mod keys;
 mod pod;
@@ -110,6 +111,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     say(format!("  ✔ processes {} with their logs in {}\n", world.processes().len(), world.dir.display()))?;
     world.save()?;
     world.make_contexts()?;
+    console::start(&mut world)?;
     let visitor = Visitor::new(&world.rig.shop_ca(), curl)?;
     steps::upload(&world, &visitor, curl)?;
     steps::visits(&world, &visitor, false)?;
@@ -124,6 +126,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     keys::rotate(&world, &visitors)?;
     keys::restrict(&world, &visitors)?;
     drop(visitors);
+    console::show(&world)?;
     if check {
         say("\nTo try, each run as it is printed:")?;
         world.hints(&visitor, true)?;

@@ -17,7 +17,7 @@ use cinnabar_kit::deadline::eventually;
 use cinnabar_kit::deadline::poll;
 use cinnabar_kit::edge::{EdgeRig, READY_MAX};
 use cinnabar_kit::ports::Folder;
-use cinnabar_kit::process::{BINARY, installed, run};
+use cinnabar_kit::process::{BINARY, Child, installed, run};
 use cinnabar_kit::sites::{self, SITES};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -46,6 +46,8 @@ pub struct World {
     pub dir: PathBuf,
     /// Voters, relay, authority, and data centres.
     pub rig: EdgeRig,
+    /// The process that serves the console on loopback.
+    pub console: Option<Child>,
 }
 
 /// Ends an earlier demonstration, and empties its folder. Other folders are not touched.
@@ -88,12 +90,18 @@ impl World {
                 (edge.status().generation > 0).then_some(())
             });
         }
-        Self { dir, rig }
+        Self { dir, rig, console: None }
     }
 
     /// Address for visitors of a data centre.
     pub fn at(&self, id: &str) -> SocketAddr {
         self.rig.edge(id).visitors
+    }
+
+    /// The console's address, once its process has printed it.
+    pub fn console_address(&self) -> Option<String> {
+        let printed: Value = serde_json::from_str(self.console.as_ref()?.output().lines().next()?).ok()?;
+        printed["url"].as_str().map(str::to_owned)
     }
 
     /// Names and ids of all running processes.
@@ -107,7 +115,8 @@ impl World {
         });
         let rig = &self.rig.rig;
         let authority = [("issuer".to_owned(), rig.issuer_pid()), ("authority".to_owned(), rig.pid())];
-        nodes.chain(authority).chain(edges).collect()
+        let console = self.console.iter().map(|console| ("console".to_owned(), console.id()));
+        nodes.chain(authority).chain(edges).chain(console).collect()
     }
 
     /// Writes the running processes and their addresses to the file.
@@ -124,7 +133,8 @@ impl World {
         let written = json!({
             "version": 2, "processes": processes.collect::<Vec<_>>(), "voters": rig.cluster.voter_addresses(),
             "relay": rig.cluster.node(RELAY).advertise, "authority": rig.listen, "customers": rig.customers,
-            "data_centers": centers.collect::<Vec<_>>(),
+            "data_centers": centers.collect::<Vec<_>>(), "console": self.console_address(), "token_file": self.rig.token,
+            "spare_certificate": rig.folder.join("try.pem"), "spare_key": rig.folder.join("try.key"),
         });
         Ok(fs::write(self.dir.join(FILE), format!("{written:#}\n"))?)
     }
