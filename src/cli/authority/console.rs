@@ -14,6 +14,7 @@ use crate::cli::report::{Format, print};
 
 /// Options of `cinnabar console`.
 #[derive(clap::Args)]
+#[group(skip)]
 pub struct Console {
     /// Serve the console at this loopback address, such as 127.0.0.1:0, and keep it signed in until you stop this
     /// command. The browser then needs to trust no certificate.
