@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cinnabar_daemon::file;
 use cinnabar_kit::deadline::eventually;
 use cinnabar_kit::process::Program;
 use cinnabar_kit::{Fallible, http};
@@ -20,7 +21,7 @@ pub fn start(world: &mut World) -> Fallible<()> {
     let mut program = Program::cinnabar("console", args, &world.dir);
     program.env.push(("CINNABAR_HOME".to_owned(), world.dir.join("home").display().to_string()));
     // Its output contains the secret of its address.
-    cinnabar_daemon::file::write_synced(&program.log, b"", cinnabar_daemon::file::PRIVATE, true)?;
+    file::write_synced(&program.log, b"", file::PRIVATE, true)?;
     world.console = Some(program.start());
     world.rig.certificate("try", &[SPARE_HOST], false);
     world.save()

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use cinnabar_daemon::file;
 use cinnabar_kit::Fallible;
 use cinnabar_kit::authority::{Rig, Setup};
 use cinnabar_kit::cluster::Cluster;
@@ -136,7 +137,8 @@ impl World {
             "data_centers": centers.collect::<Vec<_>>(), "console": self.console_address(), "token_file": self.rig.token,
             "spare_certificate": rig.folder.join("try.pem"), "spare_key": rig.folder.join("try.key"),
         });
-        Ok(fs::write(self.dir.join(FILE), format!("{written:#}\n"))?)
+        // The console's address is a secret.
+        Ok(file::write_synced(&self.dir.join(FILE), format!("{written:#}\n").as_bytes(), file::PRIVATE, true)?)
     }
 
     /// Creates contexts for the operator and the customer, and a file that sets them and the program's path in a shell.
