@@ -1,5 +1,6 @@
 //! A data centre's edge node and terminator are replaced, one after the other, while visitors come.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -98,6 +99,8 @@ fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
     is_ready(terminators[0].1);
 
     let config = client(&rig.shop_ca());
+    // The kill may have lost the upload. A node is ready with the copy on its disk, and catches up afterwards.
+    eventually(READY_MAX, "the site is served again", || visit(&config, edge.visitors).ok());
     let (visits, over, failures) = (AtomicUsize::new(0), AtomicBool::new(false), Mutex::new(Vec::new()));
     let more_visits = || {
         let wanted = visits.load(Ordering::SeqCst) + BETWEEN;
@@ -129,5 +132,6 @@ fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
         more_visits();
     });
     let (visits, failures) = (visits.into_inner(), failures.into_inner().unwrap());
-    assert!(failures.is_empty(), "{} of {visits} visits failed: {failures:?}", failures.len());
+    let kinds: BTreeSet<&String> = failures.iter().collect();
+    assert!(failures.is_empty(), "{} of {visits} visits failed: {kinds:?}", failures.len());
 }
