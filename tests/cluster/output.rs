@@ -356,6 +356,8 @@ fn shows(text: &str, path: &str, value: &Value) -> bool {
     match (value.as_u64(), value) {
         (Some(at_s), _) if ["not_before", "not_after", "issued_before"].contains(&name) => day(at_s),
         (Some(at_ms), _) if name.ends_with("_ms") && at_ms > 1_000_000_000_000 => day(at_ms / 1000),
+        // The first round trips may be reported between the two runs of a command.
+        _ if name == "basis" => text.contains("estimated") || text.contains("measured"),
         (None, Value::String(word)) if name == "expires_on" => text.contains(&word[..10]),
         (None, Value::String(word)) => text.contains(&word.replace(TWICE[0], TWICE[1])),
         (None, Value::Bool(_)) => text.contains(if value == &Value::Bool(true) { "yes" } else { "no" }),
@@ -382,7 +384,14 @@ fn missing(user: &User<'_>, (line, rules): &Case) -> Vec<String> {
     };
     let told = |(path, value): &(String, Value)| format!("{line}: {path} {value} is not in\n{text}");
     let nothing = (found.is_empty() || text.trim().is_empty()).then(|| format!("{line}: says nothing: {json}{text}"));
-    found.iter().filter(|leaf| !is_shown(leaf)).map(told).chain(nothing).collect()
+    found.retain(|leaf| !is_shown(leaf));
+    // The system is live: a value that a report had before the text, and no longer has after it, proves nothing.
+    if !found.is_empty() && !line.contains(TWICE[0]) {
+        let mut later = Vec::new();
+        leaves(&serde_json::from_str(&user.run(&format!("{line} -o json")).unwrap()).unwrap(), "", &mut later);
+        found.retain(|leaf| later.contains(leaf));
+    }
+    found.iter().map(told).chain(nothing).collect()
 }
 
 /// Every command in `--help`, except those that only group others.
@@ -419,6 +428,10 @@ fn text_output_has_the_same_facts_as_json() {
     rig.await_served("shop.example");
     let user = User { rig: &rig, words };
     user.make_contexts();
+    // A machine counts as a holder once it has its attribute key.
+    for edge in &rig.edges {
+        eventually(READY_MAX, "every machine has its key", || (edge.status().generation > 0).then_some(()));
+    }
     let mut listed = BTreeSet::new();
     commands(&user, "", &mut listed);
     let has_case = |command: &&String| {
