@@ -18,7 +18,7 @@ use cinnabar_authority_api::records::{
     Cert, CertRequest, Client, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret,
     Sni, State, Token, Undo, Zone,
 };
-use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
+use cinnabar_authority_api::{CertId, Checked, Kind, MachineId, RecordKey, ZoneId};
 use cinnabar_daemon::Clock;
 use cinnabar_kv_api::ClientError;
 
@@ -212,6 +212,14 @@ impl Healer {
         World { cluster, directory, inventory: &inventory }.enrolled_again(id)
     }
 
+    /// Plans a certificate's tombstone, and gives its names to other certificates.
+    fn end_certificate(&self, directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+        let known = directory.certs().get(&(zone.clone(), id.clone()));
+        let hostnames = known.map(|info| info.hostnames.as_slice()).unwrap_or_default();
+        serving::end(directory, plan, id, hostnames, self.clock.unix_ms() / 1_000);
+        plan.end::<Cert>(RecordKey::Cert(zone.clone(), id.clone()));
+    }
+
     /// Plans the replacement of a missing record; returns true if its content is restored.
     fn mend(&self, directory: &Directory, plan: &mut Plan, key: &RecordKey) -> bool {
         match key {
@@ -235,14 +243,18 @@ impl Healer {
             }
             RecordKey::PolicyCiphertext(..) => put_or_end::<PolicyCiphertext>(plan, key, None),
             RecordKey::Cert(zone, id) => {
-                let known = directory.certs().get(&(zone.clone(), id.clone()));
-                let hostnames = known.map(|info| info.hostnames.as_slice()).unwrap_or_default();
-                serving::end(directory, plan, id, hostnames, self.clock.unix_ms() / 1_000);
-                put_or_end::<Cert>(plan, key, None)
+                self.end_certificate(directory, plan, zone, id);
+                false
             }
             RecordKey::Secret(..) => put_or_end::<Secret>(plan, key, None),
             RecordKey::Request(..) => put_or_end::<CertRequest>(plan, key, None),
-            RecordKey::KeyServer(..) => put_or_end::<KeyServer>(plan, key, None),
+            RecordKey::KeyServer(zone, id) => {
+                // Without its key server a certificate cannot sign, and would hide others that can.
+                if directory.standing(key).live && directory.certs().contains_key(&(zone.clone(), id.clone())) {
+                    self.end_certificate(directory, plan, zone, id);
+                }
+                put_or_end::<KeyServer>(plan, key, None)
+            }
             RecordKey::Undo(..) => put_or_end::<Undo>(plan, key, None),
             RecordKey::Rotation(generation) => put(plan, directory.rotations().of(*generation)),
             RecordKey::Restriction => put_or_end::<Restriction>(plan, key, directory.rotations().restriction()),

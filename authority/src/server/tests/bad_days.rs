@@ -12,6 +12,7 @@ use cinnabar_daemon::ClusterId;
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, Key, Op, StateHash, StoreId, Write};
 use serde_json::json;
 
+use super::key_servers::at_home;
 use super::world::{NOW_S, Who, World, upload};
 use crate::app::restore::acts::Acts;
 use crate::machines::heal::Healer;
@@ -125,6 +126,23 @@ async fn deleted_records_come_back_with_the_next_version_and_lost_keys_are_ended
     assert_eq!((look().await, publisher.directory().read().lost().count()), (0, 0));
     let told = std::fs::read_to_string(world.audit_file()).unwrap();
     assert!(told.contains("replace missing records") && told.contains(&cert(&ids[1]).to_string()), "{told}");
+}
+
+#[tokio::test]
+async fn a_certificate_ends_with_the_lost_record_of_its_key_server() {
+    let world = World::new().await;
+    let publisher = world.api.uploads.publisher.clone();
+    let [remote, stored] = ["www.shop.example", "api.shop.example"].map(|name| upload(&[name]));
+    let ids = [world.stored(&at_home(remote)).await, world.stored(&at_home(stored.clone())).await];
+    // The second key is stored now: only the tombstone of its key server is lost.
+    assert_eq!(world.shop("PUT", &format!("certificates/{}", ids[1]), &stored).await.status, 200);
+    for id in &ids {
+        delete(&world, &publisher, &RecordKey::KeyServer("shop".parse().unwrap(), id.parse().unwrap()));
+    }
+    assert_eq!(healer(&world, &publisher).look().await.unwrap(), 2);
+    for (id, status) in ids.iter().zip([404, 200]) {
+        assert_eq!(world.shop("GET", &format!("certificates/{id}"), &serde_json::json!({})).await.status, status);
+    }
 }
 
 #[tokio::test]

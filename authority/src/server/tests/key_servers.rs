@@ -9,7 +9,7 @@ use super::world::{Who, World, certificate, certificate_for, new_key, upload};
 const NAME: &str = "www.shop.example";
 
 /// The same upload, with a key server in place of its key.
-fn at_home(mut body: Value) -> Value {
+pub(super) fn at_home(mut body: Value) -> Value {
     let (client, key) = certificate(&[], |_| ());
     body["private_key"] = Value::Null;
     body["key_servers"] = json!(["keys.shop.example:2407", "[2001:db8::1]:2407"]);
