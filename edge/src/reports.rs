@@ -1,7 +1,7 @@
-//! This machine's reports to the authority, every ten seconds.
+//! This machine's reports to the authority: every ten seconds, and when a rotation may be waiting for one.
 //!
 //! Invariant: a report changes nothing on this machine. If the authority is unavailable, reports are not queued: the
-//! next one is sent at its normal time.
+//! next one has the newest facts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::metrics;
 
 /// Time between two reports.
 pub const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// Time between two reports if a rotation may be waiting for this one. The authority accepts one every 5 s.
-pub const REPORT_SOON: Duration = Duration::from_secs(6);
+/// Shortest time after a report that failed. An older authority accepts only one report in 5 s.
+pub const REPORT_AGAIN: Duration = Duration::from_secs(6);
 /// The last format of records without TLS settings.
 const FORMAT_OF_OLD_TERMINATORS: u8 = 2;
 
@@ -74,23 +74,27 @@ impl Reports {
 
     /// Sends reports until the shutdown.
     pub async fn run(self, shutdown: Shutdown) {
-        let mut told = None;
+        let (mut told, mut accepted) = (None, (0, 0));
         loop {
             let report = self.report();
             let generations = (report.generation, report.proven_generation);
             let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
             metrics::reported(sent.is_ok());
+            let earliest = if sent.is_ok() { LOOK_EVERY } else { REPORT_AGAIN };
+            if sent.is_ok() {
+                accepted = generations;
+            }
             if let Some(error) = news(&mut told, sent) {
                 tracing::warn!(%error, "the authority did not accept all of a report");
             }
-            let Some(()) = shutdown.run_or_stop(self.until_next(generations)).await else { return };
+            let Some(()) = shutdown.run_or_stop(self.until_next(earliest, accepted)).await else { return };
         }
     }
 
     /// Waits until the next report is due: earlier after one of these generations has changed.
-    async fn until_next(&self, reported: (u32, u32)) {
-        tokio::time::sleep(REPORT_SOON).await;
-        let mut left = REPORT_EVERY - REPORT_SOON;
+    async fn until_next(&self, earliest: Duration, reported: (u32, u32)) {
+        tokio::time::sleep(earliest).await;
+        let mut left = REPORT_EVERY - earliest;
         while !left.is_zero() && (self.keyring.generation(), self.keyring.proven_generation()) == reported {
             let pause = left.min(LOOK_EVERY);
             tokio::time::sleep(pause).await;

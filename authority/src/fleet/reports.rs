@@ -24,7 +24,9 @@ use crate::fleet::preview::RoundTrips;
 use crate::limits::MACHINES_MAX;
 use crate::problem::{Code, Problem};
 
-/// Shortest time between two reports of a machine, in ms; they come every 10 s.
+/// Number of reports that a machine may send in a row: it reports each of its steps in a rotation at once.
+pub const REPORTS_BURST: u32 = 4;
+/// Time after which a machine may send one more, in ms; they usually come every 10 s.
 pub const REPORT_INTERVAL_MS: u64 = 5_000;
 /// Shortest time between two changes of a machine's address in the store, in ms.
 pub const ADDRESS_INTERVAL_MS: u64 = 60_000;
@@ -78,8 +80,25 @@ pub struct GenerationReports {
 struct MachineEntry {
     reported: Option<(Reported, Instant)>,
     address_at: Option<Instant>,
-    /// Time at which the machine may again be issued a full burst.
-    issues_until: Option<Instant>,
+    reports: Burst,
+    issues: Burst,
+}
+
+/// The time at which a full burst is allowed again.
+#[derive(Default)]
+struct Burst(Option<Instant>);
+
+impl Burst {
+    /// Counts one use; false if there were too many.
+    fn take(&mut self, now: Instant, size: u32, interval_ms: u64) -> bool {
+        let one = Duration::from_millis(interval_ms);
+        let until = self.0.filter(|until| *until > now).unwrap_or(now) + one;
+        let is_allowed = until.duration_since(now) <= one * size;
+        if is_allowed {
+            self.0 = Some(until);
+        }
+        is_allowed
+    }
 }
 
 struct Sample {
@@ -139,8 +158,7 @@ impl Reports {
         let now = self.clock.now();
         let mut inner = self.inner.lock();
         let held = inner.held(machine)?;
-        let interval = Duration::from_millis(REPORT_INTERVAL_MS);
-        if held.reported.as_ref().is_some_and(|(_, at)| now.duration_since(*at) < interval) {
+        if !held.reports.take(now, REPORTS_BURST, REPORT_INTERVAL_MS) {
             return Err(too_often("This machine reports"));
         }
         let report = Arc::new(report);
@@ -189,12 +207,9 @@ impl Reports {
         let now = self.clock.now();
         let mut inner = self.inner.lock();
         let held = inner.held(machine)?;
-        let one = Duration::from_millis(ISSUE_INTERVAL_MS);
-        let until = held.issues_until.filter(|until| *until > now).unwrap_or(now) + one;
-        if until.duration_since(now) > one * ISSUES_BURST {
+        if !held.issues.take(now, ISSUES_BURST, ISSUE_INTERVAL_MS) {
             return Err(too_often("Keys are issued to this machine"));
         }
-        held.issues_until = Some(until);
         Ok(())
     }
 
@@ -405,13 +420,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reports_come_no_faster_than_their_interval() {
+    async fn after_a_burst_reports_come_no_faster_than_their_interval() {
         let (reports, _) = reports();
         let say = || reports.take(&id("fra-1"), &dc("fra"), report("ams", 1), |_| true);
-        say().unwrap();
+        (0..REPORTS_BURST).for_each(|_| say().unwrap());
         assert_eq!(say().unwrap_err().code(), Code::RateLimited);
         tokio::time::advance(Duration::from_millis(REPORT_INTERVAL_MS)).await;
         say().unwrap();
+        assert_eq!(say().unwrap_err().code(), Code::RateLimited);
         assert_eq!(reports.of(&id("fra-1")).unwrap().report.applied_index(), 7);
         assert!(reports.of(&id("fra-2")).is_none());
     }
