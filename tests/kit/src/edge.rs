@@ -139,8 +139,8 @@ impl EdgeRig {
         })
     }
 
-    /// Starts data centres of the inventory over a running authority, and waits until every machine is ready and has
-    /// reported. `round_trip_us` returns the simulated round trip between two of them.
+    /// Starts data centres of the inventory over a running authority, and waits until every machine is ready, has
+    /// reported and has its attribute key. `round_trip_us` returns the simulated round trip between two of them.
     pub fn over(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> Self {
         Self::routed(rig, sites, round_trip_us, "")
     }
@@ -170,6 +170,12 @@ impl EdgeRig {
             let told = |machine: &&Json| machine["address"].as_str().is_some_and(|at| !at.is_empty());
             (machines.iter().filter(told).count() == all.edges.len()).then_some(())
         });
+        // A machine without its attribute key does not count as a holder yet, so the first upload would be refused.
+        for edge in &all.edges {
+            eventually(READY_MAX, "every machine has its attribute key", || {
+                (edge.status().generation > 0).then_some(())
+            });
+        }
         all
     }
 

@@ -13,9 +13,8 @@ use std::time::Duration;
 use cinnabar_kit::Fallible;
 use cinnabar_kit::authority::{Rig, Setup};
 use cinnabar_kit::cluster::Cluster;
-use cinnabar_kit::deadline::eventually;
 use cinnabar_kit::deadline::poll;
-use cinnabar_kit::edge::{EdgeRig, READY_MAX};
+use cinnabar_kit::edge::EdgeRig;
 use cinnabar_kit::ports::Folder;
 use cinnabar_kit::process::{BINARY, installed, run};
 use cinnabar_kit::sites::{self, SITES};
@@ -82,12 +81,6 @@ impl World {
     pub fn new(dir: PathBuf, core: Rig) -> Self {
         let ids = [&SITES.map(|site| site.id)[..], &SIBLINGS[1..]].concat();
         let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, "pod_size = 32\n");
-        // A machine without its attribute key does not count as a holder yet, so the first upload would be refused.
-        for edge in &rig.edges {
-            eventually(READY_MAX, "every machine has its attribute key", || {
-                (edge.status().generation > 0).then_some(())
-            });
-        }
         Self { dir, rig }
     }
 
