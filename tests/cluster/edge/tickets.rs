@@ -65,6 +65,8 @@ fn a_ticket_works_in_its_whole_data_centre_until_a_machine_there_is_revoked() {
     rig.edge_mut("fra-2").kill_9();
     rig.edge_mut("fra-2").launch();
     rig.edge("fra-2").await_ready();
+    // After SIGKILL, its copy may be older than the upload.
+    rig.await_served(HOST);
     eventually(READY_MAX, "fra-2 has the keys again", || keys(rig.edge("fra-2")).contains(&old[0]).then_some(()));
     while !is_resumed_at(&rig, "fra-2") {}
 
