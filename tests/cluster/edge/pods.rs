@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value as Json;
 
-use super::rig::{Edge, EdgeRig, READY_MAX};
+use super::rig::{Edge, EdgeRig, PATIENT, READY_MAX};
 use super::visits::HOST;
 use crate::harness::authority::{Rig, Setup};
 use crate::harness::cluster::Cluster;
@@ -71,7 +71,7 @@ fn a_pod_has_the_simulated_connections_and_survives_its_owners() {
     let setup = Setup { demo: true, inventory: &inventory(), schema: None };
     let mut rig = Rig::prepared_with(Cluster::running(1, 97), &setup);
     rig.start();
-    let mut rig = EdgeRig::routed(rig, &EDGES, |_, _| 10_000, "pod_size = 32\n");
+    let mut rig = EdgeRig::routed(rig, &EDGES, |_, _| 10_000, &format!("{PATIENT}pod_size = 32\n"));
     rig.upload("ecdsa", &[HOST], false, "country: US");
     rig.await_served(HOST);
     let simulated = simulated(&rig);

@@ -33,6 +33,8 @@ const CACHE: &str = "64MiB";
 const LONG: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The zone of every certificate here.
 pub const ZONE: &str = "shop";
+/// Lines for `[router]` with which a busy machine fails no handshake. By default, a key's only holder has one second.
+pub const PATIENT: &str = "attempt = \"4s\"\ndeadline = \"9s\"\n";
 
 /// Labels in addition to the usual ones.
 const SCHEMA: &str = r#"
@@ -88,7 +90,7 @@ pub struct EdgeRig {
     /// Simulated round trips, in microseconds.
     round_trip_us: fn(&str, &str) -> u32,
     /// Further lines of the nodes' configuration.
-    router: &'static str,
+    router: String,
     /// The CA of the customer's certificates.
     ca: CertifiedIssuer<'static, KeyPair>,
 }
@@ -127,16 +129,26 @@ impl EdgeRig {
         Self::tested(Cluster::running(3, seed), sites)
     }
 
-    /// The same over running voters.
+    /// The same with the time limits of [`PATIENT`].
+    pub fn patient(seed: u64, sites: &[&str]) -> Self {
+        Self::tested_with(Cluster::running(3, seed), sites, PATIENT)
+    }
+
+    /// As [`EdgeRig::running`], over running voters.
     pub fn tested(cluster: Cluster, sites: &[&str]) -> Self {
+        Self::tested_with(cluster, sites, "")
+    }
+
+    fn tested_with(cluster: Cluster, sites: &[&str], router: &str) -> Self {
         let setup = Setup { demo: true, inventory: &inventory(), schema: Some(SCHEMA) };
         let mut rig = Rig::prepared_with(cluster, &setup);
         rig.start();
         let wanted = SITES.iter().map(|site| site.0).filter(|id| sites.contains(id));
-        Self::over(rig, &wanted.collect::<Vec<_>>(), |one, other| {
+        let round_trip_us: fn(&str, &str) -> u32 = |one, other| {
             let at = |id: &str| SITES.iter().find(|site| site.0 == id).map_or(0, |site| site.3);
             1000 + at(one).abs_diff(at(other)) * 1000
-        })
+        };
+        Self::routed(rig, &wanted.collect::<Vec<_>>(), round_trip_us, router)
     }
 
     /// Starts data centres of the inventory over a running authority, and waits until every machine is ready, has
@@ -146,12 +158,7 @@ impl EdgeRig {
     }
 
     /// The same with more lines for `[router]` in every node's configuration.
-    pub fn routed(
-        rig: Rig,
-        sites: &[&'static str],
-        round_trip_us: fn(&str, &str) -> u32,
-        router: &'static str,
-    ) -> Self {
+    pub fn routed(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32, router: &str) -> Self {
         // For as long as somebody may want to try something in the demonstration.
         rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.passphrase()]).unwrap();
         let token = rig.folder.join("token");
@@ -160,7 +167,7 @@ impl EdgeRig {
         fs::write(rig.folder.join("shop-ca.pem"), ca.pem()).unwrap();
         write_door_certificate(rig.folder.path());
         let edges = sites.iter().map(|&id| Edge::new(&rig, id)).collect();
-        let mut all = Self { rig, edges, token, round_trip_us, router, ca };
+        let mut all = Self { rig, edges, token, round_trip_us, router: router.to_owned(), ca };
         all.enrol();
         (0..all.edges.len()).for_each(|n| all.edges[n].launch());
         all.edges.iter().for_each(Edge::await_ready);
