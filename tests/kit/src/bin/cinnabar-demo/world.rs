@@ -14,7 +14,7 @@ use cinnabar_kit::Fallible;
 use cinnabar_kit::authority::{Rig, Setup};
 use cinnabar_kit::cluster::Cluster;
 use cinnabar_kit::deadline::poll;
-use cinnabar_kit::edge::EdgeRig;
+use cinnabar_kit::edge::{EdgeRig, PATIENT};
 use cinnabar_kit::ports::Folder;
 use cinnabar_kit::process::{BINARY, installed, run};
 use cinnabar_kit::sites::{self, SITES};
@@ -80,7 +80,7 @@ impl World {
     /// Adds the data centres, and unseals the authority's keys for an hour.
     pub fn new(dir: PathBuf, core: Rig) -> Self {
         let ids = [&SITES.map(|site| site.id)[..], &SIBLINGS[1..]].concat();
-        let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, "pod_size = 32\n");
+        let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, &format!("{PATIENT}pod_size = 32\n"));
         Self { dir, rig }
     }
 
