@@ -17,7 +17,7 @@ use serde_json::Value as Json;
 
 use crate::authority::machines::Machine;
 use crate::harness::deadline::{Deadline, Stopwatch, eventually};
-use crate::harness::edge::{EdgeRig, READY_MAX, ZONE};
+use crate::harness::edge::{EdgeRig, PATIENT, READY_MAX, ZONE};
 use crate::harness::intruder::attack;
 use crate::harness::network::{Network, Size};
 use crate::harness::ports::Folder;
@@ -33,8 +33,6 @@ const SIZE: Size = Size {
     fill_max: Duration::from_secs(120),
     router: PATIENT,
 };
-/// A shared test machine may pause for a second, which is the usual time limit of an attempt.
-const PATIENT: &str = "attempt = \"4s\"\ndeadline = \"9s\"\n";
 /// Time between two visits at one data centre.
 const EVERY: Duration = Duration::from_millis(400);
 /// The stolen machine. It could open all keys.
