@@ -428,10 +428,6 @@ fn text_output_has_the_same_facts_as_json() {
     rig.await_served("shop.example");
     let user = User { rig: &rig, words };
     user.make_contexts();
-    // A machine counts as a holder once it has its attribute key.
-    for edge in &rig.edges {
-        eventually(READY_MAX, "every machine has its key", || (edge.status().generation > 0).then_some(()));
-    }
     let mut listed = BTreeSet::new();
     commands(&user, "", &mut listed);
     let has_case = |command: &&String| {
