@@ -14,9 +14,8 @@ use cinnabar_daemon::file;
 use cinnabar_kit::Fallible;
 use cinnabar_kit::authority::{Rig, Setup};
 use cinnabar_kit::cluster::Cluster;
-use cinnabar_kit::deadline::eventually;
 use cinnabar_kit::deadline::poll;
-use cinnabar_kit::edge::{EdgeRig, READY_MAX};
+use cinnabar_kit::edge::{EdgeRig, PATIENT};
 use cinnabar_kit::ports::Folder;
 use cinnabar_kit::process::{BINARY, Child, installed, run};
 use cinnabar_kit::sites::{self, SITES};
@@ -84,13 +83,7 @@ impl World {
     /// Adds the data centres, and unseals the authority's keys for an hour.
     pub fn new(dir: PathBuf, core: Rig) -> Self {
         let ids = [&SITES.map(|site| site.id)[..], &SIBLINGS[1..]].concat();
-        let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, "pod_size = 32\n");
-        // A machine without its attribute key does not count as a holder yet, so the first upload would be refused.
-        for edge in &rig.edges {
-            eventually(READY_MAX, "every machine has its attribute key", || {
-                (edge.status().generation > 0).then_some(())
-            });
-        }
+        let rig = EdgeRig::routed(core, &ids, sites::round_trip_us, &format!("{PATIENT}pod_size = 32\n"));
         Self { dir, rig, console: None }
     }
 
