@@ -1,7 +1,7 @@
-//! This machine's reports to the authority, every ten seconds.
+//! This machine's reports to the authority: every ten seconds, and when a rotation may be waiting for one.
 //!
 //! Invariant: a report changes nothing on this machine. If the authority is unavailable, reports are not queued: the
-//! next one is sent at its normal time.
+//! next one has the newest facts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use cinnabar_authority_api::client::{ClientError, MachineClient};
 use cinnabar_authority_api::records::FORMAT;
-use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, VERSION_BYTES_MAX};
+use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX};
 use cinnabar_authority_api::{DataCenterId, proto};
-use cinnabar_daemon::{Clock, Shutdown};
+use cinnabar_daemon::{Clock, NodeName, Shutdown};
 
 use crate::canary::history::History;
 use crate::directory::Directory;
@@ -21,13 +21,16 @@ use crate::metrics;
 
 /// Time between two reports.
 pub const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// Time between two reports if a rotation may be waiting for this one. The authority accepts one every 5 s.
-pub const REPORT_SOON: Duration = Duration::from_secs(6);
+/// Shortest time after a report that failed. An older authority accepts only one report in 5 s.
+pub const REPORT_AGAIN: Duration = Duration::from_secs(6);
 /// The last format of records without TLS settings.
 const FORMAT_OF_OLD_TERMINATORS: u8 = 2;
 
 /// Round trips to other data centres, in microseconds, as the router measures them.
 pub type RoundTrips = Arc<dyn Fn() -> BTreeMap<DataCenterId, u32> + Send + Sync>;
+
+/// Names of the nodes through which this machine copies the store, the voter first; empty without an upstream.
+pub type UpstreamPath = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
 /// Sources of the reports.
 pub struct Reports {
@@ -45,6 +48,8 @@ pub struct Reports {
     pub has_old_terminators: bool,
     /// The round trips that the router measured.
     pub round_trips: RoundTrips,
+    /// The path of the store's log to this machine.
+    pub upstream_path: UpstreamPath,
     /// The counts of the probes of canaries.
     pub canaries: Arc<History>,
     /// The clock.
@@ -57,7 +62,14 @@ impl Reports {
         let trips =
             trips.map(|(center, micros)| proto::RoundTrip { data_center: center.to_string(), micros: micros.max(1) });
         let visible = |c: &char| c.is_ascii_graphic() || *c == ' ';
+        let (local, mut upstream_path) = (self.directory.local(), (self.upstream_path)());
+        // An upstream chooses these names, and must not be able to make the whole report invalid.
+        upstream_path.retain(|name| name.parse::<NodeName>().is_ok());
+        upstream_path.drain(..upstream_path.len().saturating_sub(UPSTREAM_PATH_MAX));
         proto::ReportRequest {
+            upstream_path,
+            behind_ms: local.behind_ms(self.clock.unix_ms()).max(1),
+            behind_entries: local.committed().saturating_sub(local.applied_index()),
             applied_index: self.directory.local().applied_index(),
             generation: self.keyring.generation(),
             schema: self.directory.schema().map_or(0, |(version, _)| version.get()),
@@ -74,23 +86,27 @@ impl Reports {
 
     /// Sends reports until the shutdown.
     pub async fn run(self, shutdown: Shutdown) {
-        let mut told = None;
+        let (mut told, mut accepted) = (None, (0, 0));
         loop {
             let report = self.report();
             let generations = (report.generation, report.proven_generation);
             let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
             metrics::reported(sent.is_ok());
+            let earliest = if sent.is_ok() { LOOK_EVERY } else { REPORT_AGAIN };
+            if sent.is_ok() {
+                accepted = generations;
+            }
             if let Some(error) = news(&mut told, sent) {
                 tracing::warn!(%error, "the authority did not accept all of a report");
             }
-            let Some(()) = shutdown.run_or_stop(self.until_next(generations)).await else { return };
+            let Some(()) = shutdown.run_or_stop(self.until_next(earliest, accepted)).await else { return };
         }
     }
 
     /// Waits until the next report is due: earlier after one of these generations has changed.
-    async fn until_next(&self, reported: (u32, u32)) {
-        tokio::time::sleep(REPORT_SOON).await;
-        let mut left = REPORT_EVERY - REPORT_SOON;
+    async fn until_next(&self, earliest: Duration, reported: (u32, u32)) {
+        tokio::time::sleep(earliest).await;
+        let mut left = REPORT_EVERY - earliest;
         while !left.is_zero() && (self.keyring.generation(), self.keyring.proven_generation()) == reported {
             let pause = left.min(LOOK_EVERY);
             tokio::time::sleep(pause).await;
@@ -143,6 +159,7 @@ mod tests {
             address: "[::1]:7001".to_owned(),
             version: format!("0.1.0\u{7f} {}", "x".repeat(100)),
             round_trips: Arc::new(move || trips.clone()),
+            upstream_path: Box::new(|| (0..20).map(|n| format!("relay{n}")).chain(["a b".to_owned()]).collect()),
             canaries: Arc::default(),
             clock: Env::system().clock,
         };
@@ -151,6 +168,7 @@ mod tests {
         assert_eq!(report.store_id(), world.store.local.point().store_id().map(|id| id.0));
         assert_eq!(report.round_trips().len(), 51, "one of 0, and those up to the bound");
         assert_eq!(report.address(), "[::1]:7001");
+        assert_eq!(report.replication().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
         assert_eq!(reports.report().record_format, u32::from(FORMAT));
         reports.has_old_terminators = true;
         assert_eq!(reports.report().record_format, 2, "no site may rely on its minimum TLS version yet");
