@@ -14,14 +14,28 @@ function done(...message) {
   dispatchEvent(new Event('changed'));
 }
 
-export function revoke(machine) {
+/** `emptied` is the machine's data centre, if it has no other live machine. */
+export function revoke(machine, emptied) {
   const reason = h('input', { required: true, placeholder: 'such as: stolen' });
   const call = (fields) => api('POST', '/v1/machines:revoke', { machines: [machine], ...fields });
   confirmAction({
     title: `Revoke ${machine}?`,
     label: 'Revoke machine',
     after: field('Reason', reason, 'It is kept in the machine’s record.'),
-    assess: async () => ({ effect: blastRadius((await call({ reason: 'dry run', dry_run: true })).blast_radius) }),
+    async assess() {
+      const effect = blastRadius((await call({ reason: 'dry run', dry_run: true })).blast_radius);
+      if (!emptied) return { effect };
+      // Policies lose the same holder as by a drain.
+      const { effects } = await api('POST', '/v1/data_centers:drain', {
+        data_center: emptied,
+        dry_run: true,
+        force: true,
+      });
+      return {
+        effect: [effect, h('h3', `It is the last machine of ${emptied}`), effectTable(effects)],
+        risk: outage(effects),
+      };
+    },
     async perform() {
       const { blast_radius: radius } = await call({ reason: reason.value });
       const next = ` To replace the keys that it could open, run \`cinnabar rotate start --because-of ${machine}\`.`;
@@ -30,7 +44,7 @@ export function revoke(machine) {
   });
 }
 
-function blastRadius({ policies, certificates, replaced_certificates: replaced, secrets }) {
+function blastRadius({ certificates, replaced_certificates: replaced, secrets }) {
   const rows = [
     ...certificates.map(({ zone, hostnames }) => ['certificate', zone, listed(hostnames, 3)]),
     ...replaced.map(({ zone, hostnames }) => ['replaced certificate', zone, listed(hostnames, 3)]),
@@ -38,14 +52,12 @@ function blastRadius({ policies, certificates, replaced_certificates: replaced, 
   ];
   return [
     note('warning', 'This cannot be undone. The machine gets no more signatures, and its id is never used again.'),
-    h('h3', 'What it could open'),
-    facts(
-      ['Policies', number(policies.length)],
-      ['Certificates', number(certificates.length + replaced.length)],
-      ['Secrets', number(secrets.length)],
+    h(
+      'div',
+      h('h3', `It could open ${count(rows.length, 'key')} of customers`),
+      rows.length > 0 && h('p.quiet', 'It may have copied them. Their owners should replace them.'),
     ),
     firstRows('Keys that it could open', ['Kind', 'Zone', 'Name'], rows),
-    rows.length > 0 && h('p', 'The machine may have copied these keys. Their owners should replace them.'),
   ];
 }
 
@@ -56,7 +68,7 @@ export function drain(center) {
     label: 'Drain data centre',
     async assess() {
       const { machines, effects } = await call({ dry_run: true, force: true });
-      const text = `Its ${count(machines, 'machine')} will get no new requests from others. You can take it back later.`;
+      const text = `Its ${count(machines, 'machine')} will get no new requests until you take it back.`;
       return { effect: [h('p', text), effectTable(effects)], risk: outage(effects) };
     },
     perform: (force) => call({ force }).then(() => done(`${center} is draining.`)),
@@ -104,9 +116,15 @@ export function lift() {
 }
 
 function restrictionEffect(answer) {
-  const places = (machines) => listed(Object.entries(machines).map(([id, some]) => `${id} (${count(some, 'machine')})`));
+  const places = (machines) =>
+    listed(Object.entries(machines).map(([id, some]) => `${id} (${count(some, 'machine')})`));
   const [losing, regaining] = [places(answer.loses_keys), places(answer.regains_keys)];
-  const slower = answer.slower.map(({ region, keys, extra_ms: wait }) => [region, keys, signedMs(wait.p50), signedMs(wait.p95)]);
+  const slower = answer.slower.map(({ region, keys, extra_ms: wait }) => [
+    region,
+    keys,
+    signedMs(wait.p50),
+    signedMs(wait.p95),
+  ]);
   return [
     facts(
       ['Keys to wrap again', `${number(answer.keys)}, under ${count(answer.policies, 'policy', 'policies')}`],
@@ -114,18 +132,25 @@ function restrictionEffect(answer) {
       regaining && ['Get their keys back', regaining],
     ),
     firstRows('Slower regions', ['Slower region', 'Keys#', 'Median#', 'p95#'], slower),
-    answer.few_holders.length > 0 && [h('h3', 'Held by fewer data centres than advised'), effectTable(answer.few_holders)],
+    answer.few_holders.length > 0 && [
+      h('h3', 'Held by fewer data centres than advised'),
+      effectTable(answer.few_holders),
+    ],
   ];
 }
 
 function effectTable(effects) {
-  const rows = effects.map(({ canonical, zones, keys, before, after, least }) => [
-    h('code', canonical),
-    listed(zones, 3),
-    keys,
-    badge(after === 0 ? 'bad' : after < least ? 'warning' : 'plain', `${before} → ${after}`),
-  ]);
-  return firstRows('Policies', ['Policy', 'Zones', 'Keys#', 'Holders#'], rows) || h('p', 'No policy in use is affected.');
+  const rows = effects
+    .filter(({ keys }) => keys > 0)
+    .map(({ canonical, zones, keys, before, after, least }) => [
+      h('code', canonical),
+      listed(zones, 3),
+      keys,
+      badge(after === 0 ? 'bad' : after < least ? 'warning' : 'plain', `${before} → ${after}`),
+    ]);
+  return (
+    firstRows('Policies', ['Policy', 'Zones', 'Keys#', 'Holders#'], rows) || h('p', 'No customer’s key is affected.')
+  );
 }
 
 /** The sentence to agree to, if keys would lose their last holder. */

@@ -25,7 +25,8 @@ export async function api(method, address, body) {
     });
     json = await answer.json();
   } catch {
-    const hint = method === 'GET' ? 'Check the connection.' : 'A change may have been made. Check before you repeat it.';
+    const hint =
+      method === 'GET' ? 'Check the connection.' : 'A change may have been made. Check before you repeat it.';
     throw new Problem({ detail: 'The authority does not answer.', hint });
   }
   if (answer.ok) return json;

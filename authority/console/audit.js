@@ -20,12 +20,25 @@ export async function auditLog() {
   }
   await refresh();
   const search = filterField('Filter the lines', (text) => ((filter = text), draw()));
-  const top = heading('Audit log', 'The newest lines of this process of the authority. Each is written before its action.', search);
+  const top = heading(
+    'Audit log',
+    'The newest lines of this process of the authority. Each is written before its action.',
+    search,
+  );
   const check = h('p.footnote', sentence('`cinnabar-authority audit-verify` checks the whole log.'));
   return { element: h('div.stack', top, card(null, content, check)), refresh };
 }
 
 function row({ seq, time_ms: at, actor, act, subject, details }) {
-  const more = Object.entries(details).map(([name, text]) => `${name}: ${text}`).join(' · ');
-  return [seq, h('time', utc(at, 19)), h('strong', act), [h('code', subject), more && h('small', more)], actor];
+  const more = Object.entries(details)
+    .filter(([, text]) => text)
+    .map(([name, text]) => `${name}: ${text}`)
+    .join(' · ');
+  const about = [shortened('code', subject), more && shortened('small', more)];
+  return [seq, h('time', utc(at, 19)), h('strong', act), about, actor];
+}
+
+/** Shows the first digits of ids and hashes, as the command line does. The whole text is the tooltip. */
+function shortened(tag, text) {
+  return h(tag, { title: text }, text.replace(/\b([0-9a-f]{8})[0-9a-f]{24,}\b/g, '$1..'));
 }

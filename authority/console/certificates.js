@@ -30,7 +30,12 @@ export async function certificateList(context) {
     const columns = ['Host names', 'Key', 'Policy', 'Expires', 'State'];
     const list = rows.length > 0 ? table('Certificates', columns, rows) : empty('This zone has no certificate yet.');
     return [
-      heading('Certificates', 'Open a certificate to see where its key is, and to change its policy.', picker?.(), upload),
+      heading(
+        'Certificates',
+        'Open a certificate to see where its key is, and to change its policy.',
+        picker?.(),
+        upload,
+      ),
       card(null, list, pager('certificates', { zone }, page)),
     ];
   });
@@ -47,7 +52,7 @@ function condition({ not_after: end, renewal_due: isDue, warnings }) {
 }
 
 export async function certificateUpload(context) {
-  const { zone } = await chooseZone(context);
+  const { zone, picker } = await chooseZone(context, 'upload');
   const [{ domains }, editor, files] = await Promise.all([
     get(path`/v1/zones/${zone}`),
     PolicyEditor.open(),
@@ -60,7 +65,11 @@ export async function certificateUpload(context) {
   const first = h('div.stack.tight', h('h2', 'Certificate and private key'), files.element);
   const element = h(
     'div.stack',
-    heading('Upload a certificate', `For ${listed(domains)} and its subdomains. The files are not sent before you save.`),
+    heading(
+      'Upload a certificate',
+      `For ${listed(domains)} and its subdomains. The files are not sent before you save.`,
+      picker?.(),
+    ),
     policyForm(editor, { first, label: 'Save certificate', save }),
   );
   return { element, refresh: () => editor.refresh() };
@@ -114,7 +123,11 @@ function details(certificate) {
       facts(
         ['State', condition(certificate)],
         ['Expires', time(end * 1000), h('small', utc(end * 1000))],
-        active && ['Active on', `${active.machines} of ${count(active.of, 'machine')}`, h('small', 'that hold the key')],
+        active && [
+          'Active on',
+          `${active.machines} of ${count(active.of, 'machine')}`,
+          h('small', 'that hold the key'),
+        ],
         ['Key', certificate.key_type, h('small', `TLS ${certificate.min_tls_version} or newer`)],
         ['Issuer', certificate.issuer],
         ['Changed', time(certificate.modified_ms)],

@@ -4,13 +4,16 @@
 
 import { checkPolicy } from './api.js';
 
-/** The text with the opposite result for this data centre, and the same for all others. `holders` are those of `text`. */
+/** The text with the opposite result for only this data centre. `holders` are those of `text`. */
 export async function toggled(text, id, holders) {
   const excludes = holders.includes(id);
   const wanted = excludes ? holders.filter((holder) => holder !== id) : [...holders, id];
   const shorter = withoutClause(text.trim(), id, excludes);
   if (shorter !== text.trim()) {
-    const found = await checkPolicy(shorter).then((check) => check.holders.data_centers, () => null);
+    const found = await checkPolicy(shorter).then(
+      (check) => check.holders.data_centers,
+      () => null,
+    );
     if (found?.length === wanted.length && wanted.every((holder) => found.includes(holder))) return shorter;
   }
   return withClause(text.trim(), id, excludes);

@@ -2,17 +2,26 @@
 
 import { h } from './dom.js';
 import { badge, card, empty, facts, table } from './widgets.js';
-import { count, country, listed, ms, number, signedMs } from './words.js';
+import { count, country, ms, number, signedMs } from './words.js';
+
+const slowest = (check) => Math.max(0, ...check.details.routes.map((route) => route.ms));
+
+/** The cost in one sentence. */
+export function brief(check) {
+  const held = `Held by ${number(check.holders.count)} of ${count(check.holders.of, 'data centre')}.`;
+  return slowest(check) > 0 ? `${held} Up to ${signedMs(slowest(check))} elsewhere.` : held;
+}
 
 /** The main figures. `today` is the check of the stored policy, if the text differs from it. */
 export function summary(check, today) {
   const { holders, latency, survives } = check;
-  const slowest = (of) => Math.max(0, ...of.details.routes.map((route) => route.ms));
+  const countries = (of) => (of.countries.length > 5 ? number(of.countries.length) : of.countries.join(', '));
   const was = (text) => today && h('small', `today: ${text}`);
-  const survived = (of) => (of.any_one_country ? 'any country' : of.any_one_data_center ? 'any data centre' : 'nothing');
+  const survived = (of) =>
+    of.any_one_country ? 'any country' : of.any_one_data_center ? 'any data centre' : 'nothing';
   return facts(
     ['Holders', `${number(holders.count)} of ${count(holders.of, 'data centre')}`, was(today?.holders.count)],
-    ['Countries', listed(holders.countries, 5), today && was(listed(today.holders.countries, 5))],
+    ['Countries', countries(holders), today && was(countries(today.holders))],
     ['Longest added wait', signedMs(slowest(check)), today && was(signedMs(slowest(today)))],
     ['Survives the loss of', survived(survives), today && was(survived(today.survives))],
     latency.unknown > 0 && ['Not counted', `${count(latency.unknown, 'data centre')} without a position`],
@@ -31,11 +40,11 @@ export function waits({ latency }, today) {
     ...(today ? [before.has(region) ? change(p95 - before.get(region)) : '–'] : []),
     h('div.bar', { 'aria-hidden': 'true' }, bar('p95', p95), bar('p50', p50)),
   ]);
-  const columns = ['Region', 'Holders#', 'Median#', 'p95#', ...(today ? ['Against today#'] : []), 'Median in p95'];
+  const columns = ['Region', 'Holders#', 'Median#', 'p95#', ...(today ? ['Against today#'] : []), 'Median and p95'];
   const basis = latency.basis === 'measured' ? 'The round trips are measured.' : 'Some round trips may be estimates.';
   return card(
     'Added wait for a new connection',
-    rows.length > 0 ? table('Added wait by region', columns, rows) : empty('No data centre belongs to a region.'),
+    h('div.waits', rows.length > 0 ? table('Added wait by region', columns, rows) : empty('There are no regions.')),
     h('p.footnote', `${basis} Resumed sessions need no signature and do not wait.`),
   );
 }
@@ -45,13 +54,16 @@ function change(difference) {
   return badge(difference > 0 ? 'warning' : 'good', signedMs(difference));
 }
 
-export function losses({ details }) {
-  const worstFirst = details.losses.toSorted((a, b) => a.holders_left - b.holders_left || b.worst_ms - a.worst_ms);
-  const rows = worstFirst.map((loss) => [
-    loss.kind === 'country' ? country(loss.name) : h('code', loss.name),
-    loss.holders_left,
-    consequence(loss),
-  ]);
+/** The losses, the worst first. Those of one country share a row if they have the same effect. */
+export function losses({ details }, centers) {
+  const countryOf = new Map(centers.map((center) => [center.id, center.country]));
+  const effect = (loss) => [loss.holders_left, loss.moved, loss.worst_ms].join();
+  const groups = Map.groupBy(details.losses, (loss) => `${countryOf.get(loss.name) ?? loss.name} ${effect(loss)}`);
+  const worstFirst = [...groups.values()].sort(
+    ([a], [b]) => a.holders_left - b.holders_left || b.worst_ms - a.worst_ms,
+  );
+  const name = (loss, n) => [n > 0 && ' or ', loss.kind === 'country' ? country(loss.name) : h('code', loss.name)];
+  const rows = worstFirst.map((same) => [same.map(name), same[0].holders_left, consequence(same[0])]);
   const columns = ['Lost', 'Holders left#', 'Effect'];
   return card('If a data centre or a country is lost', h('div.tall', table('Losses', columns, rows)));
 }

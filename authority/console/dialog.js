@@ -36,7 +36,8 @@ export function confirmAction({ title, label, before, watch, after, assess, perf
     try {
       const found = await assess();
       if (mine !== turn) return;
-      const agreement = found?.risk && checkbox(h('input', { type: 'checkbox', required: true, key: mine }), found.risk);
+      const agreement =
+        found?.risk && checkbox(h('input', { type: 'checkbox', required: true, key: mine }), found.risk);
       render(outcome, found?.effect, agreement);
       confirm.disabled = !found;
     } catch (problem) {

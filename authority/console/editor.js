@@ -4,7 +4,7 @@
 
 import { checkPolicy, get } from './api.js';
 import { toggled } from './clauses.js';
-import { dataCenters, losses, role, summary, waits } from './cost.js';
+import { brief, dataCenters, losses, role, summary, waits } from './cost.js';
 import { h, render } from './dom.js';
 import { legend, worldMap } from './map.js';
 import { button, card, note, problemNote, sentence } from './widgets.js';
@@ -25,7 +25,13 @@ export class PolicyEditor {
   #shown = null;
   #turn = 0;
   #clicks = Promise.resolve();
-  #input = h('textarea', { id: 'policy', rows: 3, spellcheck: 'false', autocapitalize: 'off', 'aria-describedby': 'verdict' });
+  #input = h('textarea', {
+    id: 'policy',
+    rows: 3,
+    spellcheck: 'false',
+    autocapitalize: 'off',
+    'aria-describedby': 'verdict',
+  });
   #presets = h('div.chips', { role: 'group', 'aria-label': 'Presets' });
   #verdict = h('div.stack.tight', { id: 'verdict', 'aria-live': 'polite' });
   #map = worldMap((id) => this.#pick(id));
@@ -48,7 +54,7 @@ export class PolicyEditor {
     /** The map and the tables. */
     editor.preview = h(
       'div.stack.preview',
-      card('Where the key may be used', editor.#summary, editor.#map.element, editor.#legend),
+      card(null, editor.#map.head('Where the key may be used'), editor.#summary, editor.#map.element, editor.#legend),
       editor.#tables,
     );
     await editor.refresh();
@@ -79,7 +85,10 @@ export class PolicyEditor {
     await new Promise((resolve) => setTimeout(resolve, delay));
     if (turn !== this.#turn) return;
     const answer = !this.isChanged && this.#today ? Promise.resolve(this.#today) : checkPolicy(text);
-    const result = await answer.then((check) => ({ text, check }), (problem) => ({ text, problem }));
+    const result = await answer.then(
+      (check) => ({ text, check }),
+      (problem) => ({ text, problem }),
+    );
     // A click needs the answer for the present text, even if a newer check of the same text is under way.
     if (text !== this.text) return;
     this.#result = result;
@@ -118,7 +127,7 @@ export class PolicyEditor {
     render(
       this.#presets,
       this.#network.presets.map(({ id, policy }) => preset(PRESET_NAMES[id] ?? id, policy)),
-      this.#stored !== null && preset('Today’s', this.#stored.trim()),
+      this.#stored !== null && preset('Today', this.#stored.trim()),
     );
     this.#input.ariaInvalid = String(Boolean(problem?.span));
     render(this.#verdict, problem ? problemNote(problem, problem.span && caret(text, problem.span)) : warnings(check));
@@ -126,13 +135,17 @@ export class PolicyEditor {
     const routes = check?.details.routes ?? [];
     const points = describe(this.#network.data_centers, this.#holders(), routes);
     this.#map.show(points, routes);
-    const symbols = [['holds', 'holds the key'], ['asks', 'asks a holder to sign'], ['route', 'nearest holder']];
+    const symbols = [
+      ['holds', 'holds the key'],
+      ['asks', 'asks a holder to sign'],
+      ['route', 'nearest holder'],
+    ];
     const silent = points.some((point) => point.silent) && ['silent', 'does not report'];
     render(this.#legend, legend(...symbols, silent, ['tip', 'Click a data centre to include or exclude it.']));
     const shown = this.#shown;
     render(this.#summary, shown && summary(shown, today));
     const all = dataCenters(points, (id) => this.#pick(id));
-    render(this.#tables, shown && [waits(shown, today), losses(shown)], all);
+    render(this.#tables, shown && [waits(shown, today), losses(shown, points)], all);
     this.preview.classList.toggle('outdated', Boolean(problem));
     this.preview.ariaBusy = null;
   }
@@ -153,6 +166,7 @@ function describe(centers, holders, routes) {
 function warnings(check) {
   const silent = `These holders do not report at the moment: ${listed(check.silent)}.`;
   return [
+    h('p.quiet', brief(check)),
     check.warnings.map(({ severity, message }) => note(severity, sentence(message))),
     check.silent.length > 0 && note('warning', silent),
   ];
@@ -172,6 +186,9 @@ function help({ labels }) {
     'details',
     h('summary', 'How to write a policy'),
     h('p', sentence('Join conditions with `and`, `or`, `not` and parentheses: `region: EU and not country: FR`.')),
-    h('ul', Object.entries(labels).map(([name, label]) => h('li', h('code', `${name}:`), ' ', values(label)))),
+    h(
+      'ul',
+      Object.entries(labels).map(([name, label]) => h('li', h('code', `${name}:`), ' ', values(label))),
+    ),
   );
 }

@@ -25,7 +25,11 @@ export function keyGenerations({ session }) {
       get('/v1/restriction'),
       getAll('/v1/machines', 'machines'),
     ]);
-    const side = h('div.stack', generations(status, machines), restrictionCard(restriction, session.may.includes('restrict')));
+    const side = h(
+      'div.stack',
+      generations(status, machines),
+      restrictionCard(restriction, session.may.includes('restrict')),
+    );
     const how = sentence('The console cannot start or change a rotation. Use `cinnabar rotate start`.');
     return [
       heading('Keys', `Generation ${status.generation} of the system keys is in use.`),
@@ -37,12 +41,20 @@ export function keyGenerations({ session }) {
 function rotation(view) {
   if (!view) return empty('There has been no rotation yet.');
   const isRoutine = view.because === 'routine';
-  const reasons = { routine: 'routine', machines: `loss of ${listed(view.machines)}`, compromised: 'a key may be known' };
+  const reasons = {
+    routine: 'routine',
+    machines: `loss of ${listed(view.machines)}`,
+    compromised: 'a key may be known',
+  };
   const steps = Object.keys(STEPS).filter((step) => !isRoutine || !['renew', 'wrap'].includes(step));
   const reached = view.step === 'done' ? steps.length : steps.indexOf(view.step);
-  const item = (step, n) => h('li', { class: n < reached && 'done', 'aria-current': n === reached && 'step' }, STEPS[step]);
-  const blocker = ({ machine, reason, advice }) =>
-    note('warning', h('p', 'Waits for ', machine && `${machine}: `, sentence(reason)), advice && h('p', sentence(advice)));
+  const item = (step, n) =>
+    h('li', { class: n < reached && 'done', 'aria-current': n === reached && 'step' }, STEPS[step]);
+  const waits = view.waits_for.map(({ machine, reason, advice }) => [
+    machine ?? '–',
+    sentence(reason),
+    h('code', advice),
+  ]);
   return [
     facts(
       ['Generation', `${view.replaces} → ${view.generation}`],
@@ -58,7 +70,7 @@ function rotation(view) {
       !isRoutine && progress('Customers’ keys', view.customer_keys),
       progress('Proofs', view.proofs),
     ),
-    view.waits_for.map(blocker),
+    waits.length > 0 && h('div.tall', table('Waits', ['Waits for', 'Reason', 'If it takes too long'], waits)),
     view.not_waited_for.length > 0 && h('p.quiet', `Not waited for: ${listed(view.not_waited_for)}`),
   ];
 }
@@ -71,7 +83,8 @@ function progress(name, { done, of }) {
 function generations({ generation: active }, machines) {
   const reporting = machines.filter(({ report, revoked }) => report?.generation && !revoked);
   const byGeneration = Map.groupBy(reporting, ({ report }) => report.generation);
-  const state = (each) => (each === active ? badge('good', 'in use') : badge('plain', each > active ? 'next' : 'replaced'));
+  const state = (each) =>
+    each === active ? badge('good', 'in use') : badge('plain', each > active ? 'next' : 'replaced');
   const rows = [...new Set([active, ...byGeneration.keys()])]
     .sort((a, b) => b - a)
     .map((each) => [each, state(each), number(byGeneration.get(each)?.length ?? 0)]);
@@ -80,7 +93,14 @@ function generations({ generation: active }, machines) {
 
 function restrictionCard({ restriction, customer_keys_left: left }, mayRestrict) {
   const state = restriction
-    ? note('warning', 'Keys are used only where ', h('code', restriction.policy), ' holds. Set ', time(restriction.since), '.')
+    ? note(
+        'warning',
+        'Keys are used only where ',
+        h('code', restriction.policy),
+        ' holds. Set ',
+        time(restriction.since),
+        '.',
+      )
     : h('p', 'None. In a crisis, a restriction stops the use of all keys in a place, whatever their policies say.');
   const actions = h(
     'div.actions',

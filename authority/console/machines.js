@@ -14,18 +14,31 @@ export async function machineList({ session, parameters }) {
   let [centers, machines, filter] = [[], [], parameters.filter ?? ''];
   const lists = h('div.columns');
   const matches = (...names) => names.some((name) => name?.toLowerCase().includes(filter));
+  function revokeMachine(id) {
+    const { data_center: center, state } = machines.find((machine) => machine.id === id);
+    const isLast = state === 'live' && centers.some((each) => each.id === center && each.live === 1);
+    revoke(id, isLast && center);
+  }
   function draw() {
     const shown = machines.filter((machine) => matches(machine.id, machine.data_center, machine.state));
     const ids = new Set(shown.map((machine) => machine.data_center));
-    const draining = new Set(machines.filter(({ state }) => state === 'draining').map((machine) => machine.data_center));
+    const draining = new Set(
+      machines.filter(({ state }) => state === 'draining').map((machine) => machine.data_center),
+    );
     render(
       lists,
-      machineTable(shown, session.may.includes('revoke')),
-      centerTable(centers.filter(({ id }) => ids.has(id)), draining),
+      machineTable(shown, session.may.includes('revoke') && revokeMachine),
+      centerTable(
+        centers.filter(({ id }) => ids.has(id)),
+        draining,
+      ),
     );
   }
   async function refresh() {
-    [{ data_centers: centers }, machines] = await Promise.all([get('/v1/data_centers'), getAll('/v1/machines', 'machines')]);
+    [{ data_centers: centers }, machines] = await Promise.all([
+      get('/v1/data_centers'),
+      getAll('/v1/machines', 'machines'),
+    ]);
     draw();
   }
   await refresh();
@@ -33,26 +46,37 @@ export async function machineList({ session, parameters }) {
   search.value = filter;
   const element = h(
     'div.stack',
-    heading('Machines', 'Revoke a machine that is lost. Drain a data centre for maintenance. Both show their effect first.', search),
-    !session.may.includes('revoke') && note('info', sentence('A token cannot revoke machines. Sign in with `cinnabar console`.')),
+    heading(
+      'Machines',
+      'Revoke a machine that is lost. Drain a data centre for maintenance. Both show their effect first.',
+      search,
+    ),
+    !session.may.includes('revoke') &&
+      note('info', sentence('A token cannot revoke machines. Sign in with `cinnabar console`.')),
     lists,
   );
   return { element, refresh };
 }
 
 function action(verb, id, perform, isRisky) {
-  return button(verb, () => perform(id), { key: id, class: `small${isRisky ? ' risky' : ''}`, 'aria-label': `${verb} ${id}` });
+  return button(verb, () => perform(id), {
+    key: id,
+    class: `small${isRisky ? ' risky' : ''}`,
+    'aria-label': `${verb} ${id}`,
+  });
 }
 
-function machineTable(machines, mayRevoke) {
-  const rows = machines.slice(0, ROWS_MAX).map(({ id, data_center: center, state, revoked, report }) => [
-    h('code', id),
-    center ?? '–',
-    [badge(TONES[state] ?? 'plain', state.replace('-', ' ')), revoked && h('span.quiet', ` ${revoked.reason}`)],
-    report?.generation ?? '–',
-    report ? time(report.at_ms) : h('span.quiet', 'none'),
-    mayRevoke && !revoked && action('Revoke', id, revoke, true),
-  ]);
+function machineTable(machines, onRevoke) {
+  const rows = machines
+    .slice(0, ROWS_MAX)
+    .map(({ id, data_center: center, state, revoked, report }) => [
+      h('code', id),
+      center ?? '–',
+      [badge(TONES[state] ?? 'plain', state.replace('-', ' ')), revoked && h('span.quiet', ` ${revoked.reason}`)],
+      report?.generation ?? '–',
+      report ? time(report.at_ms) : h('span.quiet', 'none'),
+      onRevoke && !revoked && action('Revoke', id, onRevoke, true),
+    ]);
   const columns = ['Machine', 'Data centre', 'State', 'Generation#', 'Last report', 'Action#'];
   return card(
     'Machines',
@@ -62,9 +86,10 @@ function machineTable(machines, mayRevoke) {
 }
 
 function centerTable(centers, draining) {
+  const share = (live, machines) => (machines > 0 ? `${live} of ${machines}` : h('span.quiet', 'none'));
   const rows = centers.map(({ id, country: code, machines, live, silent }) => [
     [h('code', id), h('span.quiet', ` ${country(code)}`)],
-    draining.has(id) ? badge('warning', 'draining') : silent ? badge('bad', 'silent') : `${live} of ${machines}`,
+    draining.has(id) ? badge('warning', 'draining') : silent ? badge('bad', 'silent') : share(live, machines),
     draining.has(id) ? action('Take back', id, undrain) : live > 0 && action('Drain', id, drain),
   ]);
   return card('Data centres', table('Data centres', ['Data centre', 'Live', 'Action#'], rows));

@@ -55,7 +55,8 @@ function addressed() {
 function drawMenu() {
   if (!session) return render(menu);
   const { section } = addressed();
-  const item = ([id, { label }]) => label && h('a', { href: link(id), 'aria-current': id === section && 'page' }, label);
+  const item = ([id, { label }]) =>
+    label && h('a', { href: link(id), 'aria-current': id === section && 'page' }, label);
   render(
     menu,
     h('nav', { 'aria-label': 'Main' }, allowedViews().map(item)),
@@ -95,7 +96,10 @@ async function openView(message = []) {
 
 function failedView(problem) {
   const again = button('Try again', () => openView());
-  return { element: h('div.stack', heading('This page cannot be shown', null, again), problemNote(problem)), refresh() {} };
+  return {
+    element: h('div.stack', heading('This page cannot be shown', null, again), problemNote(problem)),
+    refresh() {},
+  };
 }
 
 /** Refreshes the view. Events that arrive in the meantime cause one more refresh, not one each. */
@@ -107,7 +111,10 @@ async function refresh() {
   current.isRefreshing = true;
   while (current.isStale && current === view) {
     current.isStale = false;
-    const problem = await Promise.resolve(current.refresh()).then(() => null, (error) => error);
+    const problem = await Promise.resolve(current.refresh()).then(
+      () => null,
+      (error) => error,
+    );
     if (current === view) render(trouble, problem && problemNote(problem, h('p', 'This page is not up to date.')));
   }
   current.isRefreshing = false;

@@ -24,19 +24,25 @@ const SPAN_MIN = WORLD_WIDTH / 10;
  * - A route has `from`, `to` and `ms`.
  */
 export function worldMap(onPick) {
-  const [canvas, zoom] = [h('div.map'), h('div.chips', { role: 'group', 'aria-label': 'Part of the map' })];
+  const [canvas, zoom] = [h('div.map'), h('div.chips', { role: 'group', 'aria-label': 'Zoom' })];
   let [points, routes, region] = [[], [], null];
 
   function draw() {
     const regions = [...new Set(points.flatMap((point) => point.regions))].sort();
     const chip = (name) => {
-      const choose = () => ((region = name), draw());
+      const choose = () => {
+        region = name;
+        draw();
+      };
       return button(name ?? 'World', choose, { 'aria-pressed': String(name === region) });
     };
-    render(zoom, [null, ...regions].map(chip));
+    render(zoom, h('small', 'Zoom'), [null, ...regions].map(chip));
     const size = { width: canvas.clientWidth, height: canvas.clientHeight };
     if (size.width === 0) return;
-    const view = fit(points.filter((point) => !region || point.regions.includes(region)), size);
+    const view = fit(
+      points.filter((point) => !region || point.regions.includes(region)),
+      size,
+    );
     const spots = points.map((point) => spot(point, view));
     const visible = spots.filter(({ x, y }) => x >= 0 && y >= 0 && x <= size.width && y <= size.height);
     const covered = visible.reduce((sum, { width }) => sum + width * LABEL.height, 0);
@@ -47,7 +53,9 @@ export function worldMap(onPick) {
 
   new ResizeObserver(() => requestAnimationFrame(draw)).observe(canvas);
   return {
-    element: h('div.atlas', canvas, zoom),
+    element: canvas,
+    /** The title of the map, with the buttons that zoom. */
+    head: (title) => h('div.atlas-head', h('h2', title), zoom),
     show(newPoints, newRoutes = []) {
       [points, routes] = [newPoints.filter((point) => point.latitude != null), newRoutes];
       draw();
@@ -57,7 +65,13 @@ export function worldMap(onPick) {
 
 /** Scale and offset with which these points fill the map. */
 function fit(points, { width, height }) {
-  const positions = points.length > 0 ? points.map(project) : [{ x: -800, y: -400 }, { x: 900, y: 300 }];
+  const positions =
+    points.length > 0
+      ? points.map(project)
+      : [
+          { x: -800, y: -400 },
+          { x: 900, y: 300 },
+        ];
   const range = (axis) => [Math.min, Math.max].map((end) => end(...positions.map((position) => position[axis])));
   const [[left, right], [top, bottom]] = [range('x'), range('y')];
   const scale = Math.min(
@@ -110,7 +124,8 @@ function backdrop(view, { width, height }, spots, routes) {
 /** The round trip under the label of a data centre, if there is room for it. */
 function delay(from, roundTrip, spots) {
   const y = from.y + LABEL.height - 2;
-  const isInTheWay = (other) => other !== from && Math.abs(other.x - from.x) < other.width && Math.abs(other.y - y) < LABEL.height;
+  const isInTheWay = (other) =>
+    other !== from && Math.abs(other.x - from.x) < other.width && Math.abs(other.y - y) < LABEL.height;
   return !spots.some(isInTheWay) && h('text.delay', { x: from.x, y }, signedMs(roundTrip));
 }
 
@@ -133,5 +148,8 @@ function marker({ point, x, y }, onPick) {
 
 /** Explains the symbols. Each entry is a class and its meaning. */
 export function legend(...entries) {
-  return h('ul.legend', entries.filter(Boolean).map(([symbol, meaning]) => h(`li.${symbol}`, meaning)));
+  return h(
+    'ul.legend',
+    entries.filter(Boolean).map(([symbol, meaning]) => h(`li.${symbol}`, meaning)),
+  );
 }

@@ -8,7 +8,7 @@ import { count, country, listed, number } from './words.js';
 
 export async function overview() {
   const map = worldMap((id) => (location.hash = link('machines', { filter: id })));
-  const [figures, warnings, probes] = [h('div.figures'), h('div.stack.tight'), h('div')];
+  const [figures, warnings, probes] = [h('div.totals'), h('div.stack.tight'), h('div')];
   async function refresh() {
     const calls = ['map', 'data_centers', 'alarms', 'canaries', 'rotation', 'certificates?per_page=1'];
     const [network, centers, alarms, canaries, rotation, certificates] = await Promise.all(
@@ -20,7 +20,11 @@ export async function overview() {
     render(probes, canaryTable(canaries));
   }
   await refresh();
-  const symbols = legend(['holds', 'reports'], ['silent', 'does not report']);
+  const symbols = legend(
+    ['holds', 'reports'],
+    ['silent', 'does not report'],
+    ['tip', 'Click one to see its machines.'],
+  );
   const element = h(
     'div.stack',
     heading(
@@ -29,8 +33,16 @@ export async function overview() {
       h('a.button', { href: link('machines') }, 'Revoke or drain'),
       h('a.button.primary', { href: link('upload') }, 'Upload a certificate'),
     ),
-    h('div.columns', card('Network', figures, map.element, symbols), card('Standing warnings', warnings)),
-    card('Canaries', probes, h('p.footnote', 'Every machine requests a test signature for each profile once a minute.')),
+    h(
+      'div.columns.even',
+      card(null, map.head('Data centres'), map.element, symbols),
+      h('div.stack', card(null, figures), card('Standing warnings', warnings)),
+    ),
+    card(
+      'Canaries',
+      probes,
+      h('p.footnote', 'Every machine requests a test signature for each profile once a minute.'),
+    ),
   );
   return { element, refresh };
 }

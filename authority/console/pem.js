@@ -24,7 +24,10 @@ export async function pemFiles(label) {
         class: 'small plain',
         'aria-label': `Remove the ${title.toLowerCase()}`,
       });
-      return [h('dt', title), h('dd', chosen[part] ? [h('code', chosen[part].name), forget] : h('span.quiet', 'none'))];
+      return [
+        h('dt', title),
+        h('dd', chosen[part] ? [h('code', chosen[part].name), forget] : h('span.quiet', 'no file')),
+      ];
     };
     const hasAny = chosen.certificate || chosen.key;
     render(list, hasAny && h('dl.files', line('certificate', 'Certificate'), line('key', 'Private key')));

@@ -7,6 +7,6 @@ import { heading } from './widgets.js';
 
 export async function policyTrial() {
   const editor = await PolicyEditor.open();
-  const top = heading('Try a policy', 'See who would hold a key, and what visitors would pay for it. Nothing is stored.');
+  const top = heading('Try a policy', 'See who would hold a key, and how long visitors would wait. Nothing is stored.');
   return { element: h('div.stack', top, policyForm(editor, { save() {} })), refresh: () => editor.refresh() };
 }

@@ -42,12 +42,14 @@ export function tree(nodes) {
     if (hidden.length > 0) lines.push({ more: hidden.length, guides: [...guides, false] });
   }
   // Machines name their upstream themselves. Those that form a circle have no root, and come last.
-  for (const node of [...nodes.filter(({ role }) => role === 'leader'), ...(fed.get(null) ?? []), ...nodes]) add(node, []);
+  for (const node of [...nodes.filter(({ role }) => role === 'leader'), ...(fed.get(null) ?? []), ...nodes])
+    add(node, []);
   return lines;
 }
 
 function row({ node, more, guides }) {
-  const guide = (continues, n) => h('span.guide', { class: `${continues ? 'on' : ''} ${n === guides.length - 1 ? 'branch' : ''}` });
+  const guide = (continues, n) =>
+    h('span.guide', { class: `${continues ? 'on' : ''} ${n === guides.length - 1 ? 'branch' : ''}` });
   const name = h('span.tree', guides.map(guide), node ? h('code', node.name) : `${count(more, 'more node')}`);
   if (!node) return [name, '', '', '', badge('good', 'ok'), '', ''];
   return [

@@ -9,7 +9,10 @@ import { ms, number, signedMs } from './words.js';
 /** Rows, and columns, that are shown at once. */
 const SIDE_MAX = 40;
 /** A deviation counts from this share of the expected time, the largest first. */
-const LEVELS = [['very-slow', 1], ['slow', 0.25]];
+const LEVELS = [
+  ['very-slow', 1],
+  ['slow', 0.25],
+];
 /** Smaller deviations are noise, also between neighbours. */
 const DEVIATION_MS_MIN = 10;
 /** Orders of the rows besides the one by a column. No data centre has such an id. */
@@ -34,7 +37,11 @@ export async function roundTrips() {
   }
   await refresh();
   const search = filterField('Filter by data centre', (text) => ((filter = text), draw()));
-  const top = heading('Round trips', 'In milliseconds, as machines measure them. Click a column to sort by it.', search);
+  const top = heading(
+    'Round trips',
+    'In milliseconds, as machines measure them. Click a column to sort by it.',
+    search,
+  );
   const symbols = legend(
     ['expected', 'as the distance suggests'],
     ['slow', 'over 25 % slower'],
@@ -54,17 +61,27 @@ function matrix(pairs, order, sort) {
   const columns = targets.slice(0, SIDE_MAX);
   const head = (name) => {
     const direction = order.by === name && (order.descending ? 'descending' : 'ascending');
-    return h('th', { scope: 'col', 'aria-sort': direction }, button(name, () => sort(name), { class: 'plain' }));
+    return h(
+      'th',
+      { scope: 'col', 'aria-sort': direction },
+      button(name, () => sort(name), { class: 'plain' }),
+    );
   };
   const line = ({ from, cells, worst }) =>
-    h('tr', h('th', { scope: 'row' }, from), columns.map((to) => cell(cells.get(to))), h('td', signedMs(worst)));
+    h(
+      'tr',
+      h('th', { scope: 'row' }, from),
+      columns.map((to) => cell(cells.get(to))),
+      h('td', signedMs(worst)),
+    );
   const grid = h(
     'table.matrix',
     h('thead', h('tr', [BY_NAME, ...columns, BY_DEVIATION].map(head))),
     h('tbody', rows.slice(0, SIDE_MAX).map(line)),
   );
   const most = Math.max(rows.length, targets.length);
-  const rest = most > SIDE_MAX && h('p.footnote', `${SIDE_MAX} of ${number(most)} data centres. Sort or filter for others.`);
+  const rest =
+    most > SIDE_MAX && h('p.footnote', `${SIDE_MAX} of ${number(most)} data centres. Sort or filter for others.`);
   return [scrolling('Round trips', grid), rest];
 }
 

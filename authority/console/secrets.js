@@ -23,7 +23,8 @@ export async function secretList(context) {
       version,
     ]);
     const add = h('a.button.primary', { href: link('secret', { zone }) }, 'Add a secret');
-    const list = rows.length > 0 ? table('Secrets', ['Name', 'Policy', 'Version#'], rows) : empty('This zone has no secret yet.');
+    const list =
+      rows.length > 0 ? table('Secrets', ['Name', 'Policy', 'Version#'], rows) : empty('This zone has no secret yet.');
     return [
       heading('Secrets', 'Programs can read a secret only on machines that its policy allows.', picker?.(), add),
       card(null, list, pager('secrets', { zone }, page)),
@@ -46,9 +47,18 @@ export async function secretPage(context) {
     const { holders } = await api('PUT', address, { ...fields, secret: value.base64() });
     navigate(link('secrets', { zone }), `Stored. ${count(holders.count, 'data centre')} can open ${name.value}.`);
   }
-  const first = h('div.stack.tight', h('h2', stored ? 'New value' : 'Secret'), !stored && field('Name', name), value.element);
+  const first = h(
+    'div.stack.tight',
+    h('h2', stored ? 'New value' : 'Secret'),
+    !stored && field('Name', name),
+    value.element,
+  );
   const top = stored
-    ? heading(stored.name, 'A new policy needs the value again.', button('Delete', () => remove(stored), { class: 'risky' }))
+    ? heading(
+        stored.name,
+        'A new policy needs the value again.',
+        button('Delete', () => remove(stored), { class: 'risky' }),
+      )
     : heading('Add a secret', `For the zone ${zone}. Nobody can read it here afterwards.`);
   const element = h('div.stack', top, policyForm(editor, { first, label: 'Save secret', save }));
   return { element, refresh: () => editor.refresh() };

@@ -13,11 +13,13 @@ export function signInPage({ link, reason, onSignedIn }) {
   };
   const token = h('input', { type: 'password', required: true, autocomplete: 'off' });
   // A link needs a click, so that a stranger's link cannot replace a session unnoticed.
-  const byLink = link && form(
-    () => ({ link }),
-    h('p', sentence('Continue only if you made this link yourself, with `cinnabar console`.')),
-    h('button.primary', 'Sign in with this link'),
-  );
+  const byLink =
+    link &&
+    form(
+      () => ({ link }),
+      h('p', sentence('Continue only if you made this link yourself, with `cinnabar console`.')),
+      h('button.primary', 'Sign in with this link'),
+    );
   const byToken = form(
     () => ({ token: token.value.trim() }),
     field('Token', token, 'Your zone’s token, or an operator’s token.'),

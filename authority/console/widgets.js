@@ -33,7 +33,8 @@ export const note = (tone, ...children) => h(`div.note.${tone}`, h('div', childr
 
 export const empty = (text) => h('p.empty', text);
 
-export const time = (value) => h('time', { title: utc(value), datetime: new Date(value).toISOString() }, relative(value));
+export const time = (value) =>
+  h('time', { title: utc(value), datetime: new Date(value).toISOString() }, relative(value));
 
 /** A sentence of the API, in which backticks mark code. */
 export const sentence = (text) => text.split('`').map((part, n) => (n % 2 ? h('code', part) : part));
@@ -50,14 +51,22 @@ export function problemNote(problem, ...more) {
 
 /** Pairs of name and value. */
 export function facts(...pairs) {
-  return h('dl.facts', pairs.filter(Boolean).map(([name, ...value]) => h('div', h('dt', name), h('dd', value))));
+  return h(
+    'dl.facts',
+    pairs.filter(Boolean).map(([name, ...value]) => h('div', h('dt', name), h('dd', value))),
+  );
 }
 
 /** A table that scrolls sideways if it has to. A column whose name ends with `#` has numbers. */
 export function table(name, columns, rows) {
   const align = (n) => ({ class: columns[n].endsWith('#') && 'number' });
   const head = columns.map((column, n) => h('th', { scope: 'col', ...align(n) }, column.replace('#', '')));
-  const body = rows.map((cells) => h('tr', cells.map((cell, n) => h('td', align(n), cell))));
+  const body = rows.map((cells) =>
+    h(
+      'tr',
+      cells.map((cell, n) => h('td', align(n), cell)),
+    ),
+  );
   return scrolling(name, h('table', h('thead', h('tr', head)), h('tbody', body)));
 }
 
@@ -80,7 +89,9 @@ export function pager(view, parameters, { page, per_page: each, total }) {
   const pages = Math.ceil(total / each);
   const to = (target, label) => h('a', { href: link(view, { ...parameters, page: target }) }, label);
   const position = `Page ${number(page)} of ${number(pages)}`;
-  return pages > 1 && h('p.pager', page > 1 && to(page - 1, 'Previous'), position, page < pages && to(page + 1, 'Next'));
+  return (
+    pages > 1 && h('p.pager', page > 1 && to(page - 1, 'Previous'), position, page < pages && to(page + 1, 'Next'))
+  );
 }
 
 /** Shows the result of an action until the user closes it or opens another view. Without children, it removes it. */

@@ -12,7 +12,9 @@ export const count = (value, one, many = `${one}s`) => `${number(value)} ${value
 export const ms = (value) => `${number(Math.round(value))}\u00a0ms`;
 
 /** A difference in milliseconds, with its sign. */
-export const signedMs = (value) => (Math.round(value) === 0 ? ms(0) : `${value > 0 ? '+' : '−'}${ms(Math.abs(value))}`);
+export function signedMs(value) {
+  return Math.round(value) === 0 ? ms(0) : `${value > 0 ? '+' : '−'}${ms(Math.abs(value))}`;
+}
 
 export const country = (code) => (/^[A-Z]{2}$/.test(code) ? COUNTRIES.of(code) : code);
 

@@ -20,7 +20,12 @@ export async function chooseZone({ session, parameters }, view) {
   const options = () => zones.map(({ id }) => h('option', id));
   const picker = () =>
     total > zones.length
-      ? h('label.inline', 'Zone', h('input', { ...properties, list: 'zones' }), h('datalist', { id: 'zones' }, options()))
+      ? h(
+          'label.inline',
+          'Zone',
+          h('input', { ...properties, list: 'zones' }),
+          h('datalist', { id: 'zones' }, options()),
+        )
       : h('label.inline', 'Zone', h('select', properties, options()));
   return { zone, picker };
 }

@@ -19,7 +19,7 @@ const DESKTOP = { width: 1280, height: 860 };
 const APPEARANCES = [
   ['phone', { width: 420, height: 860 }, 'light'],
   ['zoom', { width: 640, height: 430 }, 'dark'],
-  ['dark', DESKTOP, 'dark'],
+  ...(process.env.SCREENSHOTS ? [['dark', DESKTOP, 'dark']] : []),
   ['light', DESKTOP, 'light'],
 ];
 
@@ -75,7 +75,8 @@ export async function signIn(page, token = readFileSync(demo.token_file, 'utf8')
 export const button = (scope, name) => scope.getByRole('button', { name, exact: true });
 export const link = (scope, name) => scope.getByRole('link', { name, exact: true });
 export const title = (page, name) => page.getByRole('heading', { level: 1, name, exact: true }).waitFor();
-export const row = (page, table, text) => page.getByRole('group', { name: table, exact: true }).locator('tr', { hasText: text });
+export const row = (page, table, text) =>
+  page.getByRole('group', { name: table, exact: true }).locator('tr', { hasText: text });
 
 /** Waits until the element's text matches. */
 export const shows = (locator, pattern) => eventually(async () => assert.match(await locator.innerText(), pattern));

@@ -14,7 +14,8 @@ export const WAIT_MS_MAX = Number(process.env.WAIT_MS ?? 60_000);
 const scratch = mkdtempSync(join(tmpdir(), 'console-'));
 const folder = process.env.DEMO ?? join(scratch, 'demo');
 const env = { ...process.env, CINNABAR_HOME: join(folder, 'home') };
-const run = async (program, ...words) => (await promisify(execFile)(program, words, { env, timeout: COMMAND_MS_MAX })).stdout;
+const run = async (program, ...words) =>
+  (await promisify(execFile)(program, words, { env, timeout: COMMAND_MS_MAX })).stdout;
 
 /** The content of the demonstration's `cluster.json`. */
 export const demo = {};
@@ -26,7 +27,8 @@ export async function start() {
 }
 
 export async function stop() {
-  if (!process.env.DEMO && existsSync(join(folder, 'cluster.json'))) await run(process.env.BIN, 'demo', 'down', '--dir', folder);
+  if (!process.env.DEMO && existsSync(join(folder, 'cluster.json')))
+    await run(process.env.BIN, 'demo', 'down', '--dir', folder);
   rmSync(scratch, { recursive: true });
 }
 
@@ -36,7 +38,17 @@ export const cinnabar = async (...words) => JSON.parse(await run(process.env.BIN
 /** Makes a certificate and its key; returns the paths. */
 export async function certificate(host, file = host) {
   const [chain, key] = ['pem', 'key'].map((ending) => join(scratch, `${file}.${ending}`));
-  const kind = ['-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:P-256', '-nodes', '-days', '90', '-subj', `/CN=${host}`];
+  const kind = [
+    '-newkey',
+    'ec',
+    '-pkeyopt',
+    'ec_paramgen_curve:P-256',
+    '-nodes',
+    '-days',
+    '90',
+    '-subj',
+    `/CN=${host}`,
+  ];
   const extensions = ['-addext', `subjectAltName=DNS:${host}`, '-addext', 'basicConstraints=critical,CA:FALSE'];
   await run('openssl', 'req', '-x509', ...kind, ...extensions, '-keyout', key, '-out', chain);
   return { chain, key };

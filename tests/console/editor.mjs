@@ -28,7 +28,11 @@ async function open(page) {
 flow('presets and typed texts show holders, routes, waits and losses', async (page) => {
   await open(page);
   assert.ok(await page.locator('.land').evaluate((land) => land.getBBox().width > 1000), 'the outlines are drawn');
-  for (const [preset, text] of [['US', 'country: US'], ['EU', 'region: EU'], ['Highest security', 'tier: highest']]) {
+  for (const [preset, text] of [
+    ['US', 'country: US'],
+    ['EU', 'region: EU'],
+    ['Highest security', 'tier: highest'],
+  ]) {
     await button(page.getByRole('group', { name: 'Presets' }), preset).click();
     await settles(page, text);
   }

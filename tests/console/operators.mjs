@@ -21,7 +21,9 @@ async function reach(page, locator, key = 'Enter') {
     assert.ok(n < 100, `the keyboard does not reach ${locator}`);
     await page.keyboard.press('Tab');
   }
-  const outline = await locator.evaluate((element) => getComputedStyle(element.closest('.drop') ?? element).outlineStyle);
+  const outline = await locator.evaluate(
+    (element) => getComputedStyle(element.closest('.drop') ?? element).outlineStyle,
+  );
   assert.equal(outline, 'solid');
   if (key) await page.keyboard.press(key);
 }
@@ -38,7 +40,10 @@ flow('the overview has the standing warnings and the canaries', async (page) => 
   await eventually(async () => {
     const { alarms } = await page.evaluate(async () => (await fetch('../v1/alarms')).json());
     assert.ok(alarms.length > 0, 'the demonstration has lost a holder');
-    assert.deepEqual(await page.locator('.note.warning').allInnerTexts(), alarms.map((text) => text.replaceAll('`', '')));
+    assert.deepEqual(
+      await page.locator('.note.warning').allInnerTexts(),
+      alarms.map((text) => text.replaceAll('`', '')),
+    );
   });
   await shows(row(page, 'Canaries', 'tier: highest'), /probe/);
   await inspect(page, 'overview');
@@ -56,12 +61,19 @@ flow('replication is a tree from the leader down, also if machines name each oth
     assert.equal(await depth('nrt-1'), (await depth(upstream)) + 1);
   });
   await inspect(page, 'replication');
-  const circle = [{ name: 'a', fed_by: 'b' }, { name: 'b', fed_by: 'a' }, { name: 'c', fed_by: 'c' }];
+  const circle = [
+    { name: 'a', fed_by: 'b' },
+    { name: 'b', fed_by: 'a' },
+    { name: 'c', fed_by: 'c' },
+  ];
   const lines = await page.evaluate(async (nodes) => (await import('./replication.js')).tree(nodes), circle);
-  assert.deepEqual(lines.map(({ node }) => node.name), ['a', 'b', 'c']);
+  assert.deepEqual(
+    lines.map(({ node }) => node.name),
+    ['a', 'b', 'c'],
+  );
 });
 
-flow('round trips can be sorted by a column', async (page) => {
+flow('round trips can be sorted by a column, and slow ones stand out', async (page) => {
   await open(page, 'Round trips');
   for (const direction of [1, -1]) {
     await button(page, 'fra').click();
@@ -70,9 +82,21 @@ flow('round trips can be sorted by a column', async (page) => {
       return rows.map(({ cells }) => parseInt(cells[column].innerText.replace(',', ''))).filter(Number.isFinite);
     });
     assert.ok(values.length > 2);
-    assert.deepEqual(values, values.toSorted((a, b) => (a - b) * direction));
+    assert.deepEqual(
+      values,
+      values.toSorted((a, b) => (a - b) * direction),
+    );
   }
+  // The demonstration has no slow link, so two of its real measurements are multiplied.
+  await page.route(/round_trips/, async (route) => {
+    const json = await (await route.fetch()).json();
+    const far = json.pairs.filter((pair) => pair.expected_ms > 100);
+    [1.5, 3].forEach((factor, n) => (far[n].ms = far[n].expected_ms * factor));
+    await route.fulfill({ json });
+  });
+  for (const level of ['slow', 'very-slow']) await page.locator(`td.${level}`).first().waitFor();
   await inspect(page, 'round-trips');
+  await page.unrouteAll({ behavior: 'wait' });
 });
 
 flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard only', async (page) => {
@@ -101,10 +125,12 @@ flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard 
   // The focus has returned to the button.
   await page.keyboard.press('Enter');
   await row(page, 'Keys that it could open', host).waitFor();
-  await page.keyboard.type('<img src=x> stolen');
+  await shows(row(page, 'Policies', 'dc: iad'), /4 → 3/);
+  await page.keyboard.type('stolen');
   await inspect(page, 'revoke');
+  await page.keyboard.type(' <img src=x>');
   await reach(page, button(page, 'Revoke machine'));
-  await shows(row(page, 'Machines', 'iad-1'), /revoked <img src=x> stolen/);
+  await shows(row(page, 'Machines', 'iad-1'), /revoked stolen <img src=x>/);
   assert.equal(await stateOf('iad-1'), 'revoked');
   await inspect(page, 'machines');
 
@@ -157,7 +183,7 @@ flow('a rotation is shown while it runs', async (page) => {
   process.kill(pid, 'SIGSTOP');
   try {
     await cinnabar('rotate', 'start');
-    await shows(page.locator('main'), /under way[^]*Waits for lhr-1/);
+    await shows(page.locator('main'), /under way[^]*lhr-1\s+no key of generation/);
     await cinnabar('rotate', 'pause');
   } finally {
     process.kill(pid, 'SIGCONT');

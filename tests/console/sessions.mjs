@@ -16,7 +16,11 @@ flow('a zone’s token signs in, and its revocation ends the session', async (pa
   assert.deepEqual(await page.locator('nav a').allInnerTexts(), ['Certificates', 'Secrets', 'Policies']);
   const [{ secure, httpOnly, sameSite }] = await page.context().cookies();
   assert.deepEqual([secure, httpOnly, sameSite], [true, true, 'Strict']);
-  assert.deepEqual(await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]), ['', 0, 0]);
+  assert.deepEqual(await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]), [
+    '',
+    0,
+    0,
+  ]);
   await cinnabar('token', 'revoke', '--zone', 'shop', id);
   await page.getByText('Your session has ended').waitFor();
 });
