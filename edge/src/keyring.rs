@@ -91,7 +91,8 @@ struct Shared {
     directory: Directory,
     machine: MachineKeys,
     policies: Cache<PolicyKey, Arc<PolicySecretKey>>,
-    customers: Cache<CustomerKey, (PolicyRef, Arc<SigningKey>)>,
+    /// Failures are kept, too: a customer can seal any bytes, and must not occupy the threads with them.
+    customers: Cache<CustomerKey, (PolicyRef, Result<Arc<SigningKey>, KeyUnavailable>)>,
     /// Threads for the decryption of policy keys.
     decrypting: Threads,
     /// Threads for customers' keys, so that a first handshake does not wait for new policies.
@@ -148,10 +149,10 @@ impl Keyring {
         let opened = self.shared.customers.get_or_insert_async(&name, async {
             let secret = self.policy_key(&policy).await?;
             let (cert, cluster) = (cert.clone(), self.shared.directory.cluster().clone());
-            let opened = self.shared.parsing.run(move || unwrap(&cert, &cluster, &secret)).await??;
-            Ok((policy.reference(), opened))
+            let opened = self.shared.parsing.run(move || unwrap(&cert, &cluster, &secret)).await?;
+            Ok::<_, KeyUnavailable>((policy.reference(), opened))
         });
-        opened.await.map(|(_, key)| key)
+        opened.await?.1
     }
 
     /// A secret that is not the key of a certificate.

@@ -161,6 +161,24 @@ async fn another_key_than_the_certificate_shows_is_never_used() {
 }
 
 #[tokio::test]
+async fn a_key_that_does_not_open_uses_a_thread_only_once() {
+    let mut world = World::new(Mode::Production);
+    let policy = world.policy("country: DE");
+    let garbage = Cert { wrapped_key: vec![1; 200].into(), ..world.cert("a.example", 1, &policy) };
+    let honest = world.cert("b.example", 2, &policy);
+    [&garbage, &honest].into_iter().for_each(|cert| world.serve(cert));
+    world.store.cover();
+    let directory = world.store.directory(None);
+    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let refused = keyring.key(&view(&directory, &garbage)).await.unwrap_err();
+    assert!(matches!(refused, KeyUnavailable::Rejected(_)), "{refused}");
+    keyring.key(&view(&directory, &honest)).await.unwrap();
+    // From here on, a request for a thread gets `Busy`.
+    keyring.shared.parsing.free.close();
+    assert_eq!(keyring.key(&view(&directory, &garbage)).await.unwrap_err(), refused);
+}
+
+#[tokio::test]
 async fn a_key_that_differs_from_the_issued_one_is_not_used() {
     let mut world = World::new(Mode::Production);
     let policy = world.policy("country: US");

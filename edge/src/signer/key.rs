@@ -24,6 +24,9 @@ pub enum KeyError {
     /// The scheme does not fit the kind of key, or the input does not fit the scheme.
     #[error("the scheme does not fit the key")]
     Scheme,
+    /// The numbers of an RSA key pass the checks of the parser, but give no valid signature.
+    #[error("the key makes no valid signature")]
+    Inconsistent,
     /// The library failed.
     #[error("signing failed")]
     Library,
@@ -107,14 +110,15 @@ impl SigningKey {
         match (self, scheme) {
             (Self::Rsa(key), _) => {
                 let encoding = rsa_encoding(scheme).ok_or(KeyError::Scheme)?;
+                let inconsistent = |_| KeyError::Inconsistent;
                 let mut signature = vec![0; key.public_modulus_len()];
                 match input {
                     Input::Digest(bytes) => {
                         let digest = imported(scheme, bytes)?;
-                        key.sign_digest(encoding, &digest, &mut signature).map_err(library)?;
+                        key.sign_digest(encoding, &digest, &mut signature).map_err(inconsistent)?;
                     }
                     Input::Message(message) => {
-                        key.sign(encoding, &random, message, &mut signature).map_err(library)?;
+                        key.sign(encoding, &random, message, &mut signature).map_err(inconsistent)?;
                     }
                 }
                 Ok(signature)

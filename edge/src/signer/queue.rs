@@ -56,6 +56,8 @@ impl Work {
     fn sign(&self) -> Result<Vec<u8>, Refusal> {
         self.key.sign(self.scheme, &self.input).map_err(|error| match error {
             KeyError::Scheme => Refusal::new(RefusalCode::BadScheme, error.to_string()),
+            // Its owner can cause this. With `Internal`, askers would eject this machine for all zones.
+            KeyError::Inconsistent => Refusal::new(RefusalCode::UnknownCertificate, error.to_string()),
             KeyError::Malformed | KeyError::Library => Refusal::new(RefusalCode::Internal, error.to_string()),
         })
     }

@@ -201,3 +201,13 @@ async fn a_peer_is_served_on_its_thread_only_with_a_permit_and_after_waiting_loc
         signature.unwrap();
     }
 }
+
+#[test]
+fn a_key_that_cannot_sign_is_no_fault_of_the_machine() {
+    // Its factor p is a product of two primes. Its owner can prove possession with the real factors, and seal this.
+    let pkcs8 = include_bytes!("../../../testdata/rsa-composite-factor.der");
+    let key = Arc::new(SigningKey::from_pkcs8(pkcs8, KeyType::Rsa(2048)).unwrap());
+    let (scheme, input) = (Scheme::RsaPssRsaeSha256, Input::Message(Bytes::from_static(b"handshake")));
+    let work = Work { key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
+    assert_eq!(work.sign().unwrap_err().code, RefusalCode::UnknownCertificate);
+}
