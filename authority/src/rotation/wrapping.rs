@@ -403,7 +403,7 @@ fn batches(directory: &Directory) -> Vec<Batch> {
     batches
 }
 
-/// Wraps the secrets under a policy key again. One that does not verify or open is logged and stays unchanged.
+/// Wraps the secrets under a policy key again. One that cannot be moved is logged and stays unchanged.
 fn wrap_again(
     uploads: &Uploads,
     under: &PolicyRef,

@@ -22,13 +22,18 @@ struct Fields<'a> {
 
 /// A record with a wrapped secret.
 trait Wrapped: Content {
+    /// Can a customer have wrapped the secret? Then it may never have opened.
+    const MAY_BE_SEALED: bool;
+
     fn fields(&mut self) -> Fields<'_>;
     fn bound_to<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a>;
 }
 
 macro_rules! wrapped {
-    ($($content:ty: $wrapped:ident,)*) => {$(
+    ($($content:ty: $wrapped:ident, $may_be_sealed:literal;)*) => {$(
         impl Wrapped for $content {
+            const MAY_BE_SEALED: bool = $may_be_sealed;
+
             fn fields(&mut self) -> Fields<'_> {
                 Fields { policy: &mut self.policy, wrapped: &mut self.$wrapped, earlier: &mut self.earlier }
             }
@@ -41,12 +46,14 @@ macro_rules! wrapped {
 }
 
 wrapped! {
-    Cert: wrapped_key,
-    CertRequest: wrapped_key,
-    Secret: wrapped,
+    Cert: wrapped_key, true;
+    CertRequest: wrapped_key, false;
+    Secret: wrapped, false;
 }
 
 impl Wrapped for Undo {
+    const MAY_BE_SEALED: bool = true;
+
     fn fields(&mut self) -> Fields<'_> {
         self.cert.fields()
     }
@@ -81,10 +88,11 @@ pub struct Rewrapped {
 
 impl Rewrapped {
     /// Wraps the secret of a record again. Returns none for a record that has no secret, or whose secret is under
-    /// another policy key meanwhile.
+    /// another policy key meanwhile. A certificate whose key does not open moves to the new policy key with the same
+    /// bytes: otherwise one customer could make every rotation wait.
     ///
     /// # Errors
-    /// [`cinnabar_abe::Error::Rejected`] when the secret does not open.
+    /// [`cinnabar_abe::Error::Rejected`] when another secret does not open.
     pub fn of(
         found: Checked<Option<AnyContent>>,
         bytes: usize,
@@ -124,9 +132,16 @@ fn again<T: Wrapped>(
         return Ok(None);
     }
     let wrapped = WrappedSecret::from_bytes(wrapped)?;
-    let secret = exchange.from.unwrap(&record.bound_to(exchange.cluster), &wrapped)?;
+    let secret = exchange.from.unwrap(&record.bound_to(exchange.cluster), &wrapped);
     *record.fields().policy = exchange.to;
-    let wrapped = wrap(random, exchange.public, &record.bound_to(exchange.cluster), secret.expose())?;
+    let wrapped = match secret {
+        Ok(secret) => wrap(random, exchange.public, &record.bound_to(exchange.cluster), secret.expose())?,
+        Err(cinnabar_abe::Error::Rejected) if T::MAY_BE_SEALED => {
+            tracing::warn!(key = %record.key(), "a certificate's key does not open: its owner must upload it again");
+            wrapped
+        }
+        Err(error) => return Err(error),
+    };
     let next = record.fields();
     *next.wrapped = Bytes::copy_from_slice(wrapped.as_bytes());
     *next.earlier = earlier(next.earlier);
