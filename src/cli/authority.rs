@@ -13,6 +13,7 @@ pub mod profiles;
 mod rest;
 pub mod restrict;
 pub mod rotate;
+mod seal;
 pub mod zone;
 
 pub use history::take_restored_store;

@@ -15,6 +15,7 @@ mod prometheus;
 mod record_key;
 mod renewals;
 mod rolling;
+mod sealed;
 mod simulated;
 mod sites;
 mod tickets;

@@ -8,6 +8,7 @@
 //! - [`records`]: the record under each kind of key, and its signature.
 //! - [`verify`]: the only way from bytes to a record that may be used.
 //! - [`trust`]: the CAs that a process trusts while the cluster's CA is replaced.
+//! - [`sealing`]: the offer and the proof for a key that its owner wraps.
 //! - [`schema`]: the labels of machines and their possible values.
 //! - [`compile`]: the compiler from a customer's policy text to the policy that keys are encrypted under.
 //! - [`place`]: places on the globe, and the round trip between them.
@@ -26,6 +27,7 @@ pub mod place;
 pub mod records;
 pub mod report;
 pub mod schema;
+pub mod sealing;
 pub mod trust;
 pub mod verify;
 

@@ -61,6 +61,7 @@ fn customers() -> Vec<(&'static str, Value)> {
         ("http2", flag()),
         ("min_tls_version", json!({ "enum": ["1.2", "1.3"] })),
         ("acknowledge", acknowledge()),
+        ("sealed_key", sealed_key()),
         ("key_servers", list(text("host:port of a key server that has the key, in place of `private_key`"))),
         ("key_server_ca", text("PEM certificates that verify the key servers")),
         ("client_certificate", text("PEM chain with which edge nodes log in at the key servers")),
@@ -84,6 +85,7 @@ fn customers() -> Vec<(&'static str, Value)> {
     vec![
         ("Upload", request(&both[..1], &[&both[1..], &shared].concat())),
         ("Change", request(&[], &whole)),
+        ("SealingQuestion", sealing_question(chain(), policy())),
         ("Deployment", request(&[chain_field], &[&[key_field][..], &shared].concat())),
         (
             "SecretUpload",
@@ -112,6 +114,18 @@ fn customers() -> Vec<(&'static str, Value)> {
         ("FacadeUpload", request(&both, &facade)),
         ("FacadeChange", request(&[], &[&both[..], &facade].concat())),
     ]
+}
+
+fn sealing_question(chain: Value, policy: Value) -> Value {
+    let id = text("the certificate that the upload will replace; absent fields keep its values");
+    let deploy = described_flag("in place of `id`: the upload will be a deployment");
+    request(&[], &[("certificate", chain), ("policy", policy), ("id", id), ("deploy", deploy)])
+}
+
+fn sealed_key() -> Value {
+    let bytes = || json!({ "type": "string", "contentEncoding": "base64" });
+    let offered = || text("as in the offer");
+    request(&[("ticket", offered()), ("policy_key", offered()), ("wrapped", bytes()), ("proof", bytes())], &[])
 }
 
 fn limits() -> Value {

@@ -43,6 +43,8 @@ pub struct Upload {
     pub certificate: Option<String>,
     /// PEM key.
     pub private_key: Option<SecretText>,
+    /// The key as its owner has wrapped it, in place of `private_key`.
+    pub sealed_key: Option<certificates::sealed::SealedKey>,
     /// The key server that has the key, in place of `private_key`.
     pub key_server: Option<certificates::key_servers::Registration>,
     /// The policy's text; an empty one means everywhere.
@@ -51,6 +53,8 @@ pub struct Upload {
     pub policy_pointer: &'static str,
     /// Was the policy sent as a label?
     pub policy_by_label: bool,
+    /// May the zone have the same certificate under another policy? Terraform needs both for a moment.
+    pub may_repeat: bool,
     /// Returned to the customer as it was sent.
     pub bundle_method: Option<BundleMethod>,
     /// The policy that limits which machines may request signatures, as the customer wrote it; an empty one allows

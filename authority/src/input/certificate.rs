@@ -73,6 +73,11 @@ pub fn check(certificate: &str, private_key: Option<&str>, now_s: u64) -> Result
     })
 }
 
+/// Did the key of a certificate sign this message? RSA signs with PKCS #1 v1.5 and SHA-256, ECDSA in ASN.1.
+pub fn has_signed(checked: &Checked, message: &[u8], signature: &[u8]) -> bool {
+    chain::parse(&checked.chain[..1]).is_ok_and(|leaf| key::verifies(&leaf[0], checked.key_type, message, signature))
+}
+
 /// The client certificate with which edge nodes log in at a key server, and its key.
 #[derive(Debug)]
 pub struct CheckedClient {

@@ -1,6 +1,7 @@
 //! The native calls for certificates.
 
 use cinnabar_authority_api::records::TlsVersion;
+use cinnabar_authority_api::sealing::Offer;
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
@@ -12,6 +13,7 @@ use crate::customers::expiry;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::certificates::deploy::Deployed;
 use crate::customers::uploads::certificates::key_servers::Registration;
+use crate::customers::uploads::certificates::sealed::SealedKey;
 use crate::customers::uploads::certificates::undo::Undone;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
 use crate::customers::uploads::{Deleted, Upload, Uploads};
@@ -64,6 +66,7 @@ fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
     let private_key = fields.secret("private_key")?;
     let upload = Upload {
         private_key,
+        sealed_key: SealedKey::parse(&mut fields)?,
         key_server: Registration::parse(&mut fields)?,
         certificate: fields.text("certificate")?,
         policy: fields.text("policy")?,
@@ -110,6 +113,26 @@ pub(super) async fn deploy(mut request: Request) -> Reply<Deployed> {
     request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request.body, false)? };
     Answer::ok(&request.api.uploads.deploy(&request.actor(), &zone, upload).await?)
+}
+
+pub(super) async fn offer(mut request: Request) -> Reply<Offer> {
+    let (zone, uploads) = (request.zone()?, request.api.uploads.clone());
+    let dry_run = request.query.flag("dry_run")?;
+    request.query.finish()?;
+    let mut fields = Fields::parse(&request.body)?;
+    let (certificate, policy) = (fields.text("certificate")?, fields.text("policy")?);
+    let (id, is_deployment) = (fields.text("id")?, fields.flag("deploy")?);
+    fields.finish()?;
+    let upload = Upload { certificate, policy, dry_run, ..Upload::default() };
+    let replaces = match id {
+        Some(_) if is_deployment => {
+            return Err(Problem::new(Code::ExclusiveFields, "`id` and `deploy` exclude each other.").at("/deploy"));
+        }
+        Some(id) => Some(id.parse().map_err(|_| crate::problem::not_found("certificate"))?),
+        None if is_deployment => uploads.renewed_by(&zone, &upload).await?,
+        None => None,
+    };
+    Answer::ok(&uploads.offer(&request.actor(), &zone, replaces, upload).await?)
 }
 
 pub(super) async fn undo(request: Request) -> Reply<Undone> {

@@ -205,6 +205,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .reads("Deployment")
             .query(DRY_RUN)
             .upload(),
+        route("POST", "/v1/zones/{zone}/certificates:seal", CALLERS, certificates::offer)
+            .doc("offerSealing", "Names the policy's public key, for an upload with `sealed_key`")
+            .reads("SealingQuestion")
+            .query(DRY_RUN),
         route("POST", UNDO, CALLERS, certificates::undo)
             .doc("undoReplacement", "Brings back the certificate before the last replacement"),
         route("GET", "/v1/certificates", OPERATORS, certificates::list_all)

@@ -20,6 +20,7 @@ mod renewals;
 mod replacing;
 mod rivals;
 mod rotation;
+mod sealed;
 mod sharing;
 mod signers;
 mod store;

@@ -8,7 +8,8 @@ use serde_json::{Map, Value, json};
 
 use super::policy::preview;
 use super::rest::{AuthorityArgs, Call};
-use super::{deploy, len, names, show};
+use super::seal::{Sealing, sealed_to};
+use super::{deploy, len, names, show, show_as};
 use crate::cli::edge::{self, Local};
 use crate::cli::error::CliError;
 use crate::cli::files::{Destination, Source};
@@ -85,7 +86,9 @@ pub struct Upload {
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<Source>,
     #[command(flatten)]
-    pub key_server: KeyServer,
+    pub key_server: Box<KeyServer>,
+    #[command(flatten)]
+    pub sealing: Sealing,
     /// Policy for the machines that may hold the key; left out of a new certificate, all machines.
     #[arg(long, value_name = "POLICY")]
     policy: Option<String>,
@@ -183,7 +186,7 @@ impl Upload {
     /// The request's body.
     pub fn body(&self) -> Result<Value, CliError> {
         let mut body = Map::new();
-        let KeyServer { addresses, key_server_ca, client_certificate, client_key } = &self.key_server;
+        let KeyServer { addresses, key_server_ca, client_certificate, client_key } = &*self.key_server;
         for (name, path) in [
             ("certificate", &self.certificate),
             ("key_server_ca", key_server_ca),
@@ -212,6 +215,10 @@ impl Upload {
         Ok(body.into())
     }
 
+    fn show(&self, answer: Option<Value>, format: Format) -> Result<(), CliError> {
+        answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| stored(answer, self.dry_run)))
+    }
+
     /// The request's query.
     pub fn query(&self) -> &'static str {
         if self.dry_run { "?dry_run=true" } else { "" }
@@ -229,6 +236,7 @@ fn stored(answer: &Value, dry_run: bool) -> String {
     if let Some(machines) = answer["served_by"].as_str() {
         out += &format!("Asked by {}\n", people::plain(machines));
     }
+    out += &sealed_to(answer);
     // A secret keeps the name that its owner gave it.
     let name = if answer["id"].is_string() { "id" } else { "name" };
     match dry_run {
@@ -271,7 +279,7 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
         Cert::Add { zone, upload } => {
             let path = path(&zone) + upload.query();
             let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
-            at.show(&call, format, |answer| stored(answer, upload.dry_run))
+            upload.show(upload.sealing.send(at, &zone, &call, json!({}))?, format)
         }
         Cert::Replace { zone, id, upload, compromised } => {
             let path = format!("{}/{id}{}", path(&zone), upload.query());
@@ -280,7 +288,7 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
                 body["compromised"] = true.into();
             }
             let call = Call { secrets: SECRETS, ..Call::send(Method::PUT, path, body) };
-            at.show(&call, format, |answer| stored(answer, upload.dry_run))
+            upload.show(upload.sealing.send(at, &zone, &call, json!({ "id": id }))?, format)
         }
         Cert::Undo { zone, id } => {
             let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo", path(&zone))) };

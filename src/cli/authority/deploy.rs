@@ -8,10 +8,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::cert::{SECRETS, Upload, serves, text_in, way_back};
 use super::rest::{AuthorityArgs, Call};
+use super::seal::sealed_to;
 use super::show_as;
 use crate::cli::error::CliError;
 use crate::cli::report::{Format, print_error};
@@ -63,7 +64,7 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
         }
         std::thread::sleep(PAUSE);
     };
-    let answer = persist(|| at.call(&call), wait)?;
+    let answer = persist(|| upload.sealing.send(at, zone, &call, json!({ "deploy": true })), wait)?;
     let chain = upload.certificate.unwrap_or_default();
     answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| text(answer, &chain)))
 }
@@ -93,6 +94,7 @@ fn text(answer: &Value, chain: &Path) -> String {
         _ => format!("stored as {id}, entry {entry}\n"),
     };
     out += &serves(answer);
+    out += &sealed_to(answer);
     for warning in answer["warnings"].as_array().into_iter().flatten() {
         out += &format!("Warning  {} [{}]\n", text_in(warning, "message"), text_in(warning, "code"));
     }
@@ -101,8 +103,6 @@ fn text(answer: &Value, chain: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::cli::authority::Refusal;
 

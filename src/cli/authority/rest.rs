@@ -429,7 +429,7 @@ impl Refusal {
 /// The option that a field of the request comes from, by its JSON pointer; none for arguments without a name.
 fn option(pointer: &str) -> Option<String> {
     match pointer.trim_start_matches('/').split('/').find(|part| *part != "limits")? {
-        "private_key" => Some("key-file".to_owned()),
+        "private_key" | "sealed_key" => Some("key-file".to_owned()),
         "secret" => Some("file".to_owned()),
         "domains" => Some("domain".to_owned()),
         "expires_in_s" => Some("days".to_owned()),

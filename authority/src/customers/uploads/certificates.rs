@@ -6,6 +6,7 @@
 
 pub mod deploy;
 pub mod key_servers;
+pub mod sealed;
 mod tls;
 pub mod undo;
 
@@ -22,6 +23,7 @@ use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, Zone
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::sealed::ProvenKey;
 use self::undo::Outlook;
 use super::again::{Unwritten, contended, pause};
 use super::{Deleted, Placement, PreviousAccess, Upload, Uploads, check_ended, check_quota, wrapped};
@@ -122,11 +124,24 @@ struct CheckedUpload {
     key: Option<PolicyKey>,
     /// The key server that this request names. The secret of `checked` is then the client key.
     key_server: Option<KeyServer>,
+    /// The private key, if its owner has wrapped it.
+    sealed: Option<ProvenKey>,
+    /// As [`Upload::may_repeat`].
+    may_repeat: bool,
     served_by: Option<CompiledPolicy>,
     sent: EchoedOptions,
     tls: TlsOptions,
     /// Did this request contain the chain?
     is_new_chain: bool,
+}
+
+/// The parts of an upload that are not in the certificate's record yet.
+#[derive(Clone, Copy)]
+struct Attached<'a> {
+    secret: Option<&'a SecretBytes>,
+    sealed: Option<&'a ProvenKey>,
+    key_server: Option<&'a KeyServer>,
+    may_repeat: bool,
 }
 
 /// A certificate as it is in the store.
@@ -163,16 +178,18 @@ impl Uploads {
         tls::check_format(self.publisher.directory().read().format(), checked.key_type, tls)?;
         let key_server = key_servers::check(upload, (&zone.id, id), &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
+        let sealed = self.check_sealed(upload, (&zone.id, id), &checked, &decision)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
         let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
-        let new_key = checked.private_key_pkcs8.is_some();
+        let new_key = checked.private_key_pkcs8.is_some() || upload.sealed_key.is_some();
         let key = new_key.then(|| self.policies.key(zone, user, &decision, now_ms)).transpose()?;
         let sent = EchoedOptions {
             bundle_method: upload.bundle_method.unwrap_or_default(),
             policy_by_label: upload.policy_by_label,
         };
-        Ok(CheckedUpload { checked, decision, key, key_server, served_by, sent, tls, is_new_chain: true })
+        let (may_repeat, is_new_chain) = (upload.may_repeat, true);
+        Ok(CheckedUpload { checked, decision, key, key_server, sealed, may_repeat, served_by, sent, tls, is_new_chain })
     }
 
     /// Stores a new certificate of a zone. `actor` is the caller.
@@ -181,12 +198,13 @@ impl Uploads {
     /// Every code of uploads, policies and zones.
     pub async fn create(self: &Arc<Self>, actor: &str, zone: &ZoneId, upload: Upload) -> Result<Uploaded, Problem> {
         let zone = self.zone(zone)?;
-        if upload.private_key.is_none() && upload.key_server.is_none() {
+        if upload.private_key.is_none() && upload.sealed_key.is_none() && upload.key_server.is_none() {
             return Err(Problem::new(Code::MissingField, "`private_key` is missing.").at("/private_key"));
         }
         let mut id = [0; 16];
         self.env.rng.fill(&mut id).map_err(|error| internal("no randomness", &error))?;
         let id = hex::encode(id).parse::<CertId>().map_err(|error| internal("an id", &error))?;
+        let id = upload.sealed_key.as_ref().map_or(id, |sealed| sealed.new_id(&zone.id));
         let (owner, fresh, dry_run) = (zone.clone(), id.clone(), upload.dry_run);
         let ready = self.blocking(move |this| {
             let policy = upload.policy.clone().unwrap_or_default();
@@ -232,7 +250,7 @@ impl Uploads {
                 ready.sent.policy_by_label = kept.sent.policy_by_label;
             }
             let same = ready.checked.spki_sha256 == kept.spki_sha256 && this.is_under(&ready.decision, &kept.policy);
-            if ready.checked.private_key_pkcs8.is_none() && !same {
+            if ready.key.is_none() && !same {
                 let detail = "The key is encrypted to its policy: another policy or another key pair needs it again.";
                 return Err(Problem::new(Code::KeyRequired, detail)
                     .at("/private_key")
@@ -254,7 +272,7 @@ impl Uploads {
         mut old: Option<StoredCert>,
         dry_run: bool,
     ) -> Result<Uploaded, Problem> {
-        let CheckedUpload { checked, mut decision, key, key_server, served_by, sent, tls, is_new_chain } = ready;
+        let CheckedUpload { checked, mut decision, key, key_server, served_by, sent, tls, is_new_chain, .. } = ready;
         let now_ms = self.env.clock.unix_ms();
         let old_policy = old.as_ref().map(|old| old.content.policy);
         let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
@@ -271,7 +289,6 @@ impl Uploads {
         let mut index = 0;
         if !dry_run {
             let chain: Vec<Bytes> = checked.chain.iter().cloned().map(Bytes::from).collect();
-            let policy_text = decision.compiled.text.clone();
             let fresh = Cert {
                 zone: zone.id.clone(),
                 id: id.clone(),
@@ -280,7 +297,7 @@ impl Uploads {
                 spki_sha256: checked.spki_sha256,
                 // The final value is set inside the change, together with the wrapped key.
                 policy: PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST },
-                policy_text,
+                policy_text: decision.compiled.text.clone(),
                 wrapped_key: Bytes::new(),
                 served_by,
                 created_ms: view.created_ms,
@@ -301,8 +318,9 @@ impl Uploads {
             let settings = format!("http2={} min_tls_version={}", tls.http2, tls.min_tls_version);
             details.push(("tls", &settings));
             tell(&self.audit, actor, act, &fresh.key(), &details).await?;
-            let secret = (checked.private_key_pkcs8.as_ref(), key_server.as_ref());
-            index = self.publish_settled(zone, &fresh, secret, (&mut decision, key), &mut old).await?;
+            let (secret, sealed) = (checked.private_key_pkcs8.as_ref(), ready.sealed.as_ref());
+            let attached = Attached { secret, sealed, key_server: key_server.as_ref(), may_repeat: ready.may_repeat };
+            index = self.publish_settled(zone, &fresh, attached, (&mut decision, key), &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
@@ -321,12 +339,12 @@ impl Uploads {
         self: &Arc<Self>,
         zone: &Zone,
         fresh: &Cert,
-        (secret, key_server): (Option<&SecretBytes>, Option<&KeyServer>),
+        attached: Attached<'_>,
         (decision, mut key): (&mut Decision, Option<PolicyKey>),
         old: &mut Option<StoredCert>,
     ) -> Result<u64, Problem> {
         for n in 0..TRIES_MAX {
-            match self.publish(zone, fresh, secret.zip(key.as_ref()), key_server, old.as_ref()).await {
+            match self.publish(zone, fresh, attached, key.as_ref(), old.as_ref()).await {
                 Ok(index) => return Ok(index),
                 Err(Unwritten::Refused(problem)) => return Err(problem),
                 Err(Unwritten::Outdated) => {}
@@ -363,8 +381,8 @@ impl Uploads {
         &self,
         zone: &Zone,
         fresh: &Cert,
-        secret: Option<(&SecretBytes, &PolicyKey)>,
-        key_server: Option<&KeyServer>,
+        Attached { secret, sealed, key_server, may_repeat }: Attached<'_>,
+        key: Option<&PolicyKey>,
         old: Option<&StoredCert>,
     ) -> Result<u64, Unwritten> {
         let (zone_key, cert_key) = (zone.key(), fresh.key());
@@ -379,25 +397,22 @@ impl Uploads {
                 return Err(Unwritten::Outdated);
             }
             if old.is_none() {
-                check_new(directory, owner, fresh)?;
+                check_new(directory, owner, fresh, may_repeat)?;
             }
             let mut cert = fresh.clone();
-            if let Some((secret, key)) = secret {
+            if let Some(key) = key {
                 let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
                 let policy = policy.ok_or(Unwritten::Outdated)?;
                 cert.policy = policy.reference();
-                cert.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &cert.context(&self.cluster), secret)?;
+                cert.wrapped_key = match secret {
+                    Some(secret) => wrapped(&*self.env.rng, policy.public_key, &cert.context(&self.cluster), secret)?,
+                    None => sealed.ok_or_else(sealed::outdated)?.under(&policy)?,
+                };
             } else {
                 // The certificate keeps the policy key that it is wrapped to, even if nothing new may be wrapped to
                 // that key.
-                let opens = |old: &&StoredCert| {
-                    directory.policy(&old.content.policy).is_some_and(|info| info.record.state.decrypts())
-                };
-                let detail = "The key that the private key is wrapped to is destroyed.";
-                let old =
-                    old.filter(opens).ok_or_else(|| Problem::new(Code::KeyRequired, detail).at("/private_key"))?;
-                cert.policy = old.content.policy;
-                cert.wrapped_key.clone_from(&old.content.wrapped_key);
+                let old = still_wrapped(directory, old)?;
+                (cert.policy, cert.wrapped_key) = (old.policy, old.wrapped_key.clone());
                 plan.rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
             }
             cert.earlier = earlier_of_key(directory, &cert);
@@ -418,7 +433,7 @@ impl Uploads {
             }
             if let Some(record) = key_server {
                 plan.put(record.clone());
-            } else if secret.is_some() {
+            } else if key.is_some() {
                 key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
             }
             plan.put(cert);
@@ -503,6 +518,13 @@ impl Uploads {
     }
 }
 
+/// The stored certificate, unless the policy key that its private key is wrapped to is destroyed.
+fn still_wrapped<'a>(directory: &Directory, old: Option<&'a StoredCert>) -> Result<&'a Cert, Problem> {
+    let opens = |old: &&Cert| directory.policy(&old.policy).is_some_and(|info| info.record.state.decrypts());
+    let detail = "The key that the private key is wrapped to is destroyed.";
+    old.map(|old| &old.content).filter(opens).ok_or_else(|| Problem::new(Code::KeyRequired, detail).at("/private_key"))
+}
+
 /// Refuses another certificate for a name that has reached its limit.
 fn check_room(directory: &Directory, fresh: &Cert) -> Result<(), Problem> {
     let is_full = |name: &&Hostname| {
@@ -524,9 +546,15 @@ fn check_earlier(earlier: &[PolicyRef]) -> Result<(), Problem> {
     Err(Problem::new(Code::Quota, detail).hint("Replace the certificate with one for a new key pair."))
 }
 
-fn check_new(directory: &Directory, zone: &Zone, fresh: &Cert) -> Result<(), Problem> {
+fn check_new(directory: &Directory, zone: &Zone, fresh: &Cert, may_repeat: bool) -> Result<(), Problem> {
     let leaf = sha256(&fresh.chain[0]);
-    if let Some(id) = directory.cert_with_leaf(&zone.id, &leaf) {
+    let mut stored = directory.cert_with_leaf(&zone.id, &leaf);
+    if stored.is_some() && may_repeat {
+        let own = |policy: &PolicyRef| directory.rotations().own(&policy.id.0);
+        let is_same = |info: &CertInfo| info.leaf_sha256 == leaf && own(&info.policy) == own(&fresh.policy);
+        stored = directory.certs_of(&zone.id).find(|(_, info)| is_same(info)).map(|(id, _)| id);
+    }
+    if let Some(id) = stored {
         return Err(Problem::new(Code::CertificateStored, format!("It is stored as {id}."))
             .at("/certificate")
             .hint("PUT to that id changes it."));

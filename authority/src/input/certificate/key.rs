@@ -9,7 +9,7 @@ use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1, ECDSA_P384_SHA384_ASN1_SIGNING,
     ED25519, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256,
-    UnparsedPublicKey,
+    UnparsedPublicKey, VerificationAlgorithm,
 };
 use cinnabar_abe::SecretBytes;
 use x509_parser::asn1_rs::{Any, FromDer as _, Oid, Tag};
@@ -113,6 +113,18 @@ fn check_rsa(modulus: &[u8], exponent: &[u8], field: Field) -> Result<usize, Cer
     Ok(bits)
 }
 
+/// Does the leaf's public key verify this signature?
+pub(super) fn verifies(leaf: &X509Certificate<'_>, key_type: KeyType, message: &[u8], signature: &[u8]) -> bool {
+    let algorithm: &'static dyn VerificationAlgorithm = match key_type {
+        KeyType::Rsa(_) => &RSA_PKCS1_2048_8192_SHA256,
+        KeyType::P256 => &ECDSA_P256_SHA256_ASN1,
+        KeyType::P384 => &ECDSA_P384_SHA384_ASN1,
+        KeyType::Ed25519 => &ED25519,
+    };
+    let public: &[u8] = &leaf.public_key().subject_public_key.data;
+    UnparsedPublicKey::new(algorithm, public).verify(message, signature).is_ok()
+}
+
 // === The private key ===
 
 /// Reads a private key and checks that it belongs to the leaf; returns it as PKCS #8.
@@ -182,18 +194,13 @@ impl PrivateKey {
             (Self::Rsa(pair), KeyType::Rsa(_)) if pair.public_key().as_ref() == public => {
                 let mut signature = vec![0; pair.public_modulus_len()];
                 pair.sign(&RSA_PKCS1_SHA256, &rng, PROOF, &mut signature).is_ok()
-                    && UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, public).verify(PROOF, &signature).is_ok()
+                    && verifies(leaf, key_type, PROOF, &signature)
             }
             (Self::Ec(own, pair), other) if *own == other && pair.public_key().as_ref() == public => {
-                let verifier = if other == KeyType::P256 { &ECDSA_P256_SHA256_ASN1 } else { &ECDSA_P384_SHA384_ASN1 };
-                pair.sign(&rng, PROOF).is_ok_and(|signature| {
-                    UnparsedPublicKey::new(verifier, public).verify(PROOF, signature.as_ref()).is_ok()
-                })
+                pair.sign(&rng, PROOF).is_ok_and(|signature| verifies(leaf, key_type, PROOF, signature.as_ref()))
             }
             (Self::Ed25519(pair), KeyType::Ed25519) if pair.public_key().as_ref() == public => {
-                pair.try_sign(PROOF).is_ok_and(|signature| {
-                    UnparsedPublicKey::new(&ED25519, public).verify(PROOF, signature.as_ref()).is_ok()
-                })
+                pair.try_sign(PROOF).is_ok_and(|signature| verifies(leaf, key_type, PROOF, signature.as_ref()))
             }
             _ => false,
         }

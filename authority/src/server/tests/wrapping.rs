@@ -59,7 +59,7 @@ async fn read<T: Content>(world: &World, key: &RecordKey) -> T {
     world.api.uploads.publisher.read::<T>(key).await.unwrap().unwrap().into_content().unwrap()
 }
 
-async fn cert(world: &World, id: &str) -> Cert {
+pub async fn cert(world: &World, id: &str) -> Cert {
     read(world, &RecordKey::Cert(shop(), id.parse().unwrap())).await
 }
 
@@ -89,14 +89,14 @@ pub async fn stored(world: &World, name: &str, policy: &str) -> String {
 }
 
 /// A machine with its real attribute key, and every policy key that it ever opened.
-struct Machine {
+pub struct Machine {
     generation: Generation,
     key: AttributeKey,
     known: Vec<PolicySecretKey>,
 }
 
 impl Machine {
-    fn new(world: &World, name: &str, generation: Generation) -> Self {
+    pub fn new(world: &World, name: &str, generation: Generation) -> Self {
         let directory = world.api.uploads.publisher.directory().read();
         let attributes = directory.machines()[&name.parse().unwrap()].attributes(generation).unwrap();
         let random = &mut generator(&SystemRng).unwrap();
@@ -105,7 +105,7 @@ impl Machine {
     }
 
     /// Can the machine read the private key of a certificate, by any means?
-    async fn reads(&mut self, world: &World, cert: &Cert) -> bool {
+    pub async fn reads(&mut self, world: &World, cert: &Cert) -> bool {
         let name = RecordKey::PolicyCiphertext(cert.policy.id.0, cert.policy.version, self.generation);
         if world.api.uploads.publisher.directory().read().standing(&name).live {
             let found: PolicyCiphertext = read(world, &name).await;

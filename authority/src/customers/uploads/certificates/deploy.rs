@@ -71,12 +71,7 @@ impl Uploads {
     /// # Errors
     /// As [`Uploads::create`] and [`Uploads::replace`]; `missing-field` if a policy is needed.
     pub async fn deploy(self: &Arc<Self>, actor: &str, zone: &ZoneId, mut upload: Upload) -> Result<Deployed, Problem> {
-        self.zone(zone)?;
-        let missing = || Problem::new(Code::MissingField, "`certificate` is missing.").at("/certificate");
-        let (chain, now_s) = (upload.certificate.clone().ok_or_else(missing)?, self.env.clock.unix_ms() / 1_000);
-        let fresh = self.blocking(move |_| certificate::check(&chain, None, now_s).map_err(|error| error.problem()));
-        let fresh = fresh.await?;
-        let found = find(&self.publisher.directory().read(), zone, &fresh);
+        let (fresh, found) = self.existing(zone, &upload).await?;
         if !matches!(found, ExistingCert::Same(_)) {
             // The key of a key server must not be stored for other names either.
             let has_key =
@@ -100,17 +95,41 @@ impl Uploads {
                 }
                 Ok(Deployed::new(Outcome::Replaced, self.replace(actor, zone, &id, upload).await?))
             }
-            ExistingCert::Others(id) if upload.policy.is_none() => {
-                let detail = format!("Certificate {id} has some of these names, and this one does not renew it.");
-                Err(Problem::new(Code::MissingField, detail)
-                    .at("/policy")
-                    .hint("Specify a policy for this one, or replace the other one under its id."))
-            }
+            ExistingCert::Others(id) if upload.policy.is_none() => Err(needs_policy(&id)),
             ExistingCert::Others(_) | ExistingCert::Nothing => {
                 Ok(Deployed::new(Outcome::Stored, self.create(actor, zone, upload).await?))
             }
         }
     }
+
+    /// The certificate that a deployment would replace; none if it would store a new one.
+    ///
+    /// # Errors
+    /// The codes of certificates; `missing-field` if a policy is needed.
+    pub async fn renewed_by(self: &Arc<Self>, zone: &ZoneId, upload: &Upload) -> Result<Option<CertId>, Problem> {
+        match self.existing(zone, upload).await?.1 {
+            ExistingCert::Same(id) | ExistingCert::Renewed(id) => Ok(Some(id)),
+            ExistingCert::Others(id) if upload.policy.is_none() => Err(needs_policy(&id)),
+            ExistingCert::Others(_) | ExistingCert::Nothing => Ok(None),
+        }
+    }
+
+    async fn existing(self: &Arc<Self>, zone: &ZoneId, upload: &Upload) -> Result<(Checked, ExistingCert), Problem> {
+        self.zone(zone)?;
+        let missing = || Problem::new(Code::MissingField, "`certificate` is missing.").at("/certificate");
+        let (chain, now_s) = (upload.certificate.clone().ok_or_else(missing)?, self.env.clock.unix_ms() / 1_000);
+        let fresh = self.blocking(move |_| certificate::check(&chain, None, now_s).map_err(|error| error.problem()));
+        let fresh = fresh.await?;
+        let found = find(&self.publisher.directory().read(), zone, &fresh);
+        Ok((fresh, found))
+    }
+}
+
+fn needs_policy(other: &CertId) -> Problem {
+    let detail = format!("Certificate {other} has some of these names, and this one does not renew it.");
+    Problem::new(Code::MissingField, detail)
+        .at("/policy")
+        .hint("Specify a policy for this one, or replace the other one under its id.")
 }
 
 /// A certificate renews another one with the same kind of key if it has all of its names. Of several, it renews the one

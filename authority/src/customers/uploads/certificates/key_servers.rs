@@ -127,7 +127,8 @@ impl Uploads {
 
     /// Refuses a deployment that would store a key which its owner keeps on a key server: hooks send it unasked.
     pub(super) fn check_stays_home(&self, zone: &ZoneId, id: &CertId, upload: &Upload) -> Result<(), Problem> {
-        if upload.private_key.is_none() || !is_registered(&self.publisher.directory().read(), zone, id) {
+        let has_key = upload.private_key.is_some() || upload.sealed_key.is_some();
+        if !has_key || !is_registered(&self.publisher.directory().read(), zone, id) {
             return Ok(());
         }
         let detail = format!("The key of certificate {id} is on a key server; `private_key` was not stored.");
