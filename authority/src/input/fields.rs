@@ -149,6 +149,12 @@ impl Fields {
         self.take(name).is_some()
     }
 
+    /// Was a field that is not taken yet sent as `null`?
+    #[must_use]
+    pub fn is_null(&self, name: &str) -> bool {
+        self.left.iter().any(|(field, value)| field == name && value.is_null())
+    }
+
     /// Checks that no other field is left.
     ///
     /// # Errors

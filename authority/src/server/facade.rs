@@ -1,7 +1,7 @@
 //! The calls under `/client/v4`, for scripts and SDKs that were written for another service.
 //!
 //! `{zone}` is the zone's own id. Invariant: each call does the same as a native call, with the same checks; only the
-//! format differs.
+//! format differs. One exception is for Terraform: a stored certificate can be created again under another policy.
 
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::EVERYWHERE;
@@ -17,7 +17,7 @@ use super::certificates::page;
 use crate::customers::tokens::expires_on;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
 use crate::customers::uploads::{PreviousAccess, Upload};
-use crate::problem::not_found;
+use crate::problem::{Code, not_found};
 use crate::server::shapes::{
     CertificateResult, CreateRequest, DeleteResult, EditRequest, Envelope, GeoRestrictions, LABEL_POINTER, Message,
     PolicyText, Status,
@@ -26,6 +26,10 @@ use crate::server::shapes::{
 /// Numbers of messages: a warning about the policy, and the previous holders of the key.
 const WARNING: u32 = 80_100;
 const BEFORE: u32 = 80_101;
+
+/// Advice for a change without the key. Terraform sends only the fields that have changed.
+const KEY_HINT: &str = "Send `private_key` with this change. With Terraform, run `terraform apply -replace=ADDRESS`, \
+                        and set `create_before_destroy` so that the site stays available.";
 
 fn shown(view: CertView, now_s: u64) -> CertificateResult {
     let in_time = (view.not_before..=view.not_after).contains(&now_s);
@@ -78,6 +82,7 @@ pub(super) async fn create(request: Request) -> Reply<Envelope<CertificateResult
     let asked = Upload {
         certificate: Some(certificate),
         private_key: Some(private_key),
+        may_repeat: true,
         ..upload(policy, Some(bundle_method))
     };
     uploaded(request.api.uploads.create(&request.actor(), &zone, asked).await?, now_s)
@@ -89,7 +94,12 @@ pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>>
     let EditRequest { certificate, private_key, policy, bundle_method } = EditRequest::parse(&request.body)?;
     request.query.finish()?;
     let asked = Upload { certificate, private_key, ..upload(policy, bundle_method) };
-    uploaded(request.api.uploads.replace(&request.actor(), &zone, &id, asked).await?, now_s)
+    let replaced = request.api.uploads.replace(&request.actor(), &zone, &id, asked).await;
+    let advised = replaced.map_err(|problem| match problem.code() {
+        Code::KeyRequired => problem.hint(KEY_HINT),
+        _ => problem,
+    });
+    uploaded(advised?, now_s)
 }
 
 pub(super) async fn get(request: Request) -> Reply<Envelope<CertificateResult>> {

@@ -13,8 +13,8 @@
 //!   it was sent.
 //! - `geo_restrictions` is returned only if it was sent; any policy is returned in `policy_restrictions`.
 //! - An edit keeps the certificate's id.
-//! - `null` means absent, so an edit cannot remove a policy with it; the policy for everywhere can only be set
-//!   natively.
+//! - `null` means absent, so an edit cannot remove a policy with it. An edit with `null` for the policy, and with
+//!   neither key nor certificate, is refused: Terraform sends it, and would record a change that did not happen.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -93,8 +93,12 @@ impl EditRequest {
     /// `malformed-json`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
         let mut fields = Fields::parse(body)?;
-        let request = Self::take(&mut fields)?;
+        let removed = ["/policy", "/geo_restrictions"].into_iter().find(|pointer| fields.is_null(&pointer[1..]));
+        let mut request = Self::take(&mut fields)?;
         fields.finish()?;
+        if request.policy.is_none() && request.private_key.is_none() && request.certificate.is_none() {
+            request.policy = removed.map(|pointer| PolicyText { text: String::new(), pointer });
+        }
         Ok(request)
     }
 

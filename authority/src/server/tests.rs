@@ -27,6 +27,7 @@ mod store;
 mod strangers;
 mod tls;
 mod tokens;
+mod tools;
 mod undo;
 mod watch;
 mod world;

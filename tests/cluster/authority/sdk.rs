@@ -1,4 +1,4 @@
-//! The facade, called by the SDK for which it is made; and one upload with curl.
+//! The facade, called by the SDK for which it is made; also with the example of docs/sdks.md.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,10 +22,18 @@ fn the_sdk_works_with_another_base_url() {
     }
     let us = customer(&rig);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/authority/sdk.py");
-    let mut command = Command::new(python);
+    let mut command = Command::new(&python);
     command.arg(script).arg(format!("https://{}", rig.customers)).args(["shop", &us.cert, &us.key]);
     command.env("TOKEN", std::fs::read_to_string(&us.token).unwrap().trim());
     command.env("SSL_CERT_FILE", rig.folder.join("web.pem"));
     let told = run(&mut command, READY_MAX).unwrap_or_else(|failed| panic!("{}", failed.told));
     assert_eq!(told, "the SDK works\n");
+
+    let page = include_str!("../../../docs/sdks.md");
+    let (example, after) = page.split_once("```python\n").unwrap().1.split_once("```").unwrap();
+    let printed = after.lines().find_map(|line| line.strip_prefix("    ")).unwrap();
+    let mut documented = Command::new(python);
+    documented.args(["-c", example]).current_dir(rig.folder.join(".")).env("URL", format!("https://{}", rig.customers));
+    documented.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    assert_eq!(run(&mut documented, READY_MAX).unwrap().trim_end(), printed);
 }
