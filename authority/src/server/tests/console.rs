@@ -85,7 +85,7 @@ impl Stream {
 }
 
 #[tokio::test]
-async fn a_customer_gets_events_of_its_own_zone_only() {
+async fn a_customer_gets_no_event_for_another_zone() {
     let world = World::new().await;
     let mut streams = Vec::new();
     for who in [Who::Token(&world.shop), Who::Operator, Who::Token(&world.other)] {
