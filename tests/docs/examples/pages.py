@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 NOT_RUN = [
     (r"docs/bad-days.md ", "tests/cluster/bad_days.rs runs it"),
     (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/cluster/edge/door.rs runs it"),
+    (r"docs/sign-in.md \$ cinnabar console", "tests/cluster/authority/console.rs runs it"),
     (r"docs/production.md \$ .* bootstrap plan.toml", "needs a terminal; tests/cluster/production.rs runs it"),
     (r"docs/authority.md \$ cinnabar-authority split", "needs an old folder; authority/tests/commands.rs runs it"),
     (r"docs/credentials.md \$ cinnabar rotate ca start --stolen$", "docs/rotation.md runs the same line"),
