@@ -35,7 +35,7 @@ function row({ seq, time_ms: at, actor, act, subject, details }) {
     .map(([name, text]) => `${name}: ${text}`)
     .join(' · ');
   const about = [shortened('code', subject), more && shortened('small', more)];
-  return [seq, h('time', utc(at, 19)), h('strong', act), about, actor];
+  return [seq, h('time', utc(at, 19)), h('strong', act), about, shortened('span', actor)];
 }
 
 /** Shows the first digits of ids and hashes, as the command line does. The whole text is the tooltip. */

@@ -83,7 +83,9 @@ export async function certificatePage({ parameters: { zone = '', id = '' } }) {
   ]);
   const compromised = h('input', { type: 'checkbox' });
   async function save(fields) {
-    const stored = await files.store(zone, { ...fields, compromised: compromised.checked }, certificate.id);
+    // An unchanged text is not sent: it would take back a change that somebody else has just made.
+    const policy = editor.isChanged ? fields.policy : undefined;
+    const stored = await files.store(zone, { ...fields, policy, compromised: compromised.checked }, certificate.id);
     navigate(pageOf(stored), `Saved. ${holders(stored)} `, stored.before && formerHolders(stored.before));
   }
   const last = h(
@@ -126,7 +128,7 @@ function details(certificate) {
         active && [
           'Active on',
           `${active.machines} of ${count(active.of, 'machine')}`,
-          h('small', 'that hold the key'),
+          h('small', 'by holders’ last reports'),
         ],
         ['Key', certificate.key_type, h('small', `TLS ${certificate.min_tls_version} or newer`)],
         ['Issuer', certificate.issuer],

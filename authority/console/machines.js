@@ -80,7 +80,7 @@ function machineTable(machines, onRevoke) {
   const columns = ['Machine', 'Data centre', 'State', 'Generation#', 'Last report', 'Action#'];
   return card(
     'Machines',
-    rows.length > 0 ? table('Machines', columns, rows) : empty('No machine matches.'),
+    h('div.machines', rows.length > 0 ? table('Machines', columns, rows) : empty('No machine matches.')),
     machines.length > ROWS_MAX && h('p.footnote', `And ${number(machines.length - ROWS_MAX)} more. Use the filter.`),
   );
 }

@@ -148,7 +148,10 @@ async function signOut() {
 /** Asks whether the session still exists. Only the authority decides that it has ended. */
 async function verify() {
   const answer = await get('/v1/session').catch(() => null);
-  if (session && answer?.session === null) leave({ reason: 'Your session has ended. Sign in again to continue.' });
+  if (!session || !answer) return;
+  if (!answer.session) return leave({ reason: 'Your session has ended. Sign in again to continue.' });
+  // Another tab has signed in as somebody else.
+  if (answer.session.name !== session.name || answer.session.kind !== session.kind) location.reload();
 }
 
 async function start() {

@@ -41,7 +41,7 @@ export async function secretPage(context) {
   async function save(fields) {
     const address = addressOf(zone, name.value);
     // The same call stores and replaces, and a secret has no undo.
-    if (!stored && (await get(address).catch(() => null))) {
+    if (!stored && (await exists(address))) {
       throw new Problem({ detail: 'A secret with this name exists.', hint: 'Open it in the list to replace it.' });
     }
     const { holders } = await api('PUT', address, { ...fields, secret: value.base64() });
@@ -62,6 +62,15 @@ export async function secretPage(context) {
     : heading('Add a secret', `For the zone ${zone}. Nobody can read it here afterwards.`);
   const element = h('div.stack', top, policyForm(editor, { first, label: 'Save secret', save }));
   return { element, refresh: () => editor.refresh() };
+}
+
+async function exists(address) {
+  try {
+    return Boolean(await get(address));
+  } catch (problem) {
+    if (problem.code === 'not-found') return false;
+    throw problem;
+  }
 }
 
 /** The value: typed text or a file, whichever came last. */

@@ -58,6 +58,8 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await page.getByLabel('I accept').check();
   await button(page, 'Save changes').click();
   await button(page, 'Undo replacement').click();
+  const replacement = requests.findLast((request) => request.method() === 'PUT').postDataJSON();
+  assert.equal(replacement.policy, undefined, 'an unchanged policy is not sent');
   assert.notEqual((await stored(host)).key_fingerprint, narrowed.key_fingerprint);
   await button(page.getByRole('dialog'), 'Undo replacement').click();
   await shows(notice(page), /Brought back/);
@@ -106,11 +108,19 @@ flow('a secret is stored, replaced and deleted', async (page) => {
   await button(page, 'Save secret').click();
   await link(page, 'api-key').click();
   assert.equal((await secret()).policy, 'everywhere');
+  await button(page, 'Save secret').click();
+  await shows(errors(page), /A secret has 1 to/);
   await page.getByLabel('Value').fill('second');
   await policy(page).fill('region: EU');
   await settles(page, 'region: EU');
   await inspect(page, 'secret');
   await button(page, 'Save secret').click();
+  await link(page, 'Add a secret').click();
+  await page.getByLabel('Name', { exact: true }).fill('api-key');
+  await page.getByLabel('Value').fill('third');
+  await button(page, 'Save secret').click();
+  await shows(errors(page), /exists/);
+  await page.goBack();
   await link(page, 'api-key').click();
   assert.equal((await secret()).policy, 'region: EU');
   await button(page, 'Delete').click();

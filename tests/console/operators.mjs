@@ -87,14 +87,21 @@ flow('round trips can be sorted by a column, and slow ones stand out', async (pa
       values.toSorted((a, b) => (a - b) * direction),
     );
   }
-  // The demonstration has no slow link, so two of its real measurements are multiplied.
+  // The delays of the demonstration depend on the load of its host, so this test sets those of one row.
+  const factors = { fra: 1.5, mad: 3 };
   await page.route(/round_trips/, async (route) => {
     const json = await (await route.fetch()).json();
-    const far = json.pairs.filter((pair) => pair.expected_ms > 100);
-    [1.5, 3].forEach((factor, n) => (far[n].ms = far[n].expected_ms * factor));
+    for (const pair of json.pairs.filter(({ from }) => from === 'syd'))
+      pair.ms = pair.expected_ms * (factors[pair.to] ?? 1);
     await route.fulfill({ json });
   });
-  for (const level of ['slow', 'very-slow']) await page.locator(`td.${level}`).first().waitFor();
+  for (const [to, level] of [
+    ['lhr', 'expected'],
+    ['fra', 'slow'],
+    ['mad', 'very-slow'],
+  ]) {
+    await page.locator(`td.${level}[title^="syd to ${to}"]`).waitFor();
+  }
   await inspect(page, 'round-trips');
   await page.unrouteAll({ behavior: 'wait' });
 });
@@ -112,6 +119,8 @@ flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard 
   await settles(page, 'region: EU or dc: iad');
   await shows(page.locator('.figures'), /Longest added wait\s+\+\d+\sms\s+today: 0\sms/);
   await choose(page, demo.spare_key);
+  await reach(page, button(page, 'Close the message'));
+  if (process.env.SCREENSHOTS) await shows(page.locator('.facts').first(), /Active on\s+(\d+) of \1/);
   await inspect(page, 'certificate');
   await reach(page, button(page, 'Save changes'));
   await shows(page.locator('#notice'), /Saved/);
