@@ -86,6 +86,12 @@ function ecdsaToDer(signature) {
   return der(0x30, integer(signature.subarray(0, signature.length / 2)), integer(signature.subarray(signature.length / 2)));
 }
 
+/** Removes the public half from an Ed25519 key in version 2 of PKCS #8, which WebCrypto may refuse. */
+function toVersion1(pkcs8) {
+  const isVersion2 = toHex(pkcs8.subarray(2, 16)) === '020101300506032b657004220420';
+  return isVersion2 ? der(0x30, [2, 1, 0], pkcs8.subarray(5, 48)) : pkcs8;
+}
+
 /** Reads PKCS #8, PKCS #1 or SEC 1. WebCrypto reads only the first, so the others get its outer structure. */
 async function readKey(pem) {
   if (/BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,ENCRYPTED/.test(pem)) {
@@ -96,7 +102,7 @@ async function readKey(pem) {
   for (const [signing, identifier] of KINDS) {
     try {
       const found = Uint8Array.from(atob(text.replace(/\s/g, '')), (character) => character.charCodeAt(0));
-      const whole = older ? der(0x30, [2, 1, 0], fromHex(identifier), der(4, found)) : found;
+      const whole = older ? der(0x30, [2, 1, 0], fromHex(identifier), der(4, found)) : toVersion1(found);
       const key = await subtle.importKey('pkcs8', whole, signing, true, ['sign']);
       const { kty, crv, x, y, n, e } = await subtle.exportKey('jwk', key);
       const publicKey = await subtle.importKey('jwk', { kty, crv, x, y, n, e }, signing, true, ['verify']);
