@@ -32,6 +32,10 @@ export async function canSeal() {
  * certificate that the upload replaces. Throws the problems of `api`, and errors with the same fields for the key.
  */
 export async function sealUpload({ api, zone, policy, certificatePem, keyPem, id, dryRun }) {
+  if (certificatePem?.includes('PRIVATE KEY')) {
+    const refused = problem('certificate-malformed', 'The certificate contains a private key.', 'Remove the key from it.');
+    throw Object.assign(refused, { pointer: '/certificate' });
+  }
   const { key, pkcs8, fingerprint, signing } = await readKey(keyPem);
   const path = `/v1/zones/${encodeURIComponent(zone)}/certificates:seal${dryRun ? '?dry_run=true' : ''}`;
   try {

@@ -64,6 +64,10 @@ impl Sealing {
             return Err(CliError::Usage("--seal-here needs --key-file".to_owned()));
         };
         let key = Key::read(&Zeroizing::new(pem))?;
+        if body["certificate"].as_str().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
+            let message = "--certificate: the file contains a private key, which would be sent in clear; remove it";
+            return Err(CliError::Usage(message.to_owned()));
+        }
         for name in ["certificate", "policy"] {
             question[name] = body[name].clone();
         }
@@ -183,6 +187,15 @@ mod tests {
         ] {
             assert!(key.seal(&false_offer, "shop", None).is_err(), "{false_offer:?}");
         }
+    }
+
+    #[test]
+    fn a_key_in_the_file_of_the_certificate_is_not_sent() {
+        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let call = Call::post("/", json!({ "certificate": pem, "private_key": pem }));
+        let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
+        let sent = Sealing { seal_here: true, policy_key: None }.send(&at, "shop", &call, json!({}));
+        assert!(matches!(sent, Err(CliError::Usage(message)) if message.starts_with("--certificate")));
     }
 
     #[test]

@@ -43,6 +43,7 @@ for (let at = 0; at < texts.length; at += 2) {
   const upload = { api, zone, policy, certificatePem: texts[at], keyPem: texts[at + 1] };
   await assert.rejects(sealUpload({ ...upload, keyPem: texts[(at + 3) % texts.length] }), { code: 'key-mismatch' });
   await assert.rejects(sealUpload({ ...upload, keyPem: texts[at] }), { code: 'key-malformed' });
+  await assert.rejects(sealUpload({ ...upload, certificatePem: texts[at] + texts[at + 1] }), { pointer: '/certificate' });
   const fields = { certificate: texts[at], policy, acknowledge: ['few-holders'], ...(await sealUpload(upload)) };
   await api('POST', `/v1/zones/${zone}/certificates`, fields);
 }
