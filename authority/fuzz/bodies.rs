@@ -77,6 +77,8 @@ pub fn record(data: &[u8]) -> bool {
         Cert,
         Secret,
         Request,
+        Order,
+        Challenge,
         Undo,
         KeyServer,
         Sni,

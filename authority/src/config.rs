@@ -62,6 +62,9 @@ pub struct AuthorityConfig {
     /// Receiver of notices about policies that lose or regain holders; if left out, there is none.
     #[serde(default)]
     pub webhook: Option<WebhookConfig>,
+    /// The CA from which customers can get certificates automatically; if left out, there is none.
+    #[serde(default)]
+    pub acme: Option<AcmeConfig>,
     /// Format and content of the log on standard error.
     #[serde(default)]
     pub log: LogConfig,
@@ -166,6 +169,27 @@ impl Default for UnattendedConfig {
     fn default() -> Self {
         Self { credential: PathBuf::new(), machine_keys: 100, alarm: 20 }
     }
+}
+
+/// An ACME CA. Setting it agrees to the CA's terms of service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcmeConfig {
+    /// Address of its directory, `https://HOST/PATH`.
+    pub directory: String,
+    /// CA certificates that verify its HTTPS certificate, PEM; if left out, those of the operating system.
+    #[serde(default)]
+    pub ca: Option<PathBuf>,
+    /// Addresses at which the CA can reach the operator, such as `mailto:ops@example.net`.
+    #[serde(default)]
+    pub contact: Vec<String>,
+    /// Shortest time between two attempts for one certificate; it doubles with each failure in a row.
+    #[serde(default = "acme_retry")]
+    pub retry: DurationMs,
+}
+
+const fn acme_retry() -> DurationMs {
+    DurationMs(crate::limits::ACME_RETRY_MS_DEFAULT)
 }
 
 /// A receiver of notices.

@@ -1,12 +1,14 @@
 //! The authority: decides who owns a name and who may hold a key, and signs a record for each decision.
 //!
 //! Each of these parts uses only those after it. [`process`] starts the authority, [`bootstrap`] makes a new system
-//! from a plan, and [`server`] answers callers. [`app`] holds what they share. [`watch`] raises alarms. [`canaries`]
-//! keeps the certificates that machines probe. [`rotation`] replaces keys. [`machines`] and [`customers`] decide who
-//! gets keys. [`fleet`] knows the machines. [`issuer`] holds the system secret keys and the CA. [`records`] is the
-//! signed state. [`custody`] seals secrets, [`audit`] is the log of all actions, and [`input`] parses requests.
+//! from a plan, and [`server`] answers callers. [`app`] holds what they share. [`acme`] gets certificates from a CA.
+//! [`watch`] raises alarms. [`canaries`] keeps the certificates that machines probe. [`rotation`] replaces keys.
+//! [`machines`] and [`customers`] decide who gets keys. [`fleet`] knows the machines. [`issuer`] holds the system
+//! secret keys and the CA. [`records`] is the signed state. [`custody`] seals secrets, [`audit`] is the log of all
+//! actions, and [`input`] parses requests.
 #![forbid(unsafe_code)]
 
+pub mod acme;
 pub mod app;
 pub mod audit;
 pub mod bootstrap;

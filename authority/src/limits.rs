@@ -242,6 +242,48 @@ const _: () = assert!(
         && 4 * REWRAPPED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX
         && 4 * REWRAPPED_AT_ONCE + 16 <= cinnabar_kv_api::limits::BATCH_CONDITIONS_MAX
 );
+
+// === Keys that the authority makes ===
+
+/// Time for which a key pair waits for its certificate, in ms.
+pub const REQUEST_MS: u64 = 7 * 24 * 3600 * 1000;
+/// Key pairs of a zone that wait for a new certificate. Each stored certificate may have one more.
+pub const ZONE_REQUESTS_MAX: usize = 100;
+/// Bytes of all names of a request.
+pub const REQUEST_NAMES_BYTES_MAX: usize = 12 * 1024;
+/// Expired records of each of the three kinds that are deleted in one log entry.
+pub const REQUESTS_ENDED_AT_ONCE: usize = 100;
+/// Attempts at the ACME CA that one process runs at once; each zone has at most one.
+pub const ACME_ATTEMPTS_MAX: usize = 8;
+/// Attempts that a zone may start in a row, at one process.
+pub const ACME_ZONE_BURST: u64 = 30;
+/// Time after which a zone may start one more, in ms.
+pub const ACME_ZONE_INTERVAL_MS: u64 = 2 * 60 * 1000;
+/// Maximum duration of one attempt.
+pub const ACME_ATTEMPT_MAX: Duration = Duration::from_secs(5 * 60);
+/// Time after which an attempt counts as lost with its process, and its challenges expire, in ms.
+pub const ACME_LEASE_MS: u64 = 6 * 60 * 1000;
+/// Maximum duration of one request to the CA.
+pub const ACME_REQUEST_MAX: Duration = Duration::from_secs(15);
+/// Bytes of the headers of an answer of the CA, and of its body.
+pub const ACME_ANSWER_BYTES_MAX: usize = 128 * 1024;
+/// First pause between two polls of the CA; it doubles with each further one.
+pub const ACME_POLL_FIRST: Duration = Duration::from_millis(250);
+/// Longest pause between two polls.
+pub const ACME_POLL_MAX: Duration = Duration::from_secs(5);
+/// Wait for a challenge to reach machines that do not report to this process: more than the time between two reports.
+pub const ACME_UNHEARD_WAIT: Duration = Duration::from_secs(12);
+/// Longest wait for a challenge to reach all machines.
+pub const ACME_ARRIVAL_MAX: Duration = Duration::from_secs(30);
+/// Default pause after the first failed attempt, in ms; it doubles with each further one.
+pub const ACME_RETRY_MS_DEFAULT: u64 = 5 * 60 * 1000;
+/// Shortest pause that an operator may set, in ms.
+pub const ACME_RETRY_MS_MIN: u64 = 1000;
+/// Longest pause between two attempts, in ms.
+pub const ACME_RETRY_MS_MAX: u64 = 6 * 3600 * 1000;
+const _: () = assert!(ACME_ATTEMPT_MAX.as_secs() * 1000 < ACME_LEASE_MS && ACME_LEASE_MS < ACME_RETRY_MS_MAX);
+const _: () = assert!(3 * REQUESTS_ENDED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
+
 // === Replaced certificates ===
 
 /// Time for which a replaced certificate can be restored, in ms.

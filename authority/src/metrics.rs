@@ -54,6 +54,9 @@ cinnabar_daemon::metric_names! {
         describe_gauge("Machines whose key attributes differ from the inventory");
     /// Messages to the webhook by `result` (`sent`, `failed`).
     WEBHOOK = "cinnabar_authority_webhook_total", describe_counter("Attempts to send a message to the webhook");
+    ACME_ATTEMPTS = "cinnabar_authority_acme_attempts_total", describe_counter("Attempts to get a certificate by ACME");
+    ACME_FAILING = "cinnabar_authority_acme_orders_failing",
+        describe_gauge("Certificates that are due, and whose last attempt at the ACME CA failed");
     FORMAT = "cinnabar_authority_record_format", describe_gauge("Format in which records are written");
     FORMAT_BEHIND = "cinnabar_authority_record_format_behind",
         describe_gauge("Machines that do not read the newest format that this build knows");
@@ -135,6 +138,9 @@ pub fn describe() {
     rotation(None, None);
     ca_change(None);
     policy_keys_opened().increment(0);
+    acme_attempt(true).increment(0);
+    acme_attempt(false).increment(0);
+    acme_failing(0);
     webhook(true).increment(0);
     webhook(false).increment(0);
     healed(true).increment(0);
@@ -152,6 +158,17 @@ pub fn describe() {
 pub fn format(format: u8, behind: usize) {
     gauge!(FORMAT).set(f64::from(format));
     gauge!(FORMAT_BEHIND).set(behind as f64);
+}
+
+/// Counter of attempts at the ACME CA with this result.
+pub fn acme_attempt(is_issued: bool) -> Counter {
+    counter!(ACME_ATTEMPTS, "result" => if is_issued { "issued" } else { "failed" })
+}
+
+/// Sets the number of ACME orders that are failing.
+#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
+pub fn acme_failing(orders: usize) {
+    gauge!(ACME_FAILING).set(orders as f64);
 }
 
 /// Counter of messages to the webhook.

@@ -28,6 +28,7 @@ use tonic::service::Routes;
 use tower::ServiceBuilder;
 use tower::util::MapRequest;
 
+use crate::acme::{self, Acme};
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
 use crate::app::{App, Build, put_what_is_missing};
@@ -38,7 +39,7 @@ use crate::custody::{Custody, Opener, Secret};
 use crate::customers::policies::Policies;
 use crate::customers::policies::retirement::Retirement;
 use crate::customers::uploads::Uploads;
-use crate::customers::uploads::certificates::undo;
+use crate::customers::uploads::certificates::{requests, undo};
 use crate::customers::zones::Zones;
 use crate::fleet::format;
 use crate::fleet::inventory::Inventory;
@@ -331,17 +332,19 @@ fn assemble(
     }))
 }
 
-/// The ports, bound before anything else can fail, and the webhook.
+/// The ports, bound before anything else can fail, the webhook and the ACME CA.
 struct Ports {
     operators: BoxListener,
     customers: Option<(BoxListener, Arc<Https>)>,
     webhook: Option<Webhook>,
+    acme: Option<acme::Ca>,
 }
 
 impl Ports {
     fn bind(conf: &AuthorityConfig, env: &Env) -> Result<Self, ProcessError> {
         let webhook = conf.webhook.clone().map(|webhook| Webhook::load(webhook, conf.cluster.clone(), env.clone()));
         let webhook = webhook.transpose().map_err(config)?;
+        let acme = conf.acme.clone().map(|acme| acme::Ca::load(acme, env)).transpose().map_err(config)?;
         let bound =
             |key: &str, address| env.net.listen(address).map_err(|error| config(format!("{key}: {address}: {error}")));
         let customers = conf.customers.as_ref().map(|customers| {
@@ -349,7 +352,7 @@ impl Ports {
             let tls = Https::load(files, env.clock.clone()).map_err(config)?;
             Ok::<_, ProcessError>((bound("customers.listen", customers.listen)?, tls))
         });
-        Ok(Self { operators: bound("listen", conf.listen)?, customers: customers.transpose()?, webhook })
+        Ok(Self { operators: bound("listen", conf.listen)?, customers: customers.transpose()?, webhook, acme })
     }
 }
 
@@ -388,8 +391,8 @@ fn serve_callers(
     let zones = Arc::new(Zones { publisher: app.publisher.clone(), audit: app.audit.clone(), env: app.env.clone() });
     until_shutdown(shutdown, end_revoked(zones.clone()));
     until_shutdown(shutdown, app.wrapping.clone().run());
-    until_shutdown(shutdown, undo::expire(app.uploads.clone()));
     let api = Api::new(app.uploads.clone(), zones, Some(machines.clone()));
+    keep_certificates(&api, &reports, ports.acme, shutdown);
     let _ = api.rotations.set(rotations);
     let (publisher, custody) = (app.publisher.clone(), app.custody.clone());
     let signers = Arc::new(Signers::new(publisher, custody, app.audit.clone(), app.env.clone()));
@@ -420,6 +423,16 @@ fn serve_callers(
     let life = Duration::from_secs(MEMBER_CONNECTION_LIFE_S_MAX);
     shutdown.spawn(https::serve_members(acceptor, router, life, shutdown.clone()));
     Ok(())
+}
+
+/// Deletes expired copies and requests, and gets certificates from the ACME CA if there is one.
+fn keep_certificates(api: &Api, reports: &Arc<Reports>, ca: Option<acme::Ca>, shutdown: &Shutdown) {
+    until_shutdown(shutdown, undo::expire(api.uploads.clone()));
+    until_shutdown(shutdown, requests::expire(api.uploads.clone()));
+    if let Some(ca) = ca {
+        let acme = api.acme.get_or_init(|| Acme::new(api.uploads.clone(), reports.clone(), ca));
+        until_shutdown(shutdown, acme.clone().run());
+    }
 }
 
 /// A name that differs from those of the authority's other processes and stays the same after a restart.

@@ -25,6 +25,7 @@ mod policies;
 pub mod query;
 pub mod rates;
 pub mod renewal;
+mod requests;
 mod restore;
 mod restriction;
 mod rotation;
@@ -56,6 +57,7 @@ use self::connections::Authentication;
 use self::query::Query;
 use self::rates::Rates;
 use self::routes::{Cost, PathNames, Route, RouteMatch};
+use crate::acme::Acme;
 use crate::app::App;
 use crate::app::restore::Restore;
 use crate::canaries::Canaries;
@@ -86,6 +88,8 @@ pub struct Api {
     pub rotations: OnceLock<Arc<Rotations>>,
     /// Replaces the record-signing key, if this process does so.
     pub signers: OnceLock<Arc<Signers>>,
+    /// Gets certificates from the ACME CA, if one is configured.
+    pub acme: OnceLock<Arc<Acme>>,
     /// Replaces the cluster's CA, if this process does so.
     pub cluster_ca: OnceLock<Arc<ClusterCa>>,
     /// Restricts where keys may be used, if this process does so.
@@ -128,6 +132,7 @@ impl Api {
             restore: OnceLock::new(),
             rotations: OnceLock::new(),
             signers: OnceLock::new(),
+            acme: OnceLock::new(),
             cluster_ca: OnceLock::new(),
             restrictions: OnceLock::new(),
             watch: OnceLock::new(),

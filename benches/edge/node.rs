@@ -263,7 +263,10 @@ impl Agent for Names {
         request: Request<CertificatesRequest>,
     ) -> Result<Response<CertificatesResponse>, Status> {
         let found = self.shown.get(request.into_inner().hostname.as_str());
-        Ok(Response::new(CertificatesResponse { certificates: found.into_iter().cloned().collect() }))
+        Ok(Response::new(CertificatesResponse {
+            certificates: found.into_iter().cloned().collect(),
+            ..Default::default()
+        }))
     }
 
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;

@@ -13,6 +13,7 @@
 //! all is used before a signed head covers the copy, or while a signed head contradicts it. Versions can start again
 //! only after a restore that the authority signed (`history`).
 
+mod challenges;
 mod clients;
 mod follow;
 mod generations;

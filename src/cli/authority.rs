@@ -10,6 +10,7 @@ mod history;
 pub mod inventory;
 pub mod policy;
 pub mod profiles;
+mod request;
 mod rest;
 pub mod restrict;
 pub mod rotate;

@@ -1,5 +1,6 @@
 //! Edge nodes and terminators of a whole system: real processes over a real authority and a real store.
 
+mod acme;
 mod age;
 mod attacks;
 mod canaries;

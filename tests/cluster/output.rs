@@ -91,6 +91,18 @@ const PREVIEW: &[(&str, &str)] = &[
     ("min_tls_version", ""),
     ("version", ""),
 ];
+/// Fields of a new request; the test of `cert add` covers those of the preview.
+const REQUESTED: &[(&str, &str)] = &[
+    ("index", ""),
+    ("id", "Request  "),
+    ("csr", "BEGIN CERTIFICATE REQUEST"),
+    ("expires_ms", " until "),
+    ("key_fingerprint", ""),
+    ("policy_id", ""),
+    ("survives", "Survives"),
+    ("latency", " ms"),
+    ("warnings", "Warning"),
+];
 /// Fields of a certificate that was brought back or deployed.
 const CERTIFICATE: &[(&str, &str)] = &[
     // Missing if nothing was changed.
@@ -196,6 +208,10 @@ const CASES: &[Case] = &[
             ("version", ""),
         ],
     ),
+    ("cert request shop --hosts alpha.shop.example --policy region:EU --acknowledge few-holders", REQUESTED),
+    ("cert requests shop", &[("zone", ""), ("key_fingerprint", ""), ("csr", "")]),
+    ("cert requests shop {request-omega}", &[("key_fingerprint", ""), ("csr", "BEGIN CERTIFICATE REQUEST")]),
+    ("cert cancel shop {request-alpha}", &[INDEX, ("id", "deleted"), ("deleted", "deleted")]),
     ("cert show shop {cert-omega}", &[("active_on", "machine")]),
     ("cert rm shop {cert-alpha}", &[INDEX, ("id", "deleted"), ("deleted", "deleted")]),
     ("secret put shop alpha --file schema.toml --policy region:EU --acknowledge few-holders", PREVIEW),
@@ -407,6 +423,8 @@ fn text_output_has_the_same_facts_as_json() {
         rig.certificate(name, &[&format!("{name}.shop.example")], false);
         let id = rig.upload(&format!("kept-{name}"), &[&format!("kept-{name}.shop.example")], false, "region: EU");
         words.insert(format!("{{cert-{name}}}"), id);
+        let request = rig.customer(&["cert", "request", ZONE, "--hosts", "made.shop.example"]).unwrap();
+        words.insert(format!("{{request-{name}}}"), request["id"].as_str().unwrap().to_owned());
         let token = rig.rig.operate(&["token", "create", "--zone", ZONE]).unwrap();
         words.insert(format!("{{token-{name}}}"), token["id"].as_str().unwrap().to_owned());
         rig.rig.cluster.add_voter(name);

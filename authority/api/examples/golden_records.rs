@@ -139,6 +139,19 @@ fn secrets(golden: &Golden) {
     golden.write(&format!("{FORMAT}/cert-end"), &cert.key(), &end);
 }
 
+fn acme(golden: &Golden) {
+    golden.good(Order {
+        zone: "acme".parse().expect("a zone"),
+        id: "00112233445566778899aabbccddeeff".parse().expect("an id"),
+        is_requested: true,
+        is_running: false,
+        next_ms: TIME_MS,
+        failures: 2,
+        problem: "refused".to_owned(),
+    });
+    golden.good(Challenge { hostname: "shop.example".parse().expect("a name"), digest: [9; 32], until_ms: TIME_MS });
+}
+
 fn key_server(golden: &Golden) {
     golden.good(KeyServer {
         zone: "acme".parse().expect("a zone"),
@@ -224,6 +237,7 @@ fn main() {
     let golden = Golden { cluster: "acme".parse().expect("a name"), key: RecordSigningKey::from_bytes(&[7; 32]) };
     secrets(&golden);
     key_server(&golden);
+    acme(&golden);
     let keys = [8, 7].map(|byte| RecordSigningKey::from_bytes(&[byte; 32]));
     let signers = Signers::first(&keys[0].verifying_key());
     let signers = signers.with_next(&golden.cluster, &keys[0], &keys[1].verifying_key(), TIME_MS);

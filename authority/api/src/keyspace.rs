@@ -12,6 +12,8 @@
 //! | `cert/<zone>/<certificate id>` | [`crate::records::Cert`] |
 //! | `secret/<zone>/<name>` | [`crate::records::Secret`] |
 //! | `request/<zone>/<certificate id>` | [`crate::records::CertRequest`] |
+//! | `order/<zone>/<certificate id>` | [`crate::records::Order`] |
+//! | `challenge/<hostname>` | [`crate::records::Challenge`] |
 //! | `undo/<zone>/<certificate id>` | [`crate::records::Undo`] |
 //! | `keyserver/<zone>/<certificate id>` | [`crate::records::KeyServer`] |
 //! | `sni/<hostname>` | [`crate::records::Sni`] |
@@ -109,6 +111,10 @@ kinds! {
     Secret(ZoneId, SecretName) = "secret", "secret/";
     /// A key pair that waits for the certificate of this id.
     Request(ZoneId, CertId) = "request", "request/";
+    /// The standing order of a certificate at the ACME CA.
+    Order(ZoneId, CertId) = "order", "order/";
+    /// The ACME challenge of a hostname.
+    Challenge(Hostname) = "challenge", "challenge/";
     /// A certificate as it was before it was replaced.
     Undo(ZoneId, CertId) = "undo", "undo/";
     /// The customer's server that has the private key of a certificate.
@@ -196,6 +202,8 @@ impl RecordKey {
             ["cert", zone, id] => Self::Cert(zone.parse()?, id.parse()?),
             ["secret", zone, name] => Self::Secret(zone.parse()?, name.parse()?),
             ["request", zone, id] => Self::Request(zone.parse()?, id.parse()?),
+            ["order", zone, id] => Self::Order(zone.parse()?, id.parse()?),
+            ["challenge", hostname] => Self::Challenge(hostname.parse()?),
             ["undo", zone, id] => Self::Undo(zone.parse()?, id.parse()?),
             ["keyserver", zone, id] => Self::KeyServer(zone.parse()?, id.parse()?),
             ["sni", hostname] => Self::Sni(hostname.parse()?),
@@ -243,10 +251,10 @@ impl fmt::Display for RecordKey {
                 write!(f, "{id}/{:0WIDTH$}/{:0WIDTH$}", version.get(), generation.get())
             }
             Self::Cert(zone, id) | Self::Request(zone, id) | Self::Undo(zone, id) => write!(f, "{zone}/{id}"),
-            Self::KeyServer(zone, id) => write!(f, "{zone}/{id}"),
+            Self::KeyServer(zone, id) | Self::Order(zone, id) => write!(f, "{zone}/{id}"),
             Self::Secret(zone, name) => write!(f, "{zone}/{name}"),
             Self::Accepted(zone, id) => write!(f, "{zone}/{id}"),
-            Self::Sni(hostname) => write!(f, "{hostname}"),
+            Self::Sni(hostname) | Self::Challenge(hostname) => write!(f, "{hostname}"),
             Self::PastIssued(id, generation) => write!(f, "{id}/{:0WIDTH$}", generation.get()),
             Self::Machine(id) | Self::Revoked(id) | Self::Enrolled(id) => write!(f, "{id}"),
             Self::Token(id) | Self::Maker(id) | Self::Client(id) => write!(f, "{id}"),
@@ -276,6 +284,8 @@ mod tests {
             RecordKey::Cert("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Secret("acme".parse().unwrap(), "ticket-key".parse().unwrap()),
             RecordKey::Request("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::Order("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::Challenge("shop.example".parse().unwrap()),
             RecordKey::Undo("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::KeyServer("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Sni("*.shop.example".parse().unwrap()),

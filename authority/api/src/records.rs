@@ -5,6 +5,7 @@
 //! field. Invariant: a record means nothing before [`crate::verify::Verifier`] checked it. Everything here is public:
 //! every secret in a record is a ciphertext.
 
+mod acme;
 mod ca;
 mod certs;
 mod clients;
@@ -28,6 +29,7 @@ use cinnabar_daemon::id::ClusterId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+pub use self::acme::{Challenge, Order};
 pub use self::ca::{CaChange, CaStep};
 pub use self::certs::{
     BundleMethod, Cert, CertRequest, EchoedOptions, KeyKind, KeyType, PolicyRef, Secret, Sni, SniCert, TlsOptions,

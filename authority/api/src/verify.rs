@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History, KeyServer,
-    Machine, Maker, Minted, Narrowed, PastIssued, PolicyCiphertext, PolicyRecord, Restriction, Revoked, Rotation,
-    SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
+    Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History,
+    KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord, Restriction,
+    Revoked, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
 /// The reason why a record is not used.
@@ -185,6 +185,8 @@ pub enum AnyContent {
     Cert(Cert),
     Secret(Secret),
     Request(CertRequest),
+    Order(Order),
+    Challenge(Challenge),
     Undo(Undo),
     KeyServer(KeyServer),
     Sni(Sni),
@@ -369,7 +371,7 @@ impl Verifier {
             Signers => Signers, Ca => CaChange, System => System, Schema => SchemaRecord, Zone => Zone, Policy => PolicyRecord,
             PolicyCiphertext => PolicyCiphertext, Cert => Cert, Secret => Secret, Request => CertRequest, Undo => Undo, Sni => Sni,
             KeyServer => KeyServer, Machine => Machine, PastIssued => PastIssued,
-            Client => Client,
+            Client => Client, Order => Order, Challenge => Challenge,
             Revoked => Revoked, Enrolled => Enrolled, Token => Token, Maker => Maker, Minted => Minted,
             Accepted => Accepted,
             Rotation => Rotation, Restriction => Restriction, Narrowed => Narrowed, Head => Head,

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// Every schema with its name.
 pub fn all() -> Vec<(&'static str, Value)> {
-    [customers(), machines(), rotations()].concat()
+    [customers(), key_pairs(), machines(), rotations()].concat()
 }
 
 /// A whole number within bounds.
@@ -112,6 +112,18 @@ fn customers() -> Vec<(&'static str, Value)> {
         ("FacadeUpload", request(&both, &facade)),
         ("FacadeChange", request(&[], &[&both[..], &facade].concat())),
     ]
+}
+
+fn key_pairs() -> Vec<(&'static str, Value)> {
+    let fields = [
+        ("hostnames", list(text("a name of the certificate; needed without `replaces`"))),
+        ("policy", text("such as `region: EU`; empty or absent for everywhere")),
+        ("served_by", text("a policy over the machines that may ask for signatures")),
+        ("acknowledge", acknowledge()),
+        ("acme", described_flag("get and renew the certificate automatically")),
+        ("replaces", text("id of the certificate that gets the new key pair; absent fields keep its values")),
+    ];
+    vec![("NewRequest", request(&[], &fields))]
 }
 
 fn limits() -> Value {

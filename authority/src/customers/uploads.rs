@@ -215,7 +215,8 @@ fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
 /// Refuses new names to a zone that has reached its limit of deleted ones.
 fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Problem> {
     let is_new = |key: &RecordKey| {
-        matches!(key.kind(), Kind::Cert | Kind::Secret | Kind::Sni) && directory.standing(key).version == 0
+        matches!(key.kind(), Kind::Cert | Kind::Secret | Kind::Sni | Kind::Request | Kind::Challenge)
+            && directory.standing(key).version == 0
     };
     let ended = directory.ended_of(&zone.id);
     if ended < zone.limits.keys_max.saturating_mul(ENDED_PER_KEY) as usize || !plan.keys().any(is_new) {

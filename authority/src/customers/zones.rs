@@ -206,6 +206,10 @@ impl Zones {
         let check = |directory: &Directory| {
             let zone = directory.zones().get(id).ok_or_else(|| not_found("zone"))?;
             match view(directory, zone).keys {
+                // A later owner of this id must not get them.
+                0 if directory.requests().ids_in(id).next().is_some() => {
+                    Err(Problem::new(Code::ZoneInUse, format!("Zone {id} still has requests for certificates.")))
+                }
                 0 => clients::check_unused(directory, id),
                 keys => Err(Problem::new(Code::ZoneInUse, format!("Zone {id} still holds {keys} keys."))),
             }

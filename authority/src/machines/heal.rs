@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Client, Content, KeyServer, Machine, Maker, PolicyCiphertext, Restriction, SchemaRecord, Secret,
-    Sni, State, Token, Undo, Zone,
+    Cert, CertRequest, Challenge, Client, Content, KeyServer, Machine, Maker, Order, PolicyCiphertext, Restriction,
+    SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{Checked, Kind, MachineId, RecordKey};
 use cinnabar_daemon::Clock;
@@ -29,7 +29,7 @@ use crate::limits::HEALED_AT_ONCE;
 use crate::machines::issue::World;
 use crate::metrics;
 use crate::problem::Problem;
-use crate::records::directory::Directory;
+use crate::records::directory::{Directory, Requests};
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::records::serving;
 
@@ -214,6 +214,7 @@ impl Healer {
 
     /// Plans the replacement of a missing record; returns true if its content is restored.
     fn mend(&self, directory: &Directory, plan: &mut Plan, key: &RecordKey) -> bool {
+        let Requests { orders, challenges, .. } = directory.requests();
         match key {
             RecordKey::Signers => put(plan, Some(directory.verifier().signers())),
             RecordKey::Ca => put(plan, directory.ca()),
@@ -242,6 +243,8 @@ impl Healer {
             }
             RecordKey::Secret(..) => put_or_end::<Secret>(plan, key, None),
             RecordKey::Request(..) => put_or_end::<CertRequest>(plan, key, None),
+            RecordKey::Order(zone, id) => put_or_end::<Order>(plan, key, orders.get(&(zone.clone(), id.clone()))),
+            RecordKey::Challenge(name) => put_or_end::<Challenge>(plan, key, challenges.get(name)),
             RecordKey::KeyServer(..) => put_or_end::<KeyServer>(plan, key, None),
             RecordKey::Undo(..) => put_or_end::<Undo>(plan, key, None),
             RecordKey::Rotation(generation) => put(plan, directory.rotations().of(*generation)),

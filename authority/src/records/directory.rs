@@ -11,6 +11,7 @@ mod machines;
 mod missing;
 pub mod names;
 mod policies;
+mod requests;
 mod rotations;
 mod uses;
 
@@ -35,6 +36,7 @@ use tokio::sync::Notify;
 pub use self::machines::MachineInfo;
 use self::names::{Candidate, Names};
 pub use self::policies::PolicyInfo;
+pub use self::requests::{RequestInfo, Requests};
 pub use self::rotations::{Replaced, Rotations};
 pub use self::uses::Uses;
 use crate::digest::sha256;
@@ -124,7 +126,7 @@ pub struct Directory {
     policies: HashMap<PolicyId, BTreeMap<PolicyKeyVersion, PolicyInfo>>,
     certs: BTreeMap<(ZoneId, CertId), CertInfo>,
     secrets: BTreeMap<(ZoneId, SecretName), PolicyRef>,
-    requests: BTreeMap<(ZoneId, CertId), PolicyRef>,
+    requests: Requests,
     rotations: Rotations,
     names: Names,
     sni: HashMap<Hostname, Sni>,
@@ -185,7 +187,7 @@ impl Directory {
             policies: HashMap::new(),
             certs: BTreeMap::new(),
             secrets: BTreeMap::new(),
-            requests: BTreeMap::new(),
+            requests: Requests::default(),
             rotations: Rotations::default(),
             names: Names::default(),
             sni: HashMap::new(),
@@ -359,14 +361,9 @@ impl Directory {
                     None => *self.keys.entry(zone).or_default() += 1,
                 }
             }
-            Some(AnyContent::Request(request)) => {
-                // The policy key is kept as long as the zone waits for the certificate.
-                self.uses.add(&request.zone, request.policy);
-                let (zone, key) = (request.zone.clone(), (request.zone, request.id));
-                if let Some(before) = self.requests.insert(key, request.policy) {
-                    self.uses.remove(&zone, before);
-                }
-            }
+            Some(AnyContent::Request(request)) => self.put_request(request),
+            Some(AnyContent::Order(order)) => self.requests.put_order(order),
+            Some(AnyContent::Challenge(challenge)) => self.requests.put_challenge(challenge),
             Some(AnyContent::Undo(undo)) => self.put_replaced(&undo),
             Some(AnyContent::Sni(sni)) => drop(self.sni.insert(sni.hostname.clone(), sni)),
             Some(AnyContent::Machine(machine)) => self.put_machine(machine),
@@ -403,7 +400,8 @@ impl Directory {
     fn count_ended(&mut self, key: &RecordKey, before: bool, now: bool) {
         let zone = match key {
             RecordKey::Cert(zone, _) | RecordKey::Secret(zone, _) | RecordKey::Undo(zone, _) => Some(zone),
-            RecordKey::Sni(hostname) => self.owner(hostname).map(|(zone, _)| zone),
+            RecordKey::Request(zone, _) | RecordKey::Order(zone, _) => Some(zone),
+            RecordKey::Sni(hostname) | RecordKey::Challenge(hostname) => self.owner(hostname).map(|(zone, _)| zone),
             _ => None,
         };
         if let Some(zone) = zone.filter(|_| before != now).cloned() {
@@ -480,11 +478,7 @@ impl Directory {
                     self.uses.remove(zone, policy);
                 }
             }
-            RecordKey::Request(zone, id) => {
-                if let Some(policy) = self.requests.remove(&(zone.clone(), id.clone())) {
-                    self.uses.remove(zone, policy);
-                }
-            }
+            RecordKey::Request(..) | RecordKey::Order(..) | RecordKey::Challenge(_) => self.end_request(key),
             RecordKey::Undo(zone, id) => self.end_replaced(zone, id),
             RecordKey::KeyServer(..) => {}
             RecordKey::Restriction => self.rotations.restrict(None, self.verifier.cluster()),

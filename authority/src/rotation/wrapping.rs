@@ -389,8 +389,8 @@ fn batches(directory: &Directory) -> Vec<Batch> {
     for ((zone, name), policy) in directory.secrets() {
         add(policy, &|| RecordKey::Secret(zone.clone(), name.clone()));
     }
-    for ((zone, id), policy) in directory.requests() {
-        add(policy, &|| RecordKey::Request(zone.clone(), id.clone()));
+    for ((zone, id), info) in &directory.requests().waiting {
+        add(&info.policy, &|| RecordKey::Request(zone.clone(), id.clone()));
     }
     for ((zone, id), replaced) in directory.rotations().replaced() {
         add(&replaced.cert.policy, &|| RecordKey::Undo(zone.clone(), id.clone()));

@@ -12,6 +12,7 @@ use crate::customers::expiry;
 use crate::customers::policies::Warning;
 use crate::customers::uploads::certificates::deploy::Deployed;
 use crate::customers::uploads::certificates::key_servers::Registration;
+use crate::customers::uploads::certificates::requests::orders::OrderView;
 use crate::customers::uploads::certificates::undo::Undone;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
 use crate::customers::uploads::{Deleted, Upload, Uploads};
@@ -31,16 +32,19 @@ pub(super) struct CertificateAnswer {
     certificate: CertView,
     #[serde(skip_serializing_if = "Option::is_none")]
     warnings: Option<Vec<Warning>>,
+    /// Its standing order at the ACME CA; absent if it is not renewed automatically.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    acme: Option<OrderView>,
 }
 
 impl CertificateAnswer {
     /// Adds today's warnings, if this process serves machines. Costs milliseconds for each policy.
     async fn of(api: &Api, certificates: Vec<CertView>) -> Result<Vec<Self>, Problem> {
         let watch = api.watch.get().cloned();
-        let shown = api.uploads.blocking(move |_| {
+        let shown = api.uploads.blocking(move |uploads| {
             let shown = certificates.into_iter().map(|certificate| {
                 let warnings = watch.as_ref().map(|watch| watch.warnings(&certificate.zone, &certificate.id));
-                Self { certificate, warnings }
+                Self { acme: uploads.order_of(&certificate.zone, &certificate.id), certificate, warnings }
             });
             Ok(shown.collect())
         });
@@ -88,7 +92,7 @@ pub(super) async fn create(mut request: Request) -> Reply<Uploaded> {
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request.body, false)? };
-    let uploaded = request.api.uploads.create(&request.actor(), &zone, upload).await?;
+    let uploaded = request.api.uploads.create_or_complete(&request.actor(), &zone, upload).await?;
     if dry_run {
         return Answer::ok(&uploaded);
     }
@@ -101,7 +105,7 @@ pub(super) async fn replace(mut request: Request) -> Reply<Uploaded> {
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request.body, true)? };
-    Answer::ok(&request.api.uploads.replace(&request.actor(), &zone, &id, upload).await?)
+    Answer::ok(&request.api.uploads.replace_or_complete(&request.actor(), &zone, &id, upload).await?)
 }
 
 pub(super) async fn deploy(mut request: Request) -> Reply<Deployed> {

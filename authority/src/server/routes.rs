@@ -18,8 +18,8 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, clients, cluster_ca, exposed, facade, machines, policies, restore, restriction, rotation,
-    secrets, watch, zones,
+    Request, certificates, clients, cluster_ca, exposed, facade, machines, policies, requests, restore, restriction,
+    rotation, secrets, watch, zones,
 };
 use crate::problem::Problem;
 
@@ -142,6 +142,8 @@ const CERTIFICATES: &str = "/v1/zones/{zone}/certificates";
 const CERTIFICATE: &str = "/v1/zones/{zone}/certificates/{id}";
 const DEPLOY: &str = "/v1/zones/{zone}/certificates:deploy";
 const UNDO: &str = "/v1/zones/{zone}/certificates/{id}/undo";
+const REQUESTS: &str = "/v1/zones/{zone}/requests";
+const REQUEST: &str = "/v1/zones/{zone}/requests/{id}";
 const SECRETS: &str = "/v1/zones/{zone}/secrets";
 const SECRET: &str = "/v1/zones/{zone}/secrets/{name}";
 const RESTRICTION: &str = "/v1/restriction";
@@ -210,6 +212,16 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         route("GET", "/v1/certificates", OPERATORS, certificates::list_all)
             .doc("listAllCertificates", "Lists certificates of all zones")
             .query(EXPIRING),
+        route("POST", REQUESTS, CALLERS, requests::create)
+            .doc("createRequest", "Makes a key pair under a policy, and returns its certificate signing request")
+            .reads("NewRequest")
+            .creates(),
+        route("GET", REQUESTS, CALLERS, requests::list)
+            .doc("listRequests", "Lists key pairs that wait for certificates, and automatic renewals")
+            .query(PAGE),
+        route("GET", REQUEST, CALLERS, requests::get).doc("getRequest", "Shows a request"),
+        route("DELETE", REQUEST, CALLERS, requests::delete)
+            .doc("deleteRequest", "Deletes a waiting key pair and ends automatic renewals"),
         route("GET", SECRETS, CALLERS, secrets::list)
             .doc("listSecrets", "Lists secrets, without what they hold")
             .query(PAGE),

@@ -2,6 +2,7 @@
 //! calls that change something.
 
 mod access;
+mod acme;
 mod bad_days;
 mod canaries;
 mod clients;
@@ -18,6 +19,7 @@ mod properties;
 mod refusals;
 mod renewals;
 mod replacing;
+mod requests;
 mod rivals;
 mod rotation;
 mod sharing;

@@ -132,7 +132,7 @@ impl Webhook {
         if conf.interval.as_duration() < WEBHOOK_INTERVAL_MIN {
             return Err(format!("webhook.interval: {} is below {WEBHOOK_INTERVAL_MIN:?}", conf.interval));
         }
-        let tls = TlsConnector::from(Arc::new(client_config(conf.ca.as_deref())?));
+        let tls = TlsConnector::from(Arc::new(client_config("webhook", conf.ca.as_deref())?));
         conf.header_file.as_deref().map(secret_header).transpose()?;
         Ok(Self { cluster, conf, uri, address, name, tls, env })
     }
@@ -196,15 +196,15 @@ impl Webhook {
 }
 
 /// TLS settings: the receiver's certificate is verified with the CAs in a file, or else with those of the operating
-/// system.
-fn client_config(ca: Option<&Path>) -> Result<ClientConfig, String> {
+/// system. `table` is the table of the configuration that errors name.
+pub(crate) fn client_config(table: &str, ca: Option<&Path>) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     match ca {
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         Some(path) => {
-            let wrong = |error: &dyn std::fmt::Display| format!("webhook.ca: {}: {error}", path.display());
+            let wrong = |error: &dyn std::fmt::Display| format!("{table}.ca: {}: {error}", path.display());
             let pem = file::read_bounded(path, WEBHOOK_FILE_BYTES_MAX).map_err(|error| wrong(&error))?;
             for certificate in CertificateDer::pem_slice_iter(&pem) {
                 let certificate = certificate.map_err(|error| wrong(&error))?;
@@ -213,11 +213,11 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, String> {
         }
     }
     if roots.is_empty() {
-        return Err("webhook.ca: there is no certificate to verify the receiver with".to_owned());
+        return Err(format!("{table}.ca: there is no certificate to verify the receiver with"));
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| format!("webhook: {error}"))?;
+    let builder = builder.map_err(|error| format!("{table}: {error}"))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 

@@ -181,12 +181,18 @@ pub struct CertificatesRequest {
     /// The name that the TLS client sends; case does not matter.
     #[prost(string, tag = "1")]
     pub hostname: ::prost::alloc::string::String,
+    /// Asks for the name's ACME challenge in place of its certificates.
+    #[prost(bool, tag = "55")]
+    pub acme_challenge: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CertificatesResponse {
     /// One for each kind of key; empty if no certificate serves the name.
     #[prost(message, repeated, tag = "1")]
     pub certificates: ::prost::alloc::vec::Vec<Certificate>,
+    /// SHA-256 of the key authorization (RFC 8737), 32 bytes; empty if it was not asked for, or if there is no challenge.
+    #[prost(bytes = "bytes", tag = "55")]
+    pub acme_digest: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchCertificatesRequest {}

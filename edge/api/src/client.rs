@@ -121,7 +121,8 @@ impl EdgeClient {
     /// The node's error, or a timeout after [`CALL_MAX`].
     pub async fn certificates(&self, hostname: &str) -> Result<Vec<proto::Certificate>, Status> {
         let mut agent = self.agent();
-        let call = agent.certificates(proto::CertificatesRequest { hostname: hostname.to_owned() });
+        let call =
+            agent.certificates(proto::CertificatesRequest { hostname: hostname.to_owned(), acme_challenge: false });
         match timeout(CALL_MAX, call).await {
             Ok(Err(status)) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
             Ok(answer) => Ok(answer?.into_inner().certificates),

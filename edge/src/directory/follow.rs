@@ -83,6 +83,7 @@ fn is_used(kind: Kind) -> bool {
             | Kind::Ca
             | Kind::Zone
             | Kind::Request
+            | Kind::Order
             | Kind::Undo
             | Kind::PastIssued
             | Kind::Enrolled

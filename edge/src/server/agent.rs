@@ -136,7 +136,11 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::CertificatesRequest>,
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
-        let hostname = hostname(&request.into_inner().hostname)?;
+        let hostname = hostname(&request.get_ref().hostname)?;
+        if request.get_ref().acme_challenge {
+            let acme_digest = self.params.directory.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
+            return Ok(Response::new(proto::CertificatesResponse { certificates: Vec::new(), acme_digest }));
+        }
         let certificates = match self.params.directory.serving(&hostname) {
             // Visitors must not be able to use up the rate limits of canaries.
             Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
@@ -150,7 +154,7 @@ impl Agent for AgentService {
                 Vec::new()
             }
         };
-        Ok(Response::new(proto::CertificatesResponse { certificates }))
+        Ok(Response::new(proto::CertificatesResponse { certificates, ..Default::default() }))
     }
 
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;

@@ -29,6 +29,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
+use crate::challenge;
 use crate::config::TerminatorConfig;
 use crate::handshake::{Failed, HandshakeError, Session, SignedBy};
 use crate::limits::{HELLO_READ_BYTES, OPENING_BYTES_MAX};
@@ -80,7 +81,8 @@ pub struct TlsServer {
 struct Flight {
     connection: ServerConnection,
     config: Arc<ServerConfig>,
-    tickets: Arc<Tickets>,
+    /// None for the answer to an ACME challenge, which is no session.
+    tickets: Option<Arc<Tickets>>,
     signed: Option<SignedBy>,
 }
 
@@ -128,7 +130,7 @@ impl TlsServer {
         let Flight { connection, config, tickets, signed } =
             flight.inspect_err(|error| error.alert().iter().for_each(|alert| wire.send_last(alert)))?;
         let is_tls13 = connection.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-        if is_tls13 {
+        if let Some(tickets) = tickets.as_ref().filter(|_| is_tls13) {
             tickets.set_tls13();
         }
         let negotiated = SUITES.iter().find(|(suite, _)| Some(*suite) == connection.negotiated_cipher_suite());
@@ -142,11 +144,23 @@ impl TlsServer {
         };
         // tokio-rustls has no other way to take over a connection.
         let rest = TlsAcceptor::from(config).accept_with(wire.into_socket(), |unused| *unused = connection);
-        Ok(Accepted { stream: Box::new(rest.await.map_err(HandshakeError::from)?), session })
+        let mut stream = Box::new(rest.await.map_err(HandshakeError::from)?);
+        if tickets.is_none() {
+            let _ = stream.shutdown().await;
+            return Err(HandshakeError::Challenge(session.server_name).into());
+        }
+        Ok(Accepted { stream, session })
     }
 
     async fn first_flight(&self, wire: &mut Wire, deadline: Instant) -> Result<Flight, HandshakeError> {
-        let name = wire.server_name()?;
+        let (name, is_validation) = wire.server_name()?;
+        if is_validation && let Some(config) = challenge::answer(&self.edge, &name, &self.both_versions).await? {
+            let config = Arc::new(config);
+            let mut connection = ServerConnection::new(config.clone())?;
+            let processed = feed(&mut connection, &wire.received);
+            wire.take_over(&mut connection, 0, processed)?;
+            return Ok(Flight { connection, config, tickets: None, signed: None });
+        }
         if let Some(site) = self.resolver.cached(&name) {
             match self.attempt(wire, site, deadline).await {
                 // The notice of a change is still on its way.
@@ -179,7 +193,7 @@ impl TlsServer {
             }
             if processed.is_err() || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
                 wire.take_over(&mut connection, sent_before, processed)?;
-                return Ok(Flight { connection, config, tickets, signed: None });
+                return Ok(Flight { connection, config, tickets: Some(tickets), signed: None });
             }
             fed = wire.received.len();
             wire.await_second_hello(&mut connection).await?;
@@ -189,7 +203,7 @@ impl TlsServer {
         let mut connection = ServerConnection::new(config.clone())?;
         let processed = tape.replay(signature, || feed(&mut connection, &wire.received));
         wire.take_over(&mut connection, wire.sent, processed)?;
-        Ok(Flight { connection, config, tickets, signed: Some(signed) })
+        Ok(Flight { connection, config, tickets: Some(tickets), signed: Some(signed) })
     }
 
     async fn sign(
@@ -257,15 +271,18 @@ struct Wire {
 }
 
 impl Wire {
-    /// The name in the ClientHello, in lower case and without a dot at its end.
-    fn server_name(&self) -> Result<String, HandshakeError> {
+    /// The name in the ClientHello, in lower case and without a dot at its end; and whether an ACME CA asks.
+    fn server_name(&self) -> Result<(String, bool), HandshakeError> {
         let (mut acceptor, mut bytes) = (Acceptor::default(), self.received.as_slice());
         while acceptor.read_tls(&mut bytes)? > 0 {
             match acceptor.accept() {
                 Ok(None) => {}
                 Ok(Some(accepted)) => {
                     let name = accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_owned());
-                    return name.ok_or(HandshakeError::NoName);
+                    return Ok((
+                        name.ok_or(HandshakeError::NoName)?,
+                        challenge::is_validation(&accepted.client_hello()),
+                    ));
                 }
                 Err((error, mut alert)) => {
                     let mut record = Vec::new();

@@ -61,6 +61,8 @@ impl Failed {
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum HandshakeError {
+    #[error("the ACME challenge of {0:?} was answered")]
+    Challenge(String),
     #[error("nothing serves {0:?}")]
     UnknownName(String),
     #[error("the client sent no SNI, or an IP address")]
@@ -103,7 +105,7 @@ impl HandshakeError {
             Self::Edge(_) | Self::Certificate { .. } | Self::Signature(_) => Some(alert(INTERNAL_ERROR)),
             Self::NoScheme => Some(alert(HANDSHAKE_FAILURE)),
             Self::TooLong => Some(alert(UNEXPECTED_MESSAGE)),
-            Self::Tls(_) | Self::Io(_) => None,
+            Self::Challenge(_) | Self::Tls(_) | Self::Io(_) => None,
         }
     }
 }
@@ -117,6 +119,7 @@ impl From<io::Error> for HandshakeError {
 impl From<HandshakeError> for Failed {
     fn from(error: HandshakeError) -> Self {
         let result = match &error {
+            HandshakeError::Challenge(_) => "challenge",
             HandshakeError::UnknownName(_) => "unknown_name",
             HandshakeError::NoName => "no_name",
             HandshakeError::Edge(_) => "edge",

@@ -2,14 +2,15 @@
 //!
 //! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`resolver`] finds the [`site`]
 //! for its name, [`acceptor`] performs the handshake with rustls, [`replay`] lets it wait for the signature,
-//! [`tickets`] allows it to resume, [`upstream`] forwards the decrypted bytes.
-//! Invariant: this crate depends only on the edge node's contract and the process kit, so it cannot contain a key.
-//! Every wait has a time limit, every number of connections has a maximum, and no bytes from a client can end the
-//! process.
+//! [`tickets`] allows it to resume, [`upstream`] forwards the decrypted bytes. [`challenge`] answers the ACME CA.
+//! Invariant: this crate depends only on the edge node's contract and the process kit, so it cannot contain a
+//! customer's key. Every wait has a time limit, every number of connections has a maximum, and no bytes from a client
+//! can end the process.
 #![forbid(unsafe_code)]
 
 pub mod acceptor;
 pub mod app;
+pub mod challenge;
 pub mod config;
 pub mod demo;
 pub mod edge_node;

@@ -9,6 +9,7 @@ const HANDSHAKES: &str = "cinnabar_terminator_handshakes_total";
 /// Results of a handshake.
 pub const RESULTS: &[&str] = &[
     "done",
+    "challenge",
     "unknown_name",
     "no_name",
     "edge",

@@ -141,6 +141,7 @@ impl Visitors {
                 self.metrics.done(accepted.session.version, accepted.session.resumed);
                 self.serve(accepted, peer, local).await;
             }
+            Err(Failed { result: result @ "challenge", .. }) => self.metrics.failed(result),
             Err(failed) => {
                 self.metrics.failed(failed.result);
                 self.log(peer, &failed);

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::policy::preview;
 use super::rest::{AuthorityArgs, Call};
-use super::{deploy, len, names, show};
+use super::{deploy, len, names, request, show};
 use crate::cli::edge::{self, Local};
 use crate::cli::error::CliError;
 use crate::cli::files::{Destination, Source};
@@ -50,6 +50,22 @@ pub enum Cert {
         zone: String,
         #[command(flatten)]
         upload: Upload,
+    },
+    /// Have the authority make a key pair under a policy. `add` without a key, or ACME, stores its certificate.
+    Request(request::Request),
+    /// List key pairs that wait for their certificates and automatic renewals, or show one.
+    Requests {
+        /// The zone.
+        zone: String,
+        /// The request's id.
+        id: Option<String>,
+    },
+    /// Delete a key pair that waits for its certificate, and end automatic renewals. A stored certificate stays.
+    Cancel {
+        /// The zone.
+        zone: String,
+        /// The request's id.
+        id: String,
     },
     /// List a zone's certificates.
     List {
@@ -287,6 +303,9 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
             at.show(&call, format, brought_back)
         }
         Cert::Deploy { zone, upload } => deploy::run(&zone, upload, at, format),
+        Cert::Request(new) => request::make(new, at, format),
+        Cert::Requests { zone, id } => request::list(&zone, id.as_deref(), at, format),
+        Cert::Cancel { zone, id } => request::cancel(&zone, &id, at, format),
         Cert::List { zone, expiring } => list(at, format, zone.map(|zone| path(&zone)), expiring),
         Cert::Show { zone, id } => {
             let Some(mut answer) = at.call(&Call::get(format!("{}/{id}", path(&zone))))? else { return Ok(()) };
@@ -322,8 +341,18 @@ pub fn serves(answer: &Value) -> String {
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.
 fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Option<u64>) -> Result<(), CliError> {
-    let columns =
-        ["zone", "id", "hostnames", "key_type", "policy", "served_by", "not_after", "renewal_due", "warnings"];
+    let columns = [
+        "zone",
+        "id",
+        "hostnames",
+        "key_type",
+        "policy",
+        "served_by",
+        "not_after",
+        "renewal_due",
+        "acme/state",
+        "warnings",
+    ];
     let columns = if path.is_some() { &columns[1..] } else { &columns[..] };
     let query = expiring.map_or(String::new(), |days| format!("?expiring_days={days}"));
     let path = path.unwrap_or_else(|| "/v1/certificates".to_owned()) + &query;

@@ -35,7 +35,7 @@ fn every_machine_probes_every_profile_and_the_worst_data_centre_is_named() {
         assert!(edge.metric("cinnabar_canary_duration_seconds_count") >= 4.0);
         assert_eq!(edge.signed(), 0, "probes are not counted as visitors");
     }
-    let request = CertificatesRequest { hostname: "eu.canary.invalid".to_owned() };
+    let request = CertificatesRequest { hostname: "eu.canary.invalid".to_owned(), acme_challenge: false };
     let served = all.edge("fra").agent(|client| async move { client.agent().certificates(request).await });
     assert!(served.certificates.is_empty(), "no visitor gets a canary");
 

@@ -33,6 +33,7 @@ def run(shell, pages, report):
     # The registration must reach the data centre first.
     key_servers.through(shell, "curl", eventually=True)
     key_servers.rest(shell)
+    pages["docs/requests.md"].rest(shell)
     if prometheus:
         check_dashboards(shell, prometheus, report)
     else:

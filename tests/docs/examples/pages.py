@@ -26,6 +26,7 @@ NOT_RUN = [
     (r"\S+ (#|\$ (sudo|apt|apt-get|dpkg|systemctl)) ", "changes the host, as root"),
     (r"\S+ \$ (ssh|scp) ", "needs another host"),
     (r"\S+ \$ (certbot|lego|acme.sh) ", "needs an ACME server"),
+    (r"docs/requests.md \$ .* --acme$", "needs an ACME server; tests/cluster/edge/acme.rs runs it"),
     (r"\S+ \$ (cargo |make (?!demo(-down)?( |$)))", "compiles the project"),
 ]
 if not shutil.which("redis-cli"):

@@ -122,8 +122,8 @@ def start_authority(shell, page):
     shell.write("inventory.toml", inventory)
     shell.write("schema.toml", page.sample("[labels."))
     shell.write("issuer.toml", page.sample("[unattended]"))
-    # Without the optional webhook, and with both processes under this user.
-    shell.write("authority.toml", re.sub(r"(?m)^\[webhook\](.+\n)+|^user = .*", "", page.sample("[customers]")))
+    # Without the optional webhook and CA, and with both processes under this user.
+    shell.write("authority.toml", re.sub(r"(?m)^\[(webhook|acme)\](.+\n)+|^user = .*", "", page.sample("[customers]")))
     page.through(shell, "check-inventory")
     page.only(shell, "issuer --config")
     page.only(shell, "serve --config")

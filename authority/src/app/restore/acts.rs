@@ -26,6 +26,8 @@ const CHANGES: &[&str] = &[
     "replace certificate",
     "undo replacement",
     "delete certificate",
+    "make key pair",
+    "delete request",
     "put secret",
     "delete secret",
     "add zone",

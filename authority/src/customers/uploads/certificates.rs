@@ -6,6 +6,7 @@
 
 pub mod deploy;
 pub mod key_servers;
+pub mod requests;
 mod tls;
 pub mod undo;
 
@@ -447,6 +448,7 @@ impl Uploads {
             serving::end(directory, &mut plan, id, &found.hostnames, self.env.clock.unix_ms() / 1000);
             undo::end(directory, &mut plan, zone, id);
             key_servers::end(directory, &mut plan, zone, id);
+            requests::end(directory, &mut plan, zone, id);
             plan.end::<Cert>(key.clone());
             Ok::<_, Problem>((plan, ()))
         });

@@ -221,11 +221,6 @@ impl Directory {
         self.standing(&RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation)).version > 0
     }
 
-    /// Key pairs that wait for their certificates, with the policy key that each private key is wrapped to.
-    pub fn requests(&self) -> &BTreeMap<(ZoneId, CertId), PolicyRef> {
-        &self.requests
-    }
-
     /// The generations that new policy keys are encrypted for, oldest first. Retiring ones are left out, because their
     /// ciphertexts will be deleted.
     pub fn encrypting_generations(&self) -> impl Iterator<Item = &System> {

@@ -137,6 +137,8 @@ impl Key {
 pub struct State {
     names: Mutex<HashMap<String, Vec<Arc<TestCertificate>>>>,
     watchers: Mutex<Vec<mpsc::UnboundedSender<proto::CertificatesChanged>>>,
+    /// Digests of ACME challenges by name.
+    pub challenges: Mutex<HashMap<String, Bytes>>,
     pub signed: AtomicU64,
     /// Each byte stands for a ticket key that repeats it.
     pub ticket_keys: watch::Sender<Vec<u8>>,
@@ -235,7 +237,11 @@ impl Agent for Served {
         request: Request<proto::CertificatesRequest>,
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let names = self.0.names.lock().unwrap();
-        let hostname = request.into_inner().hostname;
+        let proto::CertificatesRequest { hostname, acme_challenge } = request.into_inner();
+        if acme_challenge {
+            let acme_digest = self.0.challenges.lock().unwrap().get(&hostname).cloned().unwrap_or_default();
+            return Ok(Response::new(proto::CertificatesResponse { certificates: Vec::new(), acme_digest }));
+        }
         if hostname.parse::<std::net::IpAddr>().is_ok() {
             return Err(Status::invalid_argument("hostname: an address"));
         }
@@ -243,7 +249,7 @@ impl Agent for Served {
         let found = [hostname, wildcard].into_iter().find_map(|name| Some((names.get(&name)?, name)));
         let (held, serves) = found.map(|(held, name)| (held.as_slice(), name)).unwrap_or_default();
         let certificates = held.iter().map(|held| Certificate { serves: serves.clone(), ..held.record.clone() });
-        Ok(Response::new(proto::CertificatesResponse { certificates: certificates.collect() }))
+        Ok(Response::new(proto::CertificatesResponse { certificates: certificates.collect(), ..Default::default() }))
     }
 
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;

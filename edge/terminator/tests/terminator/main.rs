@@ -5,6 +5,7 @@
 
 mod bounds;
 mod cache;
+mod challenges;
 mod edge;
 mod handshakes;
 mod memory;

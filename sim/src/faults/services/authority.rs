@@ -94,6 +94,7 @@ impl Authority {
             schema: None,
             canaries: false,
             webhook: None,
+            acme: None,
             log: LogConfig::default(),
         };
         let operator = std::str::from_utf8(operator.to_text().expose())?.to_owned();

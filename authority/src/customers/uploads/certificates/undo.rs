@@ -131,7 +131,12 @@ impl Uploads {
 
 /// Could an unauthorised party know a private key? `policy` is the policy key that it is wrapped to, `earlier` are the
 /// previous ones.
-fn may_be_known(directory: &Directory, exposure: &Exposure, policy: &PolicyRef, earlier: &[PolicyRef]) -> bool {
+pub(super) fn may_be_known(
+    directory: &Directory,
+    exposure: &Exposure,
+    policy: &PolicyRef,
+    earlier: &[PolicyRef],
+) -> bool {
     let reaches = |key: &PolicyRef| directory.policy(key).is_none_or(|key| exposure.reaches(directory, key));
     reaches(policy) || earlier.iter().any(reaches)
 }

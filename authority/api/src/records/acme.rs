@@ -1,0 +1,67 @@
+//! Certificates that the authority gets by ACME (RFC 8555), and the challenges that terminators answer (RFC 8737).
+
+use cinnabar_daemon::id::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use super::{Content, bounded};
+use crate::keyspace::{Kind, RecordKey};
+use crate::limits::REASON_BYTES_MAX;
+use crate::names::{CertId, Hostname, ZoneId};
+
+/// A standing order: while it exists, the authority gets and renews the certificate of this id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The certificate's zone.
+    pub zone: ZoneId,
+    /// The certificate's id.
+    pub id: CertId,
+    /// Did the owner make the `request/` record of this id? Otherwise that record is a renewal's.
+    pub is_requested: bool,
+    /// Has a process begun an attempt? It counts as lost at `next_ms`.
+    pub is_running: bool,
+    /// Earliest start of the next attempt, in milliseconds since 1970.
+    pub next_ms: u64,
+    /// Attempts that failed in a row.
+    pub failures: u32,
+    /// The reason of the last failure; empty after a success.
+    pub problem: String,
+}
+
+impl Content for Order {
+    type First = Self;
+    const KIND: Kind = Kind::Order;
+    const ENDS: bool = true;
+
+    fn key(&self) -> RecordKey {
+        RecordKey::Order(self.zone.clone(), self.id.clone())
+    }
+
+    fn check(&self, _: &ClusterId) -> Result<(), String> {
+        bounded("problem", 0, REASON_BYTES_MAX, self.problem.len())
+    }
+}
+
+/// A challenge of type tls-alpn-01 for one name. Anybody who connects may see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Challenge {
+    /// The name; no wildcard.
+    pub hostname: Hostname,
+    /// SHA-256 of the key authorization.
+    pub digest: [u8; 32],
+    /// Time from which it is not answered, in milliseconds since 1970.
+    pub until_ms: u64,
+}
+
+impl Content for Challenge {
+    type First = Self;
+    const KIND: Kind = Kind::Challenge;
+    const ENDS: bool = true;
+
+    fn key(&self) -> RecordKey {
+        RecordKey::Challenge(self.hostname.clone())
+    }
+
+    fn check(&self, _: &ClusterId) -> Result<(), String> {
+        if self.hostname.is_wildcard() { Err("hostname: a wildcard has no challenge".to_owned()) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,145 @@
+//! The ACME client (RFC 8555): gets and renews the certificates of standing orders.
+//!
+//! Flow: [`Acme::run`] starts an attempt for each order that is due. `exchange` takes it through the protocol, and
+//! `https` carries its requests. The terminators answer its challenges (RFC 8737) from the store.
+//! Invariant: the CA is a stranger. Its time, its bytes, and the attempts in all and for each zone are bounded, and
+//! only other attempts wait for it. The account's key is only in this process's memory (docs/adr/0030-acme.md).
+
+mod exchange;
+mod https;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cinnabar_authority_api::records::Challenge;
+use cinnabar_authority_api::{CertId, ZoneId};
+use cinnabar_daemon::{Admission, Env};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+pub use self::exchange::Ca;
+use crate::customers::uploads::certificates::requests::orders::Attempt;
+use crate::customers::uploads::{Upload, Uploads};
+use crate::fleet::reports::Reports;
+use crate::issuer::OURSELVES;
+use crate::limits::{
+    ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNHEARD_WAIT, ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS,
+};
+use crate::metrics;
+use crate::problem::Problem;
+
+/// Longest interval between two searches for orders that are due.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Interval between two checks of the machines' reports.
+const ARRIVAL_POLL: Duration = Duration::from_millis(250);
+
+/// Service that gets and renews certificates.
+pub struct Acme {
+    uploads: Arc<Uploads>,
+    reports: Arc<Reports>,
+    ca: Ca,
+    /// Running attempts: one for each zone.
+    running: Admission<ZoneId>,
+    /// The time at which each zone has its whole burst of attempts again, in milliseconds since 1970.
+    free_ms: Mutex<HashMap<ZoneId, u64>>,
+}
+
+impl Acme {
+    /// Orders from this CA. The reports show which machines have a challenge.
+    pub fn new(uploads: Arc<Uploads>, reports: Arc<Reports>, ca: Ca) -> Arc<Self> {
+        Arc::new(Self {
+            uploads,
+            reports,
+            ca,
+            running: Admission::new(ACME_ATTEMPTS_MAX, 1),
+            free_ms: Mutex::default(),
+        })
+    }
+
+    fn env(&self) -> &Env {
+        &self.uploads.env
+    }
+
+    /// Runs attempts until the future is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let mut attempts = JoinSet::new();
+        loop {
+            sleep(LOOK_EVERY.min(self.ca.retry().as_duration())).await;
+            while attempts.try_join_next().is_some() {}
+            self.start(&mut attempts);
+        }
+    }
+
+    /// Starts attempts for the orders that are due, as far as the limits allow.
+    pub fn start(self: &Arc<Self>, attempts: &mut JoinSet<()>) {
+        let ((due, failing), now_ms) = (self.uploads.due_orders(), self.env().clock.unix_ms());
+        metrics::acme_failing(failing);
+        let mut free_ms = self.free_ms.lock();
+        free_ms.retain(|_, free_ms| *free_ms > now_ms);
+        for (zone, id) in due {
+            if free_ms.get(&zone).is_some_and(|ms| *ms > now_ms + (ACME_ZONE_BURST - 1) * ACME_ZONE_INTERVAL_MS) {
+                continue;
+            }
+            let (Ok(permit), this) = (self.running.try_admit(zone.clone()), self.clone()) else { continue };
+            attempts.spawn(async move {
+                if let Err(problem) = this.attempt(&zone, &id).await {
+                    tracing::warn!(%zone, %id, problem = problem.detail(), "cannot write the state of an ACME order");
+                }
+                drop(permit);
+            });
+        }
+    }
+
+    async fn attempt(&self, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
+        let Some(attempt) = self.uploads.begin_attempt(zone, id, self.ca.retry().0).await? else { return Ok(()) };
+        *self.free_ms.lock().entry(zone.clone()).or_insert(self.env().clock.unix_ms()) += ACME_ZONE_INTERVAL_MS;
+        let mut challenges = Vec::new();
+        let outcome = timeout(ACME_ATTEMPT_MAX, self.obtain(&attempt, &mut challenges)).await;
+        let failure = outcome.unwrap_or_else(|_| Err("The CA did not issue the certificate in time.".to_owned())).err();
+        metrics::acme_attempt(failure.is_none()).increment(1);
+        match failure {
+            None => tracing::info!(%zone, %id, "the ACME CA issued a certificate"),
+            Some(_) => tracing::warn!(%zone, %id, "an ACME order failed; `cinnabar cert requests` shows the reason"),
+        }
+        self.uploads.end_attempt(&attempt, &challenges, failure.as_deref()).await
+    }
+
+    /// Gets and stores one certificate. The challenges are left in `challenges`, also after a failure.
+    async fn obtain(&self, attempt: &Attempt, challenges: &mut Vec<Challenge>) -> Result<(), String> {
+        let ours = |problem: Problem| problem.detail().to_owned();
+        let request = self.uploads.key_pair_for(attempt).await.map_err(ours)?;
+        let mut order = self.ca.order(&request.hostnames).await?;
+        *challenges = exchange::challenges(&mut order, &request.hostnames, attempt.until_ms()).await?;
+        if !challenges.is_empty() {
+            let index = self.uploads.put_challenges(attempt, challenges).await.map_err(ours)?;
+            self.await_arrival(index).await;
+            exchange::validate(&mut order).await?;
+        }
+        let upload =
+            Upload { certificate: Some(exchange::finish(&mut order, &request.csr).await?), ..Upload::default() };
+        let stored = self.uploads.complete(OURSELVES, &request.zone, &request.id, upload, Some(attempt)).await;
+        stored.map(drop).map_err(|problem| format!("The CA's certificate was not stored. {}", problem.detail()))
+    }
+
+    /// Waits until the machines have a log entry, since the CA may connect to any of them. A machine that is behind or
+    /// lies delays an attempt, but cannot prevent it.
+    async fn await_arrival(&self, index: u64) {
+        let begun = self.env().clock.now();
+        while !self.has_arrived(index, self.env().clock.now().saturating_duration_since(begun)) {
+            sleep(ARRIVAL_POLL).await;
+        }
+    }
+
+    /// May the CA connect, this long after the log entry was written?
+    pub fn has_arrived(&self, index: u64, waited: Duration) -> bool {
+        let (recent, directory) = (self.reports.recent(), self.uploads.publisher.directory().read());
+        let has_it = |machine| match recent.get(machine) {
+            Some(report) => report.applied_index() >= index,
+            // It is down, or it reports to another process.
+            None => waited >= ACME_UNHEARD_WAIT,
+        };
+        waited >= ACME_ARRIVAL_MAX || directory.trusted().map(|(machine, _)| machine).all(has_it)
+    }
+}

@@ -1,0 +1,395 @@
+//! Requests: key pairs that the authority makes, and that wait for their certificates.
+//!
+//! Flow: [`Uploads::request`] makes a key pair and its signing request, and wraps the private key into a `request/`
+//! record. `complete` moves the wrapped key into a certificate when the signed chain arrives. [`orders`] keeps the
+//! records of those that are sent to the ACME CA. [`expire`] deletes what nobody completed.
+//! Invariant: the private key is in clear only until its record is written, and no completion opens it. A key that an
+//! unauthorised party may know never gets into a certificate (docs/adr/0030-acme.md).
+
+mod complete;
+mod key_pair;
+pub mod orders;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cinnabar_authority_api::records::{
+    CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
+};
+use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use self::orders::OrderView;
+use super::undo::may_be_known;
+use crate::audit::acts::tell;
+use crate::customers::accepted::accept;
+use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::{Decision, shown};
+use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::{Placement, Uploads, acknowledged, check_ended, wrapped};
+use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
+use crate::problem::{Code, Problem, internal, not_found};
+use crate::records::directory::Directory;
+use crate::records::publisher::{Plan, TRIES_MAX};
+
+/// Interval between two searches for records that have expired.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+
+/// A customer's request for a key pair. With `replaces`, absent fields keep the certificate's values.
+#[derive(Debug, Default)]
+pub struct NewRequest {
+    /// The names; none if the field was absent.
+    pub hostnames: Vec<Hostname>,
+    /// The policy's text; an empty one means everywhere.
+    pub policy: Option<String>,
+    /// The policy that limits which machines may request signatures.
+    pub served_by: Option<String>,
+    /// Warnings that the customer has acknowledged.
+    pub acknowledge: Vec<String>,
+    /// Should the authority get and renew the certificate?
+    pub acme: Option<bool>,
+    /// The certificate that gets the new key pair.
+    pub replaces: Option<CertId>,
+}
+
+/// A request or a standing order, as its owner sees it.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct RequestView {
+    /// Its id, which is also the certificate's.
+    pub id: CertId,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// Its names.
+    pub hostnames: Vec<Hostname>,
+    /// The policy as the customer wrote it; `everywhere` if there is none.
+    pub policy: String,
+    /// The key pair that waits for its certificate, if there is one.
+    #[serde(flatten)]
+    pub key: Option<WaitingKey>,
+    /// Its standing order at the ACME CA; absent if the owner gets the certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme: Option<OrderView>,
+}
+
+/// A P-256 key pair that waits for its certificate.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct WaitingKey {
+    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    pub key_fingerprint: String,
+    /// Time at which it is deleted, in milliseconds since 1970.
+    pub expires_ms: u64,
+    /// Could a lost machine open the private key? Then the request cannot be completed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exposed: bool,
+    /// The certificate signing request, PEM.
+    pub csr: String,
+}
+
+/// Result of a request.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Requested {
+    /// The request.
+    #[serde(flatten)]
+    pub request: RequestView,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// The log entry.
+    pub index: u64,
+}
+
+/// The content of a request, before it has a key pair.
+struct Draft {
+    id: CertId,
+    hostnames: Vec<Hostname>,
+    policy: String,
+    served_by: Option<CompiledPolicy>,
+    /// Are few holders accepted?
+    is_acknowledged: bool,
+}
+
+/// Further checks and records of the log entry that stores a request.
+type Addition<'a> = &'a (dyn Fn(&Directory, &Zone, &mut Plan) -> Result<(), Problem> + Sync);
+
+impl Uploads {
+    /// Makes a key pair, and stores its private key under the policy. `has_ca`: is an ACME CA configured?
+    ///
+    /// # Errors
+    /// The codes of policies and zones; `not-found` for an unknown certificate; `invalid-field` if ACME is impossible.
+    pub async fn request(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &ZoneId,
+        new: NewRequest,
+        has_ca: bool,
+    ) -> Result<Requested, Problem> {
+        let zone = self.zone(zone)?;
+        let (replaces, acme) = (new.replaces.is_some(), new.acme);
+        let draft = self.draft(&zone.id, new).await?;
+        let (id, now_ms) = (draft.id.clone(), self.env.clock.unix_ms());
+        let order_key = RecordKey::Order(zone.id.clone(), id.clone());
+        let acme = acme.unwrap_or_else(|| self.publisher.directory().read().standing(&order_key).live);
+        if acme {
+            orders::check_possible(&draft.hostnames, has_ca)?;
+        }
+        let addition = |directory: &Directory, owner: &Zone, plan: &mut Plan| {
+            if replaces {
+                rest_on_cert(directory, plan, &owner.id, &id)?;
+            } else {
+                check_room(directory, owner)?;
+            }
+            if acme {
+                plan.put(orders::fresh(&owner.id, &id, true, now_ms));
+            } else if directory.standing(&order_key).live {
+                plan.end::<Order>(order_key.clone());
+            }
+            Ok(())
+        };
+        let (request, decision, index) = self.put_request(actor, &zone, draft, &addition).await?;
+        accept(&self.publisher, &zone.id, &decision).await;
+        let placement = Placement::new(decision, zone.limits.data_centers_min);
+        Ok(Requested { request: self.view_of_request(request), placement, index })
+    }
+
+    async fn draft(self: &Arc<Self>, zone: &ZoneId, new: NewRequest) -> Result<Draft, Problem> {
+        let NewRequest { hostnames, policy, served_by, acknowledge, replaces, .. } = new;
+        let is_acknowledged = acknowledged(&acknowledge)?;
+        if let Some(id) = replaces {
+            if served_by.is_some() {
+                let detail = "`served_by` and `replaces` exclude each other.";
+                let hint = "Change `served_by` at the certificate; that needs no new key.";
+                return Err(Problem::new(Code::ExclusiveFields, detail).at("/served_by").hint(hint));
+            }
+            let old = self.cert(zone, &id).await.map_err(|problem| problem.at("/replaces"))?.content;
+            let hostnames = if hostnames.is_empty() { old.hostnames } else { hostnames };
+            let policy = policy.unwrap_or(old.policy_text);
+            return Ok(Draft { id, hostnames, policy, served_by: None, is_acknowledged });
+        }
+        if hostnames.is_empty() {
+            return Err(Problem::new(Code::MissingField, "`hostnames` is missing.").at("/hostnames"));
+        }
+        let mut id = [0; 16];
+        self.env.rng.fill(&mut id).map_err(|error| internal("no randomness", &error))?;
+        let id = hex::encode(id).parse::<CertId>().map_err(|error| internal("an id", &error))?;
+        let served_by = served_by.filter(|text| !text.trim().is_empty());
+        let served_by = self.blocking(move |this| served_by.map(|text| this.policies.served_by(&text)).transpose());
+        Ok(Draft { id, hostnames, policy: policy.unwrap_or_default(), served_by: served_by.await?, is_acknowledged })
+    }
+
+    /// Makes the key pair and writes its record, in place of an earlier one of this id.
+    async fn put_request(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &Zone,
+        draft: Draft,
+        addition: Addition<'_>,
+    ) -> Result<(CertRequest, Decision, u64), Problem> {
+        let check_names =
+            |zone: &Zone, names: &[Hostname]| self.check_names(zone, names).map_err(|problem| problem.at("/hostnames"));
+        check_names(zone, &draft.hostnames)?;
+        let owner = zone.clone();
+        let made = self.blocking(move |this| {
+            let (decision, now_ms) = (this.policies.decide(&draft.policy, "/policy")?, this.env.clock.unix_ms());
+            decision.redundancy(owner.limits.data_centers_min, draft.is_acknowledged, "/policy")?;
+            let pair = key_pair::make(&draft.hostnames)?;
+            let fresh = CertRequest {
+                zone: owner.id.clone(),
+                id: draft.id,
+                csr: pair.csr,
+                hostnames: draft.hostnames,
+                key_type: KeyType::P256,
+                spki_sha256: pair.spki_sha256,
+                // The final value is set inside the change, together with the wrapped key.
+                policy: PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST },
+                policy_text: decision.compiled.text.clone(),
+                wrapped_key: Bytes::new(),
+                served_by: draft.served_by,
+                created_ms: now_ms,
+                earlier: Vec::new(),
+            };
+            let key = this.policies.key(&owner, fresh.key(), &decision, now_ms)?;
+            Ok((fresh, pair.private_key, decision, key))
+        });
+        let (fresh, secret, mut decision, mut key) = made.await?;
+        let (names, spki) = (joined(&fresh.hostnames), hex::encode(fresh.spki_sha256));
+        let details = [("names", &*names), ("policy", &*decision.compiled.canonical), ("key", &*spki)];
+        tell(&self.audit, actor, "make key pair", &fresh.key(), &details).await?;
+        for n in 0..TRIES_MAX {
+            let written = self.publisher.transact(|directory| {
+                let mut plan = Plan::new();
+                plan.rest_on(zone.key());
+                let owner = directory.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+                check_names(owner, &fresh.hostnames)?;
+                addition(directory, owner, &mut plan)?;
+                let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
+                let policy = policy.ok_or(Unwritten::Outdated)?;
+                let mut record = CertRequest { policy: policy.reference(), ..fresh.clone() };
+                let context = record.context(&self.cluster);
+                record.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &context, &secret)?;
+                plan.put(record.clone());
+                check_ended(directory, &plan, owner)?;
+                Ok::<_, Unwritten>((plan, record))
+            });
+            match written.await {
+                Ok((record, index)) => return Ok((record, decision, index)),
+                Err(Unwritten::Refused(problem)) => return Err(problem),
+                Err(Unwritten::Outdated) => pause(n).await,
+            }
+            key = self.decide_again(zone, fresh.key(), &mut decision).await?;
+        }
+        Err(contended())
+    }
+
+    /// Reads a waiting key pair, and the version of its record.
+    async fn waiting(&self, zone: &ZoneId, id: &CertId) -> Result<Option<(CertRequest, u64)>, Problem> {
+        let key = RecordKey::Request(zone.clone(), id.clone());
+        if !self.publisher.directory().read().standing(&key).live {
+            return Ok(None);
+        }
+        let Some(found) = self.publisher.read::<CertRequest>(&key).await? else { return Ok(None) };
+        let (version, now_ms) = (found.version(), self.env.clock.unix_ms());
+        let request = found.into_content().filter(|request| now_ms < request.created_ms + REQUEST_MS);
+        Ok(request.map(|request| (request, version)))
+    }
+
+    /// The ids of a zone's requests and standing orders, in order.
+    ///
+    /// # Errors
+    /// `not-found`.
+    pub fn request_ids(&self, zone: &ZoneId) -> Result<BTreeSet<CertId>, Problem> {
+        self.zone(zone)?;
+        Ok(self.publisher.directory().read().requests().ids_in(zone).cloned().collect())
+    }
+
+    /// Reads a request, or the standing order of a certificate.
+    ///
+    /// # Errors
+    /// `not-found`, `unavailable`.
+    pub async fn get_request(&self, zone: &ZoneId, id: &CertId) -> Result<RequestView, Problem> {
+        if let Some((request, _)) = self.waiting(zone, id).await? {
+            return Ok(self.view_of_request(request));
+        }
+        let acme = Some(self.order_of(zone, id).ok_or_else(|| not_found("request"))?);
+        let cert = self.cert(zone, id).await?.content;
+        let policy = shown(&cert.policy_text).to_owned();
+        Ok(RequestView { id: cert.id, zone: cert.zone, hostnames: cert.hostnames, policy, key: None, acme })
+    }
+
+    fn view_of_request(&self, request: CertRequest) -> RequestView {
+        let exposed = is_exposed(&self.publisher.directory().read(), &request);
+        let key = WaitingKey {
+            key_fingerprint: hex::encode(request.spki_sha256),
+            expires_ms: request.created_ms + REQUEST_MS,
+            exposed,
+            csr: super::to_pem(&[request.csr]).replace("CERTIFICATE-----", "CERTIFICATE REQUEST-----"),
+        };
+        let (acme, policy) = (self.order_of(&request.zone, &request.id), shown(&request.policy_text).to_owned());
+        RequestView { id: request.id, zone: request.zone, hostnames: request.hostnames, policy, key: Some(key), acme }
+    }
+
+    /// Deletes a waiting key pair and the standing order of this id. A certificate stays. Returns the log entry.
+    ///
+    /// # Errors
+    /// `not-found`, `unavailable`.
+    pub async fn cancel(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<u64, Problem> {
+        let planned = |directory: &Directory| {
+            let mut plan = Plan::new();
+            end(directory, &mut plan, zone, id);
+            if plan.is_empty() { Err(not_found("request")) } else { Ok((plan, ())) }
+        };
+        planned(&self.publisher.directory().read())?;
+        tell(&self.audit, actor, "delete request", &RecordKey::Request(zone.clone(), id.clone()), &[]).await?;
+        Ok(self.publisher.transact(planned).await?.1)
+    }
+
+    /// Deletes expired requests and challenges, and orders without a subject, up to a limit; returns their number.
+    ///
+    /// # Errors
+    /// `unavailable`.
+    pub async fn end_requests(&self) -> Result<usize, Problem> {
+        let now_ms = self.env.clock.unix_ms();
+        let found = expired(&self.publisher.directory().read(), now_ms);
+        let names: Vec<String> = found.keys().map(ToString::to_string).collect();
+        drop(found);
+        if names.is_empty() {
+            return Ok(0);
+        }
+        let subject = format!("{} records", names.len());
+        tell(&self.audit, "authority", "end expired requests", &subject, &[("records", &names.join(" "))]).await?;
+        self.publisher.transact(|directory| Ok::<_, Problem>((expired(directory, now_ms), ()))).await?;
+        Ok(names.len())
+    }
+}
+
+/// Plans the deletion of the request and the standing order of an id, as far as they exist.
+pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+    let name = (zone.clone(), id.clone());
+    if directory.requests().waiting.contains_key(&name) {
+        plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
+    }
+    if directory.requests().orders.contains_key(&name) {
+        plan.end::<Order>(RecordKey::Order(zone.clone(), id.clone()));
+    }
+}
+
+fn expired(directory: &Directory, now_ms: u64) -> Plan {
+    let (mut plan, all) = (Plan::new(), directory.requests());
+    let old = all.waiting.iter().filter(|(_, info)| info.created_ms + REQUEST_MS <= now_ms);
+    for ((zone, id), _) in old.take(REQUESTS_ENDED_AT_ONCE) {
+        plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
+    }
+    let idle = all.orders.iter().filter(|(name, _)| !all.waiting.contains_key(name));
+    for (_, order) in idle.filter(|(name, _)| !directory.certs().contains_key(name)).take(REQUESTS_ENDED_AT_ONCE) {
+        plan.end::<Order>(order.key());
+    }
+    for challenge in all.challenges.values().filter(|one| one.until_ms <= now_ms).take(REQUESTS_ENDED_AT_ONCE) {
+        plan.end::<Challenge>(challenge.key());
+    }
+    plan
+}
+
+/// Deletes expired requests and challenges, for as long as this process runs.
+pub async fn expire(uploads: Arc<Uploads>) {
+    loop {
+        match uploads.end_requests().await {
+            Ok(0) => {}
+            Ok(_) => continue,
+            Err(problem) => tracing::warn!(problem = problem.detail(), "expired requests could not be ended yet"),
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Refuses a request for another certificate to a zone that has reached a limit.
+fn check_room(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
+    let is_new = |id: &CertId| !directory.certs().contains_key(&(zone.id.clone(), id.clone()));
+    let waiting = directory.requests().waiting_in(&zone.id).filter(|(id, _)| is_new(id)).count();
+    let held = directory.keys_of(&zone.id);
+    if waiting < ZONE_REQUESTS_MAX && held + waiting < zone.limits.keys_max as usize {
+        return Ok(());
+    }
+    let detail = format!("Zone {} has {waiting} open requests and {held} keys, which is its limit.", zone.id);
+    Err(Problem::new(Code::Quota, detail).hint("Complete or delete a request."))
+}
+
+/// Adds the condition that a certificate still exists.
+fn rest_on_cert(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
+    let key = RecordKey::Cert(zone.clone(), id.clone());
+    if !directory.standing(&key).live {
+        return Err(not_found("certificate"));
+    }
+    plan.rest_on(key);
+    Ok(())
+}
+
+/// Could an unauthorised party know the private key?
+fn is_exposed(directory: &Directory, request: &CertRequest) -> bool {
+    may_be_known(directory, &Exposure::of(directory), &request.policy, &request.earlier)
+}
+
+fn joined(hostnames: &[Hostname]) -> String {
+    hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,259 @@
+//! Completion of a request: its signed chain arrives, from its owner or from the ACME CA.
+//!
+//! Flow: the chain passes the checks of an upload. One log entry writes the certificate with the request's wrapped key
+//! and deletes the request, so the policy key is never unused in between.
+//! Invariant: a renewal changes only chain and key pair. It never undoes a change that the owner made in the meantime.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cinnabar_authority_api::compile::EVERYWHERE;
+use cinnabar_authority_api::records::{Cert, CertRequest, Content};
+use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+
+use super::orders::{self, Attempt};
+use super::{is_exposed, joined};
+use crate::audit::acts::tell;
+use crate::customers::policies::shown;
+use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::certificates::{
+    CheckedUpload, StoredCert, Uploaded, check_room, key_servers, tls, undo, view_of,
+};
+use crate::customers::uploads::{FEW_HOLDERS, Placement, Upload, Uploads, check_ended, check_quota};
+use crate::input::certificate;
+use crate::problem::{Code, Problem, not_found};
+use crate::records::directory::Directory;
+use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::serving;
+
+/// A certificate that is ready to be written, and the records that it was made from.
+struct Completion {
+    cert: Cert,
+    request: CertRequest,
+    /// Version of the request's record.
+    version: u64,
+    old: Option<StoredCert>,
+}
+
+impl Uploads {
+    /// As [`Uploads::create`], but a chain without a key completes the request that has its public key.
+    ///
+    /// # Errors
+    /// As [`Uploads::create`] and [`Uploads::complete`].
+    pub async fn create_or_complete(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &ZoneId,
+        upload: Upload,
+    ) -> Result<Uploaded, Problem> {
+        match self.request_for(zone, &upload).await? {
+            Some(id) => self.complete(actor, zone, &id, upload, None).await,
+            None => self.create(actor, zone, upload).await,
+        }
+    }
+
+    /// As [`Uploads::replace`], but a chain without a key completes the request of this id if it has its public key.
+    ///
+    /// # Errors
+    /// As [`Uploads::replace`] and [`Uploads::complete`].
+    pub async fn replace_or_complete(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &ZoneId,
+        id: &CertId,
+        upload: Upload,
+    ) -> Result<Uploaded, Problem> {
+        if self.request_for(zone, &upload).await?.as_ref() == Some(id) {
+            return self.complete(actor, zone, id, upload, None).await;
+        }
+        self.replace(actor, zone, id, upload).await
+    }
+
+    /// The request that an upload without a key is for.
+    async fn request_for(self: &Arc<Self>, zone: &ZoneId, upload: &Upload) -> Result<Option<CertId>, Problem> {
+        let has_key = upload.private_key.is_some() || upload.key_server.is_some();
+        if has_key || self.publisher.directory().read().requests().waiting_in(zone).next().is_none() {
+            return Ok(None);
+        }
+        let (Some(chain), zone) = (upload.certificate.clone(), zone.clone()) else { return Ok(None) };
+        let found = self.blocking(move |this| {
+            let checked = certificate::check(&chain, None, this.env.clock.unix_ms() / 1_000);
+            let spki_sha256 = checked.map_err(|error| error.problem())?.spki_sha256;
+            let directory = this.publisher.directory().read();
+            let found = directory.requests().waiting_in(&zone).find(|(_, info)| info.spki_sha256 == spki_sha256);
+            Ok(found.map(|(id, _)| id.clone()))
+        });
+        found.await
+    }
+
+    /// Stores the certificate of a request. `attempt` is given if the chain comes from the ACME CA.
+    ///
+    /// # Errors
+    /// The codes of uploads; `not-found`; `key-mismatch`; `key-required` for another policy or an exposed key.
+    pub async fn complete(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &ZoneId,
+        id: &CertId,
+        upload: Upload,
+        attempt: Option<&Attempt>,
+    ) -> Result<Uploaded, Problem> {
+        let zone = self.zone(zone)?;
+        // The owner accepted the holders with the request.
+        let upload = Arc::new(Upload { acknowledge: vec![FEW_HOLDERS.to_owned()], ..upload });
+        for n in 0..TRIES_MAX {
+            let (request, version) = self.waiting(&zone.id, id).await?.ok_or_else(|| not_found("request"))?;
+            // A certificate that was deleted in the meantime is not found, and does not come back.
+            let standing = self.publisher.directory().read().standing(&RecordKey::Cert(zone.id.clone(), id.clone()));
+            let mut old = if standing.version > 0 { Some(self.cert(&zone.id, id).await?) } else { None };
+            let (owner, sent, is_ordered) = (zone.clone(), upload.clone(), attempt.is_some());
+            let checked = self.blocking(move |this| {
+                let ready = this.ready(&owner, &request.id, &sent, &request.policy_text)?;
+                check_fit(&request, &sent, &ready, is_ordered)?;
+                if let Some(old) = &mut old {
+                    old.may_return = this.may_return(&sent, &old.content, &ready)?;
+                }
+                let cert = certificate_of(&request, &sent, &ready, old.as_ref(), this.env.clock.unix_ms());
+                Ok((Completion { cert, request, version, old }, ready))
+            });
+            let (completion, ready) = checked.await?;
+            let before = completion.old.as_ref().map(|old| old.content.policy);
+            let before = before.filter(|policy| !self.is_under(&ready.decision, policy));
+            let before = before.map(|policy| self.before(&policy));
+            let (certificate, index) = if upload.dry_run {
+                (view_of(&zone.id, id, &ready.checked, &ready.decision, self.env.clock.unix_ms()), 0)
+            } else {
+                self.tell_completion(actor, &completion, &ready.decision.compiled.canonical).await?;
+                let planned = |directory: &Directory| {
+                    self.plan_completion(directory, &completion, attempt).map(|plan| (plan, ()))
+                };
+                match self.publisher.transact(planned).await {
+                    Ok(((), index)) => (self.get(&zone.id, id).await?, index),
+                    Err(Unwritten::Refused(problem)) => return Err(problem),
+                    Err(Unwritten::Outdated) => {
+                        pause(n).await;
+                        continue;
+                    }
+                }
+            };
+            let placement = Placement::new(ready.decision, zone.limits.data_centers_min);
+            return Ok(Uploaded { certificate, placement, index, before });
+        }
+        Err(contended())
+    }
+
+    async fn tell_completion(&self, actor: &str, completion: &Completion, policy: &str) -> Result<(), Problem> {
+        let Completion { cert, old, .. } = completion;
+        let act = if old.is_some() { "replace certificate" } else { "store certificate" };
+        let (names, spki) = (joined(&cert.hostnames), hex::encode(cert.spki_sha256));
+        let served_by = cert.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
+        let tls = format!("http2={} min_tls_version={}", cert.tls.http2, cert.tls.min_tls_version);
+        let details =
+            [("names", &*names), ("policy", policy), ("served_by", &served_by), ("key", &spki), ("tls", &tls)];
+        tell(&self.audit, actor, act, &cert.key(), &details).await
+    }
+
+    fn plan_completion(
+        &self,
+        directory: &Directory,
+        Completion { cert, request, version, old }: &Completion,
+        attempt: Option<&Attempt>,
+    ) -> Result<Plan, Unwritten> {
+        let (mut plan, mut cert, now_ms) = (Plan::new(), cert.clone(), self.env.clock.unix_ms());
+        let owner = directory.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
+        let versions = (directory.standing(&request.key()).version, directory.standing(&cert.key()).version);
+        if versions != (*version, old.as_ref().map_or(0, |old| old.version)) {
+            return Err(Unwritten::Outdated);
+        }
+        let opens = directory.policy(&cert.policy).is_some_and(|info| info.record.state.decrypts());
+        if !opens || is_exposed(directory, request) {
+            let detail = "The private key of this request is lost, or a lost machine may know it.";
+            return Err(Problem::new(Code::KeyRequired, detail).hint("Make a new request.").into());
+        }
+        self.check_names(owner, &cert.hostnames)?;
+        check_room(directory, &cert)?;
+        let is_remote = key_servers::is_registered(directory, &cert.zone, &cert.id);
+        let order = directory.requests().orders.get(&(cert.zone.clone(), cert.id.clone()));
+        match old {
+            None => check_quota(directory, owner)?,
+            Some(StoredCert { content, .. }) if order.is_some_and(|order| !order.is_requested) => {
+                let is_same = content.policy_text == cert.policy_text && same(&content.hostnames, &cert.hostnames);
+                if is_remote || !is_same {
+                    return Err(Problem::new(Code::Conflict, "The certificate was changed during its renewal.").into());
+                }
+            }
+            Some(_) => {}
+        }
+        if let Some(attempt) = attempt {
+            attempt.check(directory, &mut plan)?;
+        }
+        if order.is_some() {
+            plan.put(orders::fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
+        }
+        cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
+        plan.not_before(cert.uploaded_ms);
+        plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
+        let before = old.as_ref().map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
+        serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
+        if is_remote {
+            key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
+        } else if let Some(old) = old {
+            undo::keep(directory, &mut plan, owner, old, &cert, now_ms);
+        }
+        plan.end::<CertRequest>(request.key()).put(cert);
+        check_ended(directory, &plan, owner)?;
+        Ok(plan)
+    }
+}
+
+fn same(one: &[Hostname], other: &[Hostname]) -> bool {
+    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
+}
+
+/// Checks that an upload is for this request. An owner's CA may add names, such as `www`; the ACME CA may not.
+fn check_fit(request: &CertRequest, upload: &Upload, ready: &CheckedUpload, is_ordered: bool) -> Result<(), Problem> {
+    if ready.checked.spki_sha256 != request.spki_sha256 {
+        let detail = "The certificate is for another key than the request.";
+        return Err(Problem::new(Code::KeyMismatch, detail).at("/certificate"));
+    }
+    if is_ordered && !same(&ready.checked.hostnames, &request.hostnames) {
+        let detail = "The certificate has other names than the request.";
+        return Err(Problem::new(Code::InvalidField, detail).at("/certificate"));
+    }
+    if upload.policy.as_deref().is_some_and(|policy| shown(policy.trim()) != shown(request.policy_text.trim())) {
+        let detail = format!("The key is encrypted to the policy of its request: `{}`.", shown(&request.policy_text));
+        return Err(Problem::new(Code::KeyRequired, detail).at("/policy").hint("Leave `policy` out."));
+    }
+    Ok(())
+}
+
+/// The record of the certificate. Settings that the upload leaves out are those of the certificate that it replaces.
+fn certificate_of(
+    request: &CertRequest,
+    upload: &Upload,
+    ready: &CheckedUpload,
+    old: Option<&StoredCert>,
+    now_ms: u64,
+) -> Cert {
+    let old = old.map(|old| &old.content);
+    let kept = old.map_or(&request.served_by, |old| &old.served_by);
+    Cert {
+        zone: request.zone.clone(),
+        id: request.id.clone(),
+        chain: ready.checked.chain.iter().cloned().map(Bytes::from).collect(),
+        hostnames: ready.checked.hostnames.clone(),
+        key_type: request.key_type,
+        spki_sha256: request.spki_sha256,
+        policy: request.policy,
+        policy_text: request.policy_text.clone(),
+        wrapped_key: request.wrapped_key.clone(),
+        served_by: if upload.served_by.is_some() { &ready.served_by } else { kept }.clone(),
+        created_ms: old.map_or(now_ms, |old| old.created_ms),
+        // The final value is set inside the change, later than every other upload for its names.
+        uploaded_ms: 0,
+        sent: old.map(|old| old.sent).unwrap_or_default(),
+        earlier: request.earlier.clone(),
+        tls: tls::changed(old.map(|old| old.tls).unwrap_or_default(), upload),
+    }
+}

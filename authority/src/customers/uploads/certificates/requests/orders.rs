@@ -1,0 +1,252 @@
+//! Standing orders at the ACME CA: their schedule, and the records that an attempt writes.
+//!
+//! Flow: [`Uploads::due_orders`] lists the orders that need an attempt. [`Uploads::begin_attempt`] marks one as running
+//! in its record. The attempt gets a key pair, publishes its challenges, and ends with [`Uploads::end_attempt`].
+//! Invariant: of several processes, only one runs an attempt for an order. An attempt writes only while the order's
+//! record is the one that it wrote, so the owner's deletion or new request stops it.
+
+use std::sync::Arc;
+
+use cinnabar_authority_api::limits::REASON_BYTES_MAX;
+use cinnabar_authority_api::records::{CertRequest, Challenge, Content, Order, Zone};
+use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::{Draft, is_exposed, joined, rest_on_cert};
+use crate::audit::acts::tell;
+use crate::customers::policies::exposure::Exposure;
+use crate::customers::uploads::certificates::key_servers;
+use crate::customers::uploads::certificates::undo::may_be_known;
+use crate::customers::uploads::{Uploads, check_ended};
+use crate::issuer::OURSELVES;
+use crate::limits::{ACME_LEASE_MS, ACME_RETRY_MS_MAX};
+use crate::problem::{Code, Problem, not_found};
+use crate::records::directory::Directory;
+use crate::records::publisher::Plan;
+
+/// A standing order, as its owner sees it.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct OrderView {
+    /// `waiting`: an attempt is due. `ordering`: one is running. `failed`: the last one failed. `issued`: the
+    /// certificate needs no renewal yet.
+    #[schemars(extend("enum" = ["waiting", "ordering", "failed", "issued"]))]
+    pub state: &'static str,
+    /// Earliest start of the next attempt, in milliseconds since 1970.
+    pub next_order_ms: u64,
+    /// Attempts that failed in a row.
+    pub failures: u32,
+    /// The reason of the last failure.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// A running attempt to get a certificate.
+#[derive(Debug)]
+pub struct Attempt {
+    /// The order's record, as the attempt wrote it.
+    order: Order,
+    pause_ms: u64,
+}
+
+impl Attempt {
+    /// The pause after a success or after the first failure, in ms.
+    pub fn pause_ms(&self) -> u64 {
+        self.pause_ms
+    }
+
+    /// The end of its lease, in milliseconds since 1970.
+    pub fn until_ms(&self) -> u64 {
+        self.order.next_ms
+    }
+
+    /// Adds the condition that the order is still this attempt's.
+    pub(super) fn check(&self, directory: &Directory, plan: &mut Plan) -> Result<(), Problem> {
+        if order_in(directory, &self.order.zone, &self.order.id) != Some(&self.order) {
+            return Err(Problem::new(Code::Conflict, "The order was changed or deleted during the attempt."));
+        }
+        plan.rest_on(self.order.key());
+        Ok(())
+    }
+}
+
+/// An order without a running or failed attempt.
+pub(super) fn fresh(zone: &ZoneId, id: &CertId, is_requested: bool, next_ms: u64) -> Order {
+    let (zone, id) = (zone.clone(), id.clone());
+    Order { zone, id, is_requested, is_running: false, next_ms, failures: 0, problem: String::new() }
+}
+
+/// Checks that the ACME CA can be asked for these names.
+pub(super) fn check_possible(hostnames: &[Hostname], has_ca: bool) -> Result<(), Problem> {
+    let (detail, pointer) = match hostnames.iter().position(Hostname::is_wildcard) {
+        Some(n) => {
+            let detail = format!("`{}` is a wildcard, which tls-alpn-01 cannot validate.", hostnames[n]);
+            (detail, format!("/hostnames/{n}"))
+        }
+        None if !has_ca => ("The operator has configured no ACME CA.".to_owned(), "/acme".to_owned()),
+        None => return Ok(()),
+    };
+    let hint = "Make the request without ACME, and take its signing request to a CA yourself.";
+    Err(Problem::new(Code::InvalidField, detail).at(pointer).hint(hint))
+}
+
+fn order_in<'a>(directory: &'a Directory, zone: &ZoneId, id: &CertId) -> Option<&'a Order> {
+    directory.requests().orders.get(&(zone.clone(), id.clone()))
+}
+
+/// The time from which an order needs a certificate, in milliseconds since 1970: at once for an owner's request or an
+/// exposed key, otherwise after two thirds of the certificate's lifetime. None if there is nothing to order.
+fn needed_ms(directory: &Directory, exposure: &Exposure, order: &Order) -> Option<u64> {
+    let name = (order.zone.clone(), order.id.clone());
+    if order.is_requested && directory.requests().waiting.contains_key(&name) {
+        return Some(0);
+    }
+    let cert = directory.certs().get(&name)?;
+    let (first_s, last_s) = (cert.candidate.not_before_s, cert.candidate.not_after_s);
+    let due_s = last_s - last_s.saturating_sub(first_s) / 3;
+    Some(if may_be_known(directory, exposure, &cert.policy, &cert.earlier) { 0 } else { due_s.saturating_mul(1000) })
+}
+
+/// Has the pause or the lease of an order ended? A clock that was once far ahead must not stop the renewals.
+fn is_free(order: &Order, now_ms: u64) -> bool {
+    order.next_ms <= now_ms || order.next_ms > now_ms + 2 * ACME_RETRY_MS_MAX
+}
+
+impl Uploads {
+    /// The standing order of a request or a certificate.
+    pub fn order_of(&self, zone: &ZoneId, id: &CertId) -> Option<OrderView> {
+        let (directory, now_ms) = (self.publisher.directory().read(), self.env.clock.unix_ms());
+        let order = order_in(&directory, zone, id)?;
+        let needed_ms = needed_ms(&directory, &Exposure::of(&directory), order)?;
+        let state = match order {
+            Order { is_running: true, .. } if !is_free(order, now_ms) => "ordering",
+            _ if now_ms < needed_ms => "issued",
+            Order { failures: 0, .. } => "waiting",
+            _ => "failed",
+        };
+        let problem = Some(order.problem.clone()).filter(|problem| !problem.is_empty());
+        Some(OrderView { state, next_order_ms: needed_ms.max(order.next_ms), failures: order.failures, problem })
+    }
+
+    /// The orders that need an attempt now, the longest waiting first; and the number of orders that are failing.
+    pub fn due_orders(&self) -> (Vec<(ZoneId, CertId)>, usize) {
+        let (directory, now_ms) = (self.publisher.directory().read(), self.env.clock.unix_ms());
+        let (exposure, mut due, mut failing) = (Exposure::of(&directory), Vec::new(), 0);
+        for (name, order) in &directory.requests().orders {
+            let Some(since_ms) = needed_ms(&directory, &exposure, order).filter(|ms| *ms <= now_ms) else { continue };
+            failing += usize::from(order.failures > 0);
+            due.extend(is_free(order, now_ms).then_some((since_ms.max(order.next_ms), name)));
+        }
+        due.sort_unstable();
+        (due.into_iter().map(|(_, name)| name.clone()).collect(), failing)
+    }
+
+    /// Takes an order for one attempt; none if it is not due any more, for example because another process has it.
+    ///
+    /// # Errors
+    /// `unavailable`, `conflict`.
+    pub async fn begin_attempt(&self, zone: &ZoneId, id: &CertId, pause_ms: u64) -> Result<Option<Attempt>, Problem> {
+        self.publisher.guard().check()?;
+        let key = RecordKey::Order(zone.clone(), id.clone());
+        tell(&self.audit, OURSELVES, "order certificate", &key, &[]).await?;
+        let written = self.publisher.transact(|directory| {
+            let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
+            let is_due = |order: &&Order| {
+                let needed_ms = needed_ms(directory, &Exposure::of(directory), order);
+                is_free(order, now_ms) && needed_ms.is_some_and(|needed_ms| needed_ms <= now_ms)
+            };
+            let Some(order) = order_in(directory, zone, id).filter(is_due) else { return Ok((plan, None)) };
+            let is_waiting = directory.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
+            let (is_requested, next_ms) = (order.is_requested && is_waiting, now_ms + ACME_LEASE_MS);
+            let order = Order { is_requested, is_running: true, next_ms, ..order.clone() };
+            plan.put(order.clone());
+            Ok::<_, Problem>((plan, Some(Attempt { order, pause_ms })))
+        });
+        Ok(written.await?.0)
+    }
+
+    /// The key pair of an attempt: the one that the owner requested, or a new one under the certificate's policy.
+    ///
+    /// # Errors
+    /// As [`Uploads::request`]; `conflict`.
+    pub async fn key_pair_for(self: &Arc<Self>, attempt: &Attempt) -> Result<CertRequest, Problem> {
+        let Order { zone, id, is_requested, .. } = &attempt.order;
+        let (hostnames, policy, served_by) = if *is_requested {
+            let (request, _) = self.waiting(zone, id).await?.ok_or_else(|| not_found("request"))?;
+            if !is_exposed(&self.publisher.directory().read(), &request) {
+                return Ok(request);
+            }
+            (request.hostnames, request.policy_text, request.served_by)
+        } else {
+            let cert = self.cert(zone, id).await?.content;
+            if key_servers::is_registered(&self.publisher.directory().read(), zone, id) {
+                return Err(Problem::new(Code::Conflict, "The key is on a key server now, so it is not renewed here."));
+            }
+            (cert.hostnames, cert.policy_text, None)
+        };
+        check_possible(&hostnames, true)?;
+        let addition = |directory: &Directory, _: &Zone, plan: &mut Plan| {
+            attempt.check(directory, plan)?;
+            if *is_requested { Ok(()) } else { rest_on_cert(directory, plan, zone, id) }
+        };
+        let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true };
+        Ok(self.put_request(OURSELVES, &self.zone(zone)?, draft, &addition).await?.0)
+    }
+
+    /// Publishes the challenges of an attempt; returns the log entry.
+    ///
+    /// # Errors
+    /// `hostname-outside-zone`; `conflict` while a name has the challenge of another attempt; `quota`, `unavailable`.
+    pub async fn put_challenges(&self, attempt: &Attempt, challenges: &[Challenge]) -> Result<u64, Problem> {
+        let names: Vec<Hostname> = challenges.iter().map(|challenge| challenge.hostname.clone()).collect();
+        tell(&self.audit, OURSELVES, "publish challenges", &attempt.order.key(), &[("names", &joined(&names))]).await?;
+        let written = self.publisher.transact(|directory| {
+            let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
+            attempt.check(directory, &mut plan)?;
+            let owner = directory.zones().get(&attempt.order.zone).ok_or_else(|| not_found("zone"))?;
+            self.check_names(owner, &names)?;
+            plan.rest_on(owner.key());
+            for challenge in challenges {
+                let name = &challenge.hostname;
+                if directory.requests().challenges.get(name).is_some_and(|other| now_ms < other.until_ms) {
+                    return Err(Problem::new(Code::Conflict, format!("Another order is validating `{name}`.")));
+                }
+                plan.put(challenge.clone());
+            }
+            check_ended(directory, &plan, owner)?;
+            Ok((plan, ()))
+        });
+        Ok(written.await?.1)
+    }
+
+    /// Deletes the challenges of an attempt. After a failure, stores its reason and doubles the pause.
+    ///
+    /// # Errors
+    /// `unavailable`; the lease and the challenges then expire.
+    pub async fn end_attempt(
+        &self,
+        attempt: &Attempt,
+        challenges: &[Challenge],
+        failure: Option<&str>,
+    ) -> Result<(), Problem> {
+        // The text may come from the CA.
+        let visible = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
+        let problem: String = failure.unwrap_or_default().chars().map(visible).take(REASON_BYTES_MAX).collect();
+        tell(&self.audit, OURSELVES, "end attempt", &attempt.order.key(), &[("problem", &problem)]).await?;
+        let written = self.publisher.transact(|directory| {
+            let mut plan = Plan::new();
+            for ours in challenges.iter().filter(|one| directory.requests().challenges.get(&one.hostname) == Some(one))
+            {
+                plan.end::<Challenge>(ours.key());
+            }
+            if failure.is_some() && attempt.check(directory, &mut Plan::new()).is_ok() {
+                let pause_ms = attempt.pause_ms.saturating_mul(2_u64.saturating_pow(attempt.order.failures));
+                let next_ms = self.env.clock.unix_ms() + pause_ms.min(ACME_RETRY_MS_MAX);
+                let (failures, problem) = (attempt.order.failures.saturating_add(1), problem.clone());
+                plan.put(Order { is_running: false, next_ms, failures, problem, ..attempt.order.clone() });
+            }
+            Ok::<_, Problem>((plan, ()))
+        });
+        written.await.map(drop)
+    }
+}

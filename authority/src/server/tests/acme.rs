@@ -1,0 +1,228 @@
+//! Tests of standing orders: their schedule, rival processes, owners' changes, and a CA that lies. tests/cluster has an
+//! honest CA.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cinnabar_authority_api::records::Challenge;
+use cinnabar_authority_api::{CertId, ZoneId, proto};
+use cinnabar_daemon::config::DurationMs;
+use http_body_util::Full;
+use hyper_util::rt::TokioIo;
+use rustls::ServerConfig;
+use rustls::pki_types::PrivateKeyDer;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::requests::{NAME, get, pass, requested, signed};
+use super::world::{DAY_S, World, upload};
+use super::wrapping::{rotate, switch};
+use crate::acme::{Acme, Ca};
+use crate::config::AcmeConfig;
+use crate::customers::uploads::Upload;
+use crate::customers::uploads::certificates::requests::orders::Attempt;
+use crate::fleet::reports::Reports;
+use crate::limits::{ACME_ANSWER_BYTES_MAX, ACME_ARRIVAL_MAX, ACME_LEASE_MS, ACME_UNHEARD_WAIT, ACME_ZONE_BURST};
+use crate::problem::{Code, Problem};
+
+const RETRY_MS: u64 = 60_000;
+
+fn shop() -> ZoneId {
+    "shop".parse().unwrap()
+}
+
+/// A world with a CA that answers every request with `lie`, on top of the fields of all kinds of honest answers.
+async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
+    let world = World::new().await;
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let roots = world.audit_file().with_file_name("acme-ca.pem");
+    std::fs::write(&roots, made.cert.pem()).unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+    let config = config.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key).unwrap();
+    let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}/", listener.local_addr().unwrap());
+    let mut body = json!({
+        "newNonce": url, "newAccount": url, "newOrder": url, "finalize": url, "authorizations": [url],
+        "status": "pending", "identifier": { "type": "dns", "value": NAME },
+        "challenges": [{ "type": "tls-alpn-01", "url": url, "token": "t", "status": "pending" }],
+    });
+    body.as_object_mut().unwrap().extend(lie.as_object().unwrap().clone());
+    let answer = hyper::Response::builder().header("replay-nonce", "n").header("location", &url);
+    let answer = answer.header("retry-after", u64::MAX).body(Full::new(Bytes::from(body.to_string()))).unwrap();
+    tokio::spawn(async move {
+        while let Ok((tcp, _)) = listener.accept().await {
+            let Ok(stream) = tls.accept(tcp).await else { continue };
+            let service = hyper::service::service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
+                http_body_util::BodyExt::collect(request.into_body()).await.map(|_| answer.clone())
+            });
+            let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+        }
+    });
+    let conf = AcmeConfig { directory: url, ca: Some(roots), contact: Vec::new(), retry: DurationMs(RETRY_MS) };
+    let reports = Arc::new(Reports::new(world.clock.clone(), Arc::default()));
+    let acme = Acme::new(world.api.uploads.clone(), reports.clone(), Ca::load(conf, &world.api.env).unwrap());
+    assert!(world.api.acme.set(acme.clone()).is_ok());
+    (world, acme, reports)
+}
+
+/// Runs the attempts that may start now; returns their number.
+async fn run_due(acme: &Arc<Acme>) -> usize {
+    let mut attempts = JoinSet::new();
+    acme.start(&mut attempts);
+    attempts.join_all().await.len()
+}
+
+async fn ordered(world: &World) -> CertId {
+    requested(world, json!({ "hostnames": [NAME], "policy": "region: EU", "acme": true })).await.1.parse().unwrap()
+}
+
+/// Begins an attempt; returns it, and the request that it would send.
+async fn begun(world: &World, id: &CertId) -> (Attempt, Value) {
+    let attempt = world.api.uploads.begin_attempt(&shop(), id, RETRY_MS).await.unwrap().unwrap();
+    world.api.uploads.key_pair_for(&attempt).await.unwrap();
+    (attempt, get(world, &format!("requests/{id}")).await)
+}
+
+async fn deliver(world: &World, id: &CertId, attempt: &Attempt, chain: String) -> Result<(), Problem> {
+    let upload = Upload { certificate: Some(chain), ..Upload::default() };
+    world.api.uploads.complete("test", &shop(), id, upload, Some(attempt)).await.map(drop)
+}
+
+/// An order with its first certificate.
+async fn issued(world: &World) -> CertId {
+    let id = ordered(world).await;
+    let (attempt, request) = begun(world, &id).await;
+    deliver(world, &id, &attempt, signed(world, &request, &[])).await.unwrap();
+    id
+}
+
+#[tokio::test]
+async fn a_lying_ca_gets_no_challenge_and_the_owner_sees_why() {
+    for (lie, words) in [
+        (json!({ "identifier": { "type": "dns", "value": "other.example" } }), "not ordered"),
+        (json!({ "newOrder": "https://127.0.0.1:1/" }), "not on the host"),
+        (json!({ "padding": "x".repeat(ACME_ANSWER_BYTES_MAX) }), "length limit"),
+        (json!({ "challenges": [] }), "does not offer tls-alpn-01"),
+        // It skips the validation, and is polled: the answer has an absurd Retry-After.
+        (json!({ "status": "valid", "error": { "detail": "no\u{1b}[2J".repeat(999) } }), "refused: no [2Jno"),
+    ] {
+        let (world, acme, _) = lied_to(lie).await;
+        let id = ordered(&world).await;
+        assert_eq!(run_due(&acme).await, 1);
+        let order = get(&world, &format!("requests/{id}")).await["acme"].take();
+        assert!(order["state"] == "failed" && order["problem"].as_str().unwrap().contains(words), "{order}");
+        assert!(world.store.0.lock().records.keys().all(|key| !key.starts_with(b"challenge/")));
+    }
+}
+
+#[tokio::test]
+async fn failures_double_the_pause_and_a_zone_has_a_budget_of_attempts() {
+    let (world, acme, _) = lied_to(json!({ "newNonce": 0 })).await;
+    let id = ordered(&world).await;
+    for pause_ms in [RETRY_MS, 2 * RETRY_MS, 4 * RETRY_MS] {
+        assert_eq!(run_due(&acme).await, 1);
+        pass(&world, pause_ms - 1);
+        assert_eq!((run_due(&acme).await, world.api.uploads.due_orders().1), (0, 1));
+        pass(&world, 1);
+    }
+    world.api.uploads.cancel("test", &shop(), &id).await.unwrap();
+    for _ in 0..=ACME_ZONE_BURST {
+        ordered(&world).await;
+    }
+    for _ in 0..ACME_ZONE_BURST {
+        assert_eq!(run_due(&acme).await, 1, "one at a time");
+    }
+    assert_eq!((run_due(&acme).await, world.api.uploads.due_orders().0.len()), (0, 1));
+}
+
+#[tokio::test]
+async fn one_process_has_an_order_and_another_takes_over_when_its_lease_ends() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = ordered(&world).await;
+    let (rival, uploads) = (world.rival_uploads(), &world.api.uploads);
+    let (lost, request) = begun(&world, &id).await;
+    let challenge = Challenge { hostname: NAME.parse().unwrap(), digest: [1; 32], until_ms: lost.until_ms() };
+    let challenges = [challenge];
+    uploads.put_challenges(&lost, &challenges).await.unwrap();
+    assert_eq!(uploads.put_challenges(&lost, &challenges).await.unwrap_err().code(), Code::Conflict);
+    assert_eq!(rival.begin_attempt(&shop(), &id, RETRY_MS).await.unwrap_err().code(), Code::Conflict);
+    world.follow(&rival.publisher);
+    assert!(rival.begin_attempt(&shop(), &id, RETRY_MS).await.unwrap().is_none());
+    pass(&world, ACME_LEASE_MS);
+    assert!(rival.begin_attempt(&shop(), &id, RETRY_MS).await.unwrap().is_some());
+    world.follow(&uploads.publisher);
+    let late = deliver(&world, &id, &lost, signed(&world, &request, &[])).await;
+    assert_eq!(late.unwrap_err().code(), Code::Conflict);
+    assert_eq!(uploads.end_requests().await.unwrap(), 1, "the challenge of the lost attempt");
+}
+
+#[tokio::test]
+async fn a_renewal_is_due_at_two_thirds_and_never_undoes_what_the_owner_did() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    let (path, due) = (format!("certificates/{id}"), || world.api.uploads.due_orders().0.len());
+    let first = get(&world, &path).await;
+    pass(&world, 60 * DAY_S * 1000 - 1);
+    assert_eq!((due(), &first["acme"]["state"]), (0, &json!("issued")));
+    pass(&world, 1);
+    let (attempt, request) = begun(&world, &id).await;
+    assert_ne!(request["key_fingerprint"], first["key_fingerprint"]);
+    let mut own = upload(&[NAME]);
+    for (chain, code) in [
+        (signed(&world, &request, &["bank.shop.example"]), Code::InvalidField),
+        (own["certificate"].as_str().unwrap().to_owned(), Code::KeyMismatch),
+    ] {
+        assert_eq!(deliver(&world, &id, &attempt, chain).await.unwrap_err().code(), code);
+    }
+
+    own["policy"] = "region: EU and not country: FR".into();
+    assert_eq!(world.shop("PUT", &path, &own).await.status, 200);
+    let stale = deliver(&world, &id, &attempt, signed(&world, &request, &[])).await;
+    assert_eq!(stale.unwrap_err().code(), Code::Conflict);
+    pass(&world, ACME_LEASE_MS);
+    let (attempt, request) = begun(&world, &id).await;
+    deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+    assert_eq!((&get(&world, &path).await["policy"], due()), (&own["policy"], 0));
+
+    pass(&world, 60 * DAY_S * 1000);
+    let (attempt, request) = begun(&world, &id).await;
+    assert_eq!(world.shop("DELETE", &path, &json!({})).await.status, 200);
+    assert!(deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.is_err());
+    world.api.uploads.end_attempt(&attempt, &[], Some("too late")).await.unwrap();
+    assert_eq!(get(&world, "requests").await["total"], 0);
+}
+
+#[tokio::test]
+async fn a_key_that_a_lost_machine_could_open_is_renewed_at_once() {
+    let (world, ..) = lied_to(json!({})).await;
+    world.unseal();
+    let id = issued(&world).await;
+    pass(&world, RETRY_MS);
+    switch(&world, rotate(&world).await).await;
+    let (attempt, request) = begun(&world, &id).await;
+    deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+    pass(&world, RETRY_MS);
+    assert_eq!(world.api.uploads.due_orders().0, []);
+}
+
+#[tokio::test]
+async fn the_ca_waits_for_every_machine_but_not_for_ever() {
+    let (world, acme, reports) = lied_to(json!({})).await;
+    let machines = Vec::from_iter(world.api.uploads.publisher.directory().read().machines().keys().cloned());
+    let report = |n: usize, applied_index| {
+        let report = proto::ReportRequest { applied_index, ..Default::default() };
+        reports.forget(&machines[n]);
+        reports.take(&machines[n], &"fra".parse().unwrap(), report.try_into().unwrap(), |_| true).unwrap();
+    };
+    let arrived = || [Duration::ZERO, ACME_UNHEARD_WAIT, ACME_ARRIVAL_MAX].map(|waited| acme.has_arrived(50, waited));
+    (1..machines.len()).for_each(|n| report(n, 50));
+    assert_eq!(arrived(), [false, true, true], "one has not reported");
+    report(0, 49);
+    assert_eq!(arrived(), [false, false, true], "one is behind");
+    report(0, 50);
+    assert_eq!(arrived(), [true; 3]);
+}
