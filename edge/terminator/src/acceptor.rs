@@ -154,7 +154,7 @@ impl TlsServer {
 
     async fn first_flight(&self, wire: &mut Wire, deadline: Instant) -> Result<Flight, HandshakeError> {
         let (name, is_validation) = wire.server_name()?;
-        if is_validation && let Some(config) = challenge::answer(&self.edge, &name, &self.both_versions).await? {
+        if is_validation && let Some(config) = challenge::answer(&self.edge, &name).await? {
             let config = Arc::new(config);
             let mut connection = ServerConnection::new(config.clone())?;
             let processed = feed(&mut connection, &wire.received);

@@ -12,7 +12,7 @@ use cinnabar_edge_api::proto::CertificatesRequest;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::server::ClientHello;
+use rustls::server::{ClientHello, NoServerSessionStorage};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::handshake::HandshakeError;
@@ -30,11 +30,7 @@ pub fn is_validation(hello: &ClientHello<'_>) -> bool {
 ///
 /// # Errors
 /// [`HandshakeError`]: the edge node refuses, or no certificate can be made.
-pub async fn answer(
-    edge: &EdgeClient,
-    name: &str,
-    base: &ServerConfig,
-) -> Result<Option<ServerConfig>, HandshakeError> {
+pub async fn answer(edge: &EdgeClient, name: &str) -> Result<Option<ServerConfig>, HandshakeError> {
     let request = CertificatesRequest { hostname: name.to_owned(), acme_challenge: true };
     let found = edge.agent().certificates(request).await;
     let digest = found.map_err(|status| HandshakeError::Edge(status.message().to_owned()))?.into_inner().acme_digest;
@@ -48,9 +44,13 @@ pub async fn answer(
     });
     let (certificate, key) = made.map_err(|error| rustls::Error::General(error.to_string()))?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let key = base.crypto_provider().key_provider.load_private_key(key.into())?;
-    let mut config = base.clone();
-    config.cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key)));
+    // The provider of visitors' handshakes completes a key exchange of TLS 1.2 only in a replay.
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let key = provider.key_provider.load_private_key(key.into())?;
+    let shown = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key));
+    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(shown));
+    config.session_storage = Arc::new(NoServerSessionStorage {});
     (config.alpn_protocols, config.send_tls13_tickets) = (vec![PROTOCOL.to_vec()], 0);
     Ok(Some(config))
 }

@@ -20,8 +20,8 @@ use crate::harness::process::{Child, Program, installed, run, skipped};
 use crate::harness::visitor::Visitor;
 
 const HOST: &str = "made.shop.example";
-/// Lifetime of the CA's certificates in seconds. An order takes up to ten: the time between two reports of a machine.
-const LIFETIME_S: u64 = 12;
+/// Lifetime of the CA's certificates in seconds.
+const LIFETIME_S: u64 = 9;
 /// Time limit of an order, with room for several attempts.
 const ORDER_MAX: Duration = Duration::from_secs(180);
 
@@ -56,7 +56,8 @@ fn start_ca(folder: &Path, [pebble, dns]: [&Path; 2], listen: SocketAddr, port: 
     fs::write(&config, settings.to_string()).unwrap();
     let args = ["-config", config.to_str().unwrap(), "-dnsserver", &names];
     let mut program = Program::other(pebble, args, folder.join("pebble.log"));
-    let variables = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "0"), ("PEBBLE_WFE_NONCEREJECT", "0")];
+    // The renewal needs no second validation, which would wait ten seconds for the machines' reports.
+    let variables = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "100"), ("PEBBLE_WFE_NONCEREJECT", "0")];
     program.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let (pebble, root) = (program.start(), folder.join("pebble-root.pem"));
     eventually(READY_MAX, "the CA shows its root", || {
