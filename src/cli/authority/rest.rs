@@ -408,7 +408,9 @@ impl Refusal {
         let hint = match self.code() {
             "few-holders" => "widen the policy, or add --acknowledge few-holders",
             "certificate-stored" => "`cinnabar cert replace` with that id changes it",
-            "key-required" => "add --key-file with the certificate's key",
+            "key-required" if self.problem["pointer"] == "/private_key" => {
+                "add --key-file with the certificate's key, or get a new key with `cinnabar cert request --replaces`"
+            }
             "last-holders" if self.problem["pointer"] == "/policy" => "restrict less, or add --acknowledge few-holders",
             "last-holders" => "widen the policy first, or add --force",
             _ => self.problem.get("hint").and_then(Value::as_str).unwrap_or_default(),
@@ -432,6 +434,7 @@ fn option(pointer: &str) -> Option<String> {
         "private_key" => Some("key-file".to_owned()),
         "secret" => Some("file".to_owned()),
         "domains" => Some("domain".to_owned()),
+        "hostnames" => Some("hosts".to_owned()),
         "expires_in_s" => Some("days".to_owned()),
         "id" | "machine" | "machines" | "data_center" | "schema" | "token" | "" => None,
         field => Some(field.replace('_', "-")),
