@@ -2,6 +2,7 @@
 //! calls that change something.
 
 mod access;
+mod acme;
 mod bad_days;
 mod canaries;
 mod clients;
@@ -19,6 +20,7 @@ mod properties;
 mod refusals;
 mod renewals;
 mod replacing;
+mod requests;
 mod rivals;
 mod rotation;
 mod sealed;

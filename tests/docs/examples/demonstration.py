@@ -34,6 +34,7 @@ def run(shell, pages, report):
     key_servers.through(shell, "curl", eventually=True)
     key_servers.rest(shell)
     pages["docs/sealing.md"].rest(shell)
+    pages["docs/requests.md"].rest(shell)
     if prometheus:
         check_dashboards(shell, prometheus, report)
     else:
