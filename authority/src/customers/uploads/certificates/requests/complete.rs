@@ -72,7 +72,7 @@ impl Uploads {
 
     /// The request that an upload without a key is for.
     async fn request_for(self: &Arc<Self>, zone: &ZoneId, upload: &Upload) -> Result<Option<CertId>, Problem> {
-        let has_key = upload.private_key.is_some() || upload.key_server.is_some();
+        let has_key = upload.private_key.is_some() || upload.sealed_key.is_some() || upload.key_server.is_some();
         if has_key || self.publisher.directory().read().requests().waiting_in(zone).next().is_none() {
             return Ok(None);
         }
