@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// Every schema with its name.
 pub fn all() -> Vec<(&'static str, Value)> {
-    [customers(), console(), machines(), rotations()].concat()
+    [customers(), key_pairs(), console(), machines(), rotations()].concat()
 }
 
 /// A whole number within bounds.
@@ -131,6 +131,18 @@ fn sealed_key() -> Value {
     let bytes = || json!({ "type": "string", "contentEncoding": "base64" });
     let offered = || text("as in the offer");
     request(&[("ticket", offered()), ("policy_key", offered()), ("wrapped", bytes()), ("proof", bytes())], &[])
+}
+
+fn key_pairs() -> Vec<(&'static str, Value)> {
+    let fields = [
+        ("hostnames", list(text("a name of the certificate; needed without `replaces`"))),
+        ("policy", text("such as `region: EU`; empty or absent for everywhere")),
+        ("served_by", text("a policy over the machines that may ask for signatures")),
+        ("acknowledge", acknowledge()),
+        ("acme", described_flag("get and renew the certificate automatically")),
+        ("replaces", text("id of the certificate that gets the new key pair; absent fields keep its values")),
+    ];
+    vec![("NewRequest", request(&[], &fields))]
 }
 
 fn limits() -> Value {
