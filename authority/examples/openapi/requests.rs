@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// Every schema with its name.
 pub fn all() -> Vec<(&'static str, Value)> {
-    [customers(), console(), key_pairs(), machines(), rotations()].concat()
+    [customers(), key_pairs(), console(), machines(), rotations()].concat()
 }
 
 /// A whole number within bounds.
