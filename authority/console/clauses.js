@@ -30,6 +30,8 @@ function withClause(text, id, excludes) {
 function withoutClause(text, id, excludes) {
   const [joint, clause] = excludes ? ['or', `dc:\\s*${id}\\b`] : ['and', `not\\s+dc:\\s*${id}\\b`];
   const alone = excludes ? '' : `|^${clause}$`;
-  const rest = text.replace(new RegExp(`\\s+${joint}\\s+${clause}|^${clause}\\s+${joint}\\s+${alone}`), '');
+  // In `a or dc: fra and b`, the data centre belongs to `b`.
+  const end = excludes ? '(?!\\s+and\\b)' : '';
+  const rest = text.replace(new RegExp(`\\s+${joint}\\s+${clause}${end}|^${clause}\\s+${joint}\\s+${alone}`), '');
   return rest === text ? text : rest.replace(/^\(([^()]*)\)$/, '$1');
 }

@@ -23,6 +23,8 @@ export class PolicyEditor {
   #result = {};
   /** The last check that succeeded. It stays on the screen, faded, while the text has an error. */
   #shown = null;
+  /** The data centre on which a click had no effect, and the text at that time. */
+  #unchangeable = {};
   #turn = 0;
   #clicks = Promise.resolve();
   #input = h('textarea', {
@@ -115,7 +117,13 @@ export class PolicyEditor {
       const [text, holders] = [this.#result.text, this.#holders()];
       if (!holders) return this.#input.focus();
       const changed = await toggled(text, id, holders);
-      if (text === this.text) await this.#set(changed);
+      if (text !== this.text) return;
+      await this.#set(changed);
+      // A clause without a visible effect must not stay: it would take effect when a restriction ends.
+      if (changed === this.text && this.#holders()?.includes(id) === holders.includes(id)) {
+        this.#unchangeable = { id, text };
+        await this.#set(text);
+      }
     });
   }
 
@@ -130,7 +138,12 @@ export class PolicyEditor {
       this.#stored !== null && preset('Today', this.#stored.trim()),
     );
     this.#input.ariaInvalid = String(Boolean(problem?.span));
-    render(this.#verdict, problem ? problemNote(problem, problem.span && caret(text, problem.span)) : warnings(check));
+    const { id: refused, text: clicked } = this.#unchangeable;
+    render(
+      this.#verdict,
+      problem ? problemNote(problem, problem.span && caret(text, problem.span)) : warnings(check),
+      text === clicked && note('warning', `The text is unchanged: operators keep keys out of ${refused} for now.`),
+    );
 
     const routes = check?.details.routes ?? [];
     const points = describe(this.#network.data_centers, this.#holders(), routes);

@@ -80,6 +80,8 @@ flow('clicks on the map change the text, and a second click takes the change bac
     ['cdg', 'region: EU or dc: nrt'],
     ['nrt', 'region: EU'],
   );
+  await policy(page).fill('tier: highest or dc: fra and region: EU');
+  await clicks(['fra', '(tier: highest or dc: fra and region: EU) and not dc: fra']);
   // Without its clause, `fra` would still hold the key.
   await policy(page).fill('region: EU or dc: fra');
   await clicks(['fra', '(region: EU or dc: fra) and not dc: fra']);
