@@ -3,7 +3,7 @@
 // Invariant: the action cannot be confirmed before its effect, for the present input, is on the screen.
 
 import { h, render } from './dom.js';
-import { button, checkbox, problemNote, submitting } from './widgets.js';
+import { announce, button, checkbox, problemNote, submitting } from './widgets.js';
 
 /** Pause in typing after which the effect is assessed again. */
 const TYPING_MS = 300;
@@ -19,12 +19,25 @@ export function confirmAction({ title, label, before, watch, after, assess, perf
   const [outcome, errors] = [h('div.stack', { 'aria-live': 'polite' }), h('div', { role: 'alert' })];
   const confirm = h('button.danger', { disabled: true }, label);
   const onsubmit = submitting(errors, async () => {
-    await perform(Boolean(outcome.querySelector('input')?.checked));
-    dialog.close();
+    // A call that was sent cannot be cancelled, and its failure must be seen.
+    cancel.disabled = true;
+    try {
+      await perform(Boolean(outcome.querySelector('input')?.checked));
+      dialog.close();
+    } catch (problem) {
+      if (!dialog.open) announce(`${label} failed. `, problem.message);
+      throw problem;
+    } finally {
+      cancel.disabled = false;
+    }
   });
   const cancel = button('Cancel', () => dialog.close(), { autofocus: !before && !after });
   const form = h('form.stack', { onsubmit }, before, outcome, after, errors, h('div.actions', cancel, confirm));
-  const properties = { 'aria-labelledby': 'question', onclose: () => dialog.remove() };
+  const properties = {
+    'aria-labelledby': 'question',
+    oncancel: (event) => void (cancel.disabled && event.preventDefault()),
+    onclose: () => dialog.remove(),
+  };
   const dialog = h('dialog', properties, h('h2', { id: 'question' }, title), form);
 
   let turn = 0;

@@ -56,12 +56,13 @@ export async function secretPage(context) {
   const top = stored
     ? heading(
         stored.name,
-        'A new policy needs the value again.',
+        `A secret of the zone ${zone}. A new policy needs the value again.`,
         button('Delete', () => remove(stored), { class: 'risky' }),
       )
     : heading('Add a secret', `For the zone ${zone}. Nobody can read it here afterwards.`);
   const element = h('div.stack', top, policyForm(editor, { first, label: 'Save secret', save }));
-  return { element, refresh: () => editor.refresh() };
+  const today = async () => (stored ? policyText((await get(addressOf(zone, stored.name))).policy) : null);
+  return { element, refresh: async () => editor.refresh(await today()) };
 }
 
 async function exists(address) {
@@ -91,7 +92,7 @@ function valueField() {
 
 function remove({ zone, name }) {
   confirmAction({
-    title: `Delete the secret ${name}?`,
+    title: `Delete the secret ${name} of the zone ${zone}?`,
     label: 'Delete secret',
     assess: () => ({ effect: h('p', 'Programs can no longer read it. This cannot be undone.') }),
     async perform() {

@@ -23,7 +23,8 @@ export async function chooseZone({ session, parameters }, view) {
       ? h(
           'label.inline',
           'Zone',
-          h('input', { ...properties, list: 'zones' }),
+          // A live update must not replace what is being typed.
+          h('input', { onchange: properties.onchange, placeholder: zone, list: 'zones' }),
           h('datalist', { id: 'zones' }, options()),
         )
       : h('label.inline', 'Zone', h('select', properties, options()));

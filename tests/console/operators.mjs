@@ -181,8 +181,32 @@ flow('a restriction shows its effect first, and can be lifted', async (page) => 
   await button(page, 'Restrict keys').click();
   await button(page, 'Lift…').click();
   assert.equal((await cinnabar('restrict')).restriction.policy, 'not country: DE');
+  await button(page, 'Cancel').click();
+  await link(page, 'Policies').click();
+  await policy(page).fill('country: JP');
+  await settles(page, 'country: JP');
+  await marker(page, 'fra').click();
+  await shows(page.locator('#verdict'), /keep keys out of fra/);
+  await settles(page, 'country: JP');
+  await link(page, 'Keys').click();
+  await button(page, 'Lift…').click();
   await button(page, 'Lift restriction').click();
   await button(page, 'Restrict…').waitFor();
+});
+
+flow('a revocation that fails is reported, also after attempts to close its dialog', async (page) => {
+  await open(page, 'Machines');
+  const held = [];
+  const hold = (route) => (route.request().postDataJSON().dry_run ? route.fallback() : held.push(route));
+  await page.route(/machines:revoke/, hold);
+  await button(page, 'Revoke nrt-1').click();
+  await page.getByRole('dialog').getByRole('textbox').fill('stolen');
+  await button(page, 'Revoke machine').click();
+  await eventually(() => assert.equal(held.length, 1));
+  // A browser closes a dialog at the second Escape, whatever the page does.
+  for (const _ of [1, 2]) await page.keyboard.press('Escape');
+  await held[0].abort();
+  await page.getByText('The authority does not answer').waitFor();
 });
 
 flow('a rotation is shown while it runs', async (page) => {
