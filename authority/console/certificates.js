@@ -6,6 +6,7 @@ import { h, render } from './dom.js';
 import { PolicyEditor } from './editor.js';
 import { policyForm } from './form.js';
 import { pemFiles } from './pem.js';
+import { acmeState, requestList } from './requests.js';
 import { badge, button, card, checkbox, empty, facts, heading, link, liveView } from './widgets.js';
 import { navigate, note, pager, sentence, table, time } from './widgets.js';
 import { count, listed, utc } from './words.js';
@@ -18,7 +19,7 @@ export async function certificateList(context) {
   const { zone, picker } = await chooseZone(context, 'certificates');
   const address = path`/v1/zones/${zone}/certificates?per_page=${PAGE_LEN}&page=${context.parameters.page ?? 1}`;
   return liveView(async () => {
-    const page = await get(address);
+    const [page, requests] = await Promise.all([get(address), requestList(zone)]);
     const rows = page.certificates.map((certificate) => [
       h('a', { href: pageOf(certificate) }, listed(certificate.hostnames, 3)),
       certificate.key_type,
@@ -34,9 +35,11 @@ export async function certificateList(context) {
         'Certificates',
         'Open a certificate to see where its key is, and to change its policy.',
         picker?.(),
+        h('a.button', { href: link('new-key', { zone }) }, 'Request a certificate'),
         upload,
       ),
       card(null, list, pager('certificates', { zone }, page)),
+      requests,
     ];
   });
 }
@@ -118,6 +121,7 @@ function details(certificate) {
       listed(certificate.hostnames, 3),
       ['Certificate ', h('code', certificate.id), ` of the zone ${certificate.zone}`],
       undoUntil && button('Undo replacement', () => undo(certificate), { key: 'undo' }),
+      h('a.button', { href: link('new-key', { zone: certificate.zone, replaces: certificate.id }) }, 'New key'),
       button('Delete', () => remove(certificate), { key: 'delete', class: 'risky' }),
     ),
     card(
@@ -133,6 +137,7 @@ function details(certificate) {
         ['Key', certificate.key_type, h('small', `TLS ${certificate.min_tls_version} or newer`)],
         ['Issuer', certificate.issuer],
         ['Changed', time(certificate.modified_ms)],
+        certificate.acme && ['Renewal by ACME', acmeState(certificate.acme)],
         certificate.served_by && ['Served by', h('code', certificate.served_by)],
         certificate.key_servers && ['Key servers', listed(certificate.key_servers)],
         certificate.hostnames.length > 3 && ['All names', certificate.hostnames.join(', ')],

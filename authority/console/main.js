@@ -12,6 +12,7 @@ import { machineList } from './machines.js';
 import { overview } from './overview.js';
 import { policyTrial } from './policies.js';
 import { replication } from './replication.js';
+import { requestForm, requestPage } from './requests.js';
 import { roundTrips } from './roundtrips.js';
 import { secretList, secretPage } from './secrets.js';
 import { signInPage } from './signin.js';
@@ -23,6 +24,8 @@ const VIEWS = new Map([
   ['certificates', { open: certificateList, label: 'Certificates' }],
   ['certificate', { open: certificatePage, under: 'certificates' }],
   ['upload', { open: certificateUpload, under: 'certificates' }],
+  ['new-key', { open: requestForm, under: 'certificates' }],
+  ['request', { open: requestPage, under: 'certificates' }],
   ['secrets', { open: secretList, label: 'Secrets' }],
   ['secret', { open: secretPage, under: 'secrets' }],
   ['policies', { open: policyTrial, label: 'Policies' }],

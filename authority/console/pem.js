@@ -13,6 +13,15 @@ const CERTIFICATES = /-----BEGIN CERTIFICATE-----[^]*?-----END CERTIFICATE-----/
 /** Attempts to seal, if the policy's key is replaced during the upload. */
 const SEAL_TRIES_MAX = 3;
 
+/** A field for a certificate without a key. Nothing else of the file reaches `take`. */
+export function certificateFile(take) {
+  return dropField('Drop the certificate here', (name, bytes) => {
+    const certificates = new TextDecoder().decode(bytes).match(CERTIFICATES);
+    if (!certificates) throw new Problem({ detail: `${name} has no certificate in PEM.` });
+    take(`${certificates.join('\n')}\n`);
+  });
+}
+
 /** Files are sorted by their content, so their names and order do not matter, and one file may contain both parts. */
 export async function pemFiles(label) {
   const seals = await canSeal();

@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { basename } from 'node:path';
 
 import { button, flow, inspect, link, row, shows, signIn, title } from './browser.mjs';
-import { certificate, cinnabar, stored } from './demo.mjs';
+import { certificate, cinnabar, sign, stored } from './demo.mjs';
 import { marker, policy, settles } from './editor.mjs';
 
 const notice = (page) => page.locator('#notice');
@@ -96,6 +96,42 @@ flow('a browser that cannot seal says so, and sends the key', async (page, reque
   await button(page, 'Save certificate').click();
   await title(page, 'clear.shop.example');
   assert.ok(sentInClear(requests, key));
+});
+
+flow('the platform makes a key, and another one for another policy', async (page) => {
+  const host = 'made.shop.example';
+  async function complete() {
+    const issued = await sign(await page.getByLabel('Signing request').inputValue());
+    await page.locator('input[type=file]').setInputFiles(issued);
+    await title(page, host);
+    return stored(host);
+  }
+  await signIn(page);
+  await link(page, 'Request a certificate').click();
+  await page.getByLabel('Host names').fill(host);
+  await inspect(page, 'new-key');
+  await button(page, 'Make the key').click();
+  await title(page, `Request for ${host}`);
+  await inspect(page, 'request');
+  const first = await complete();
+
+  await link(page, 'New key').click();
+  await title(page, 'Let the platform make the key');
+  await policy(page).fill('region: EU');
+  await button(page, 'Make the key').click();
+  const second = await complete();
+  assert.deepEqual([second.id, second.policy], [first.id, 'region: EU']);
+  assert.notEqual(second.key_fingerprint, first.key_fingerprint);
+
+  await link(page, 'New key').click();
+  await button(page, 'Make the key').click();
+  await title(page, `Request for ${host}`);
+  await link(page, 'Certificates').click();
+  await link(row(page, 'Requests', host), host).click();
+  await button(page, 'Delete').click();
+  await button(page, 'Delete request').click();
+  await shows(notice(page), /Deleted/);
+  assert.deepEqual((await cinnabar('cert', 'requests', 'shop')).requests, []);
 });
 
 flow('a secret is stored, replaced and deleted', async (page) => {

@@ -1,7 +1,7 @@
 // The demonstration that the tests run against, and its command line.
 
 import { execFile } from 'node:child_process';
-import { existsSync, mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
@@ -52,6 +52,19 @@ export async function certificate(host, file = host) {
   const extensions = ['-addext', `subjectAltName=DNS:${host}`, '-addext', 'basicConstraints=critical,CA:FALSE'];
   await run('openssl', 'req', '-x509', ...kind, ...extensions, '-keyout', key, '-out', chain);
   return { chain, key };
+}
+
+/** Acts as a customer's CA: signs a request, and returns the path of the certificate. */
+export async function sign(request) {
+  const [ca, asked, issued] = [
+    await certificate('ca.example'),
+    join(scratch, 'request.csr'),
+    join(scratch, 'issued.pem'),
+  ];
+  writeFileSync(asked, request);
+  const issuer = ['-CA', ca.chain, '-CAkey', ca.key, '-copy_extensions', 'copy', '-days', '90'];
+  await run('openssl', 'x509', '-req', '-in', asked, ...issuer, '-out', issued);
+  return issued;
 }
 
 /** The stored certificate for this name, as the command line shows it. */

@@ -89,6 +89,25 @@ flow('clicks on the map change the text, and a second click takes the change bac
   await settles(page, 'region: EU or dc: fra');
 });
 
+flow('a crowded map shows dots, and labels again in a region', async (page) => {
+  await open(page);
+  await page.evaluate(async () => {
+    const map = (await import('./map.js')).worldMap(() => {});
+    document.querySelector('main').replaceChildren(map.head('Crowd'), map.element);
+    const point = (_, n) => ({
+      id: `dc_${n}`,
+      state: 'holds',
+      regions: n < 2 ? ['FEW'] : [],
+      latitude: -50 + 7 * (n % 16),
+      longitude: -170 + 14 * Math.floor(n / 16),
+    });
+    map.show(Array.from({ length: 400 }, point));
+  });
+  assert.deepEqual([await page.locator('circle').count(), await page.locator('.marker').count()], [400, 0]);
+  await button(page, 'FEW').click();
+  await button(page, 'dc_1').waitFor();
+});
+
 flow('a late answer does not replace the one for a newer text', async (page) => {
   await open(page);
   const held = [];

@@ -41,6 +41,7 @@ pub const FILES: &[(&str, &[u8])] = embedded![
     "policies.js",
     "projection.js",
     "replication.js",
+    "requests.js",
     "roundtrips.js",
     "seal.js",
     "secrets.js",
