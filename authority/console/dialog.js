@@ -25,7 +25,7 @@ export function confirmAction({ title, label, before, watch, after, assess, perf
       await perform(Boolean(outcome.querySelector('input')?.checked));
       dialog.close();
     } catch (problem) {
-      if (!dialog.open) announce(`${label} failed. `, problem.message);
+      if (!dialog.open) announce(h('strong.error', `${label} failed. `), problem.message);
       throw problem;
     } finally {
       cancel.disabled = false;
