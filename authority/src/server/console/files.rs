@@ -51,8 +51,9 @@ pub const FILES: &[(&str, &[u8])] = embedded![
     "zone.js",
 ];
 
-/// Headers of every file. The page may load only its own files, and no other page may embed it.
-const HEADERS: [(&str, &str); 6] = [
+/// Headers of every file. The page may load only its own files, and no other page may embed it. There is no
+/// `Strict-Transport-Security`: it would apply to every port of the host, also to those of operators and of metrics.
+const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; object-src 'none'",
@@ -61,7 +62,6 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-cache"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
-    ("strict-transport-security", "max-age=31536000"),
     ("x-frame-options", "DENY"),
 ];
 

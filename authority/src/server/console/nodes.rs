@@ -1,15 +1,15 @@
 //! The nodes of the store, with their upstreams and their lag.
 //!
 //! Flow: voters are asked for their status. Machines are described by their reports, and so are the relays on their
-//! paths: a relay is at most as far behind as the best machine that copies from it.
+//! paths: a relay has the upstream that most of its machines name, and the median of their lags, as a machine may lie.
 //! Invariant: only configured voters and the members that they name are dialled, however many pages are open at most
 //! once in [`VOTER_STATUS_AGE_MAX`].
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cinnabar_authority_api::records::MachineState;
-use cinnabar_authority_api::report::Replication;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_kv_api::proto::StatusResponse;
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
@@ -73,7 +73,7 @@ pub async fn list(mut request: Request) -> Reply<NodePage> {
     let page = request.api.uploads.blocking(move |uploads| {
         let directory = uploads.publisher.directory();
         if after.is_none() {
-            let relays = relays(&machines, &nodes).into_values();
+            let relays = relays(&machines, &nodes).into_iter();
             let directory = directory.read();
             let is_machine =
                 |name: &str| name.parse().is_ok_and(|id: MachineId| directory.machines().contains_key(&id));
@@ -154,31 +154,38 @@ fn age(behind_ms: u64) -> Option<u64> {
     (behind_ms != u64::MAX).then_some(behind_ms)
 }
 
-/// The nodes on the paths of machines, except voters.
-fn relays(machines: &Machines, voters: &[NodeView]) -> BTreeMap<String, NodeView> {
+/// The nodes on the paths of machines, except voters; those that most machines name come first.
+fn relays(machines: &Machines, voters: &[NodeView]) -> Vec<NodeView> {
     let reports = machines.reports().recent();
-    let mut paths: Vec<&Replication> = reports.values().filter_map(|report| report.replication()).collect();
-    paths.sort_by_key(|path| path.behind_ms);
-    let mut relays = BTreeMap::new();
-    for path in paths {
-        // The first name is a voter's.
-        for pair in path.upstream_path.windows(2) {
-            let name = pair[1].as_str();
-            if relays.len() < NODES_PAGE && !relays.contains_key(name) && voters.iter().all(|voter| voter.name != name)
-            {
-                let relay = NodeView {
-                    name: name.to_owned(),
-                    role: "replica".to_owned(),
-                    health: "ok".to_owned(),
-                    fed_by: Some(pair[0].to_string()),
-                    behind_ms: age(path.behind_ms),
-                    ..NodeView::default()
-                };
-                relays.insert(name.to_owned(), relay);
-            }
+    let mut claims: BTreeMap<&str, Vec<(&str, u64)>> = BTreeMap::new();
+    for path in reports.values().filter_map(|report| report.replication()) {
+        // The first name is a voter's. A machine counts once for a relay, however often it names it.
+        let parents: BTreeMap<&str, &str> =
+            path.upstream_path.windows(2).map(|pair| (pair[1].as_str(), pair[0].as_str())).collect();
+        for (name, parent) in parents {
+            claims.entry(name).or_default().push((parent, path.behind_ms));
         }
     }
-    relays
+    let mut claims: Vec<_> =
+        claims.into_iter().filter(|(name, _)| voters.iter().all(|voter| voter.name != *name)).collect();
+    claims.sort_by_key(|(_, claims)| Reverse(claims.len()));
+    claims.into_iter().take(NODES_PAGE).map(|(name, claims)| relay(name, claims)).collect()
+}
+
+/// A relay, from the upstream and the lag that each of its machines reports; there is at least one.
+fn relay(name: &str, mut claims: Vec<(&str, u64)>) -> NodeView {
+    claims.sort_unstable();
+    let most = claims.chunk_by(|one, next| one.0 == next.0).max_by_key(|same| same.len());
+    let fed_by = most.map(|same| same[0].0.to_owned());
+    claims.sort_unstable_by_key(|(_, behind_ms)| *behind_ms);
+    NodeView {
+        name: name.to_owned(),
+        role: "replica".to_owned(),
+        health: "ok".to_owned(),
+        fed_by,
+        behind_ms: age(claims[(claims.len() - 1) / 2].1),
+        ..NodeView::default()
+    }
 }
 
 /// These machines of the directory.

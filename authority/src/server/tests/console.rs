@@ -187,6 +187,29 @@ async fn machines_and_their_relays_are_listed_from_the_reports() {
 }
 
 #[tokio::test]
+async fn one_lying_machine_neither_moves_a_relay_nor_hides_its_lag() {
+    let mut world = World::new().await;
+    let (reports, _) = world.serve_machines();
+    for (center, path, behind_ms) in [
+        ("ams", &["voter1", "ghost", "relay", "ghost", "relay", "ghost", "relay"][..], 1),
+        ("fra", &["voter1", "relay"], 90_000),
+        ("waw", &["voter1", "relay"], 91_000),
+    ] {
+        let upstream_path = path.iter().map(|name| (*name).to_owned()).collect();
+        let report = ReportRequest { upstream_path, behind_ms, ..Default::default() }.try_into().unwrap();
+        reports.take(&format!("{center}-1").parse().unwrap(), &center.parse().unwrap(), report, |_| true).unwrap();
+    }
+    let relay = &world.call("GET", "/v1/nodes", Who::Operator, "").await.json()["nodes"][0];
+    assert_eq!(json!([relay["name"], relay["fed_by"], relay["behind_ms"]]), json!(["relay", "voter1", 90_000]));
+}
+
+#[tokio::test]
+async fn the_page_sets_no_rule_for_other_ports_of_its_host() {
+    let page = World::new().await.call("GET", "/console/", Who::Nobody, "").await;
+    assert_eq!((page.status, page.header("strict-transport-security")), (200, ""));
+}
+
+#[tokio::test]
 async fn the_end_of_the_audit_log_is_bounded_and_a_changed_file_is_not_shown() {
     let world = World::new().await;
     let append = |text: &str| {
