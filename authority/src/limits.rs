@@ -416,6 +416,8 @@ pub const LINK_LIFE: Duration = Duration::from_secs(120);
 pub const SESSIONS_MAX: usize = 4_096;
 /// The same for one zone or operator.
 pub const SESSIONS_PER_CLIENT_MAX: usize = 32;
+/// New sessions and links between two searches of a large table for those that have ended.
+pub const SESSIONS_PER_SWEEP: usize = 64;
 /// Streams of events of all customers; operators have as many.
 pub const EVENT_STREAMS_MAX: usize = 256;
 /// The same for one zone or operator.

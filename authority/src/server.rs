@@ -313,7 +313,10 @@ fn admit(
         Ok(identified) => identified,
         Err(Failure) => {
             metrics::count_failure();
-            api.rates.failed(peer.and_then(|peer| peer.peer_addr).map(|address| address.ip()))?;
+            // A page learns of its session's end by the 401, whatever strangers at its address have tried.
+            if !is_browser {
+                api.rates.failed(peer.and_then(|peer| peer.peer_addr).map(|address| address.ip()))?;
+            }
             let detail = "The token, certificate or session is not one of ours, was revoked, or has expired.";
             return Err(Problem::new(Code::Unauthenticated, detail).into());
         }

@@ -145,7 +145,8 @@ pub struct Refusal {
 
 impl From<Problem> for Refusal {
     fn from(problem: Problem) -> Self {
-        let retry_after_s = (problem.code() == Code::Unavailable).then_some(UNAVAILABLE_RETRY_S);
+        let retry_after_s =
+            matches!(problem.code(), Code::Unavailable | Code::RateLimited).then_some(UNAVAILABLE_RETRY_S);
         Self { problem, retry_after_s, allow: None }
     }
 }

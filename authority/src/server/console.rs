@@ -92,6 +92,10 @@ pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
     };
     let valid = credential.and_then(|credential| Some((request.api.owner(&credential)?, credential)));
     let (caller, credential) = valid.ok_or_else(|| Problem::new(Code::Unauthenticated, refused))?;
+    // The row is open to everybody, so nothing has been counted yet.
+    if let Caller::Zone(holder) = &caller {
+        request.api.rates.check(&holder.zone).map_err(|refusal| refusal.problem().clone())?;
+    }
     request.api.sessions.sign_out(&request.headers);
     let (secret, session) = request.api.open(credential, &caller, Purpose::Cookie)?;
     tracing::info!(owner = caller.actor(), session = session.id(), "a session of the console began");

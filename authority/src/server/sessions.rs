@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
@@ -24,7 +25,7 @@ use crate::digest::sha256;
 use crate::input::fields::SecretText;
 use crate::limits::{
     CUSTOMER_SESSION_LIFE, EVENT_STREAMS_MAX, EVENT_STREAMS_PER_CLIENT_MAX, EVENT_STREAMS_PER_SESSION_MAX, LINK_LIFE,
-    OPERATOR_SESSION_LIFE, SESSIONS_MAX, SESSIONS_PER_CLIENT_MAX,
+    OPERATOR_SESSION_LIFE, SESSIONS_MAX, SESSIONS_PER_CLIENT_MAX, SESSIONS_PER_SWEEP,
 };
 use crate::problem::{Problem, internal};
 
@@ -89,6 +90,8 @@ impl Session {
 #[derive(Default)]
 pub struct Sessions {
     open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
+    /// Sessions and links that have begun.
+    begun: AtomicUsize,
     operators: Room,
     customers: Room,
 }
@@ -172,7 +175,11 @@ impl Api {
         };
         let (now, now_ms, client) = (self.env.clock.now(), self.env.clock.unix_ms(), owner.client(None));
         let mut open = self.sessions.open.lock();
-        open.retain(|_, session| !session.is_over(now, now_ms));
+        // Every request waits for this lock, so the whole table is read only now and then.
+        let is_due = self.sessions.begun.fetch_add(1, Ordering::Relaxed).is_multiple_of(SESSIONS_PER_SWEEP);
+        if is_due || open.len() <= SESSIONS_PER_SWEEP {
+            open.retain(|_, session| !session.is_over(now, now_ms));
+        }
         let session = Arc::new(Session {
             life,
             expires_ms: now_ms + life.as_secs() * 1_000,

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 
 use super::world::{Answered, DAY_S, NOW_S, Who, World, operator, request, upload};
 use crate::customers::tokens::TokenMaker;
-use crate::limits::{CUSTOMER_SESSION_LIFE, FAILURES_PER_MINUTE, LINK_LIFE, SESSIONS_MAX, SESSIONS_PER_CLIENT_MAX};
+use crate::limits::{
+    CHECKS_PER_MINUTE, CUSTOMER_SESSION_LIFE, FAILURES_PER_MINUTE, LINK_LIFE, SESSIONS_MAX, SESSIONS_PER_CLIENT_MAX,
+};
 use crate::server::browser::without_identity;
 use crate::server::callers::Caller;
 use crate::server::routes::ROUTES;
@@ -276,7 +278,43 @@ async fn guessing_is_limited_and_keeps_nobody_out() {
         let status = world.try_sign_in(Who::Nobody, json!({ "link": n.to_string() })).await.status;
         assert_eq!(status, if n < FAILURES_PER_MINUTE { 401 } else { 429 });
     }
-    assert!(world.is_signed_in(&world.sign_in(Who::Token(&world.shop)).await).await);
+    let cookie = world.sign_in(Who::Token(&world.shop)).await;
+    assert!(world.is_signed_in(&cookie).await);
+    // Page and forwarder sign in again only after a 401.
+    world.page("DELETE", "/v1/session", &cookie, "").await;
+    assert_eq!(world.page("GET", CERTIFICATES, &cookie, "").await.status, 401);
+}
+
+#[tokio::test]
+async fn a_zone_that_signs_in_without_end_is_limited_and_keeps_its_session() {
+    let world = World::new().await;
+    tokio::time::pause();
+    let mut cookie = String::new();
+    for _ in 0..CHECKS_PER_MINUTE {
+        cookie = world.sign_in(Who::Token(&world.shop)).await;
+    }
+    let refused = world.page("POST", "/v1/session", &cookie, json!({ "token": world.shop }).to_string()).await;
+    assert_eq!((refused.status, refused.header("retry-after")), (429, "5"));
+    assert!(world.is_signed_in(&cookie).await);
+    world.sign_in(Who::Token(&world.other)).await;
+}
+
+/// Whoever adds a call must decide whether a script in the page may make it.
+#[test]
+fn these_are_all_calls_of_sessions() {
+    let allowed = |is_read: bool| {
+        let routes = ROUTES.iter().filter(|route| route.allows_sessions() && (route.method == "GET") == is_read);
+        routes.map(|route| route.id).collect::<Vec<_>>().join(" ")
+    };
+    let changes = "checkPolicy createCertificate replaceCertificate deleteCertificate deployCertificate offerSealing \
+                   undoReplacement createRequest deleteRequest putSecret deleteSecret facadeCreate facadeEdit \
+                   facadeDelete enrol revokeMachines drain undrain restrict liftRestriction signIn signOut";
+    assert_eq!(allowed(false), changes);
+    let reads = "openApi listZones getZone listTokens listOperatorTokens listClients listCertificates getCertificate \
+                 listAllCertificates listRequests getRequest listSecrets getSecret facadeList facadeGet \
+                 facadeVerifyToken listMachines listDataCenters getSchema rotationStatus caStatus getRestriction \
+                 listExposedKeys getSession events getMap listRoundTrips listNodes getAudit getAlarms getCanaries";
+    assert_eq!(allowed(true), reads);
 }
 
 #[tokio::test]
