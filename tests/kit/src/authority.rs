@@ -411,7 +411,8 @@ impl Rig {
         let [file, settings] = ["body.json", "curl"].map(|name| self.folder.join(name));
         fs::write(&file, body.to_string()).unwrap();
         // Not on the command line, where every process of the machine could read it.
-        fs::write(&settings, format!("header = \"Authorization: Bearer {}\"\n", token.trim())).unwrap();
+        let header = format!("header = \"Authorization: Bearer {}\"\n", token.trim());
+        cinnabar_daemon::file::write_synced(&settings, header.as_bytes(), 0o600, true).unwrap();
         let mut command = Command::new("curl");
         command.args(["-sS", "--fail-with-body", "-H", "Content-Type: application/json", "--cacert"]);
         command.arg(self.folder.join("web.pem")).arg("--config").arg(&settings);

@@ -162,7 +162,8 @@ impl EdgeRig {
         // For as long as somebody may want to try something in the demonstration.
         rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.passphrase()]).unwrap();
         let token = rig.folder.join("token");
-        fs::write(&token, rig.zone(ZONE, "shop.example", &[])).unwrap();
+        cinnabar_daemon::file::write_synced(&token, rig.zone(ZONE, "shop.example", &[]).as_bytes(), 0o600, true)
+            .unwrap();
         let ca = issuer();
         fs::write(rig.folder.join("shop-ca.pem"), ca.pem()).unwrap();
         write_door_certificate(rig.folder.path());
@@ -227,7 +228,8 @@ impl EdgeRig {
 
     fn enrol_machine(&self, edge: &Edge, more: &[&str]) {
         let granted = self.rig.operate(&["machine", "token", &edge.machine()]).unwrap();
-        fs::write(edge.dir.join("token"), granted["token"].as_str().unwrap()).unwrap();
+        let token = granted["token"].as_str().unwrap();
+        cinnabar_daemon::file::write_synced(&edge.dir.join("token"), token.as_bytes(), 0o600, true).unwrap();
         self.use_token(edge, more).unwrap();
     }
 
