@@ -101,6 +101,8 @@ fn the_ca_is_replaced_while_everything_runs() {
     edge.upload("www", &[HOST], false, "region: WEUR");
     edge.await_served(HOST);
     let stolen = edge.rig.cluster.credentials("operator", "mallory");
+    let cookie = sign_in(&edge.rig, &stolen);
+    assert!(has_session(&edge.rig, &cookie));
     edge.edge_mut(OFF).kill_9();
     let places: Vec<_> = edge.edges.iter().filter(|edge| edge.runs()).map(|edge| (edge.id, edge.visitors)).collect();
     let visitors = Visitors::come(&edge.visitor(), &places, vec![HOST.to_owned()], EVERY);
@@ -131,7 +133,28 @@ fn the_ca_is_replaced_while_everything_runs() {
     edge.edge(OFF).await_ready();
     edge.await_served(HOST);
     old_key_opens_nothing(&edge, &stolen);
+    eventually(STEP_MAX, "the console's session ends with its certificate's CA", || {
+        (!has_session(&edge.rig, &cookie)).then_some(())
+    });
     visitors.are_served("in the end");
+}
+
+/// Begins a session of the console with a certificate; returns its cookie.
+fn sign_in(rig: &Rig, who: &Credentials) -> String {
+    let mut curl = Command::new("curl");
+    // As a browser does after its warning about this port's certificate.
+    curl.args(["-sSi", "--insecure", "-H", "Content-Type: application/json", "--data", "{}"]);
+    curl.arg("--cert").arg(&who.cert).arg("--key").arg(&who.key).arg(format!("https://{}/v1/session", rig.listen));
+    let answer = run(&mut curl, COMMAND_MAX).unwrap();
+    answer.split([' ', ';']).find(|word| word.starts_with("__Host-")).expect(&answer).to_owned()
+}
+
+/// Asks without a certificate, so that only the session is checked.
+fn has_session(rig: &Rig, cookie: &str) -> bool {
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--fail-with-body", "--cookie", cookie, "--cacert"]).arg(rig.folder.join("web.pem"));
+    let answer = run(curl.arg(format!("https://{}/v1/session", rig.customers)), COMMAND_MAX).unwrap();
+    serde_json::from_str::<Json>(&answer).unwrap()["session"].is_object()
 }
 
 /// Replaces the CA with an operator's commands.
