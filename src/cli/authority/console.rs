@@ -17,7 +17,7 @@ use crate::cli::report::{Format, print};
 #[group(skip)]
 pub struct Console {
     /// Serve the console at this loopback address, such as 127.0.0.1:0, and keep it signed in until you stop this
-    /// command. The browser then needs to trust no certificate.
+    /// command. The browser then needs to trust no certificate. On a shared machine, use port 0.
     #[arg(long, value_name = "IP:PORT", conflicts_with = "curl")]
     listen: Option<SocketAddr>,
     /// The authority's address for browsers, such as `https://keys.example`. Without it, the link has the host that
