@@ -48,6 +48,8 @@ export async function sealUpload({ api, zone, policy, certificatePem, keyPem, id
         bytes(`cinnabar wrapped secret v1 ${domain}`), [1], bytes(offer.cluster), [1], bytes(zone), bytes(offer.id),
         fromHex(fingerprint), fromHex(offer.policy_id), littleEndian(offer.policy_key_version, 4),
       ]);
+    // The machines of a policy that was only previewed could open the bytes of a dry run.
+    if (dryRun) pkcs8.fill(0);
     const wrapped = join([1], await hpkeSeal(fromHex(offer.policy_key), context('info'), context('aad'), pkcs8));
     const { cluster, policy_id, policy_key_version, policy_key, ticket } = offer;
     const texts = [cluster, zone, offer.id, fingerprint, policy_id, `${policy_key_version}`, policy_key, ticket];

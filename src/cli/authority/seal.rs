@@ -63,7 +63,9 @@ impl Sealing {
         let Some(Value::String(pem)) = body.as_object_mut().and_then(|body| body.remove("private_key")) else {
             return Err(CliError::Usage("--seal-here needs --key-file".to_owned()));
         };
-        let key = Key::read(&Zeroizing::new(pem))?;
+        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
+        let dry_run = query.contains("dry_run=true");
+        let key = Key::read(&Zeroizing::new(pem), dry_run)?;
         if body["certificate"].as_str().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
             let message = "--certificate: the file contains a private key, which would be sent in clear; remove it";
             return Err(CliError::Usage(message.to_owned()));
@@ -71,7 +73,6 @@ impl Sealing {
         for name in ["certificate", "policy"] {
             question[name] = body[name].clone();
         }
-        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
         let question = Call::post(format!("/v1/zones/{zone}/certificates:seal{query}"), question);
         let mut offers = 0;
         loop {
@@ -105,15 +106,20 @@ struct Key {
 }
 
 impl Key {
-    fn read(pem: &str) -> Result<Self, CliError> {
+    /// A dry run seals zeros: the machines of a policy that was only previewed could open its bytes.
+    fn read(pem: &str, dry_run: bool) -> Result<Self, CliError> {
         let unusable = || {
             let message = "--key-file: not an unencrypted PEM key of RSA, P-256, P-384 or Ed25519";
             CliError::Usage(message.to_owned())
         };
         let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unusable())?;
         let key = any_supported_type(&der).map_err(|_| unusable())?;
+        let mut pkcs8 = Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?);
+        if dry_run {
+            pkcs8.fill(0);
+        }
         Ok(Self {
-            pkcs8: Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?),
+            pkcs8,
             fingerprint: hex::encode(Sha256::digest(key.public_key().ok_or_else(unusable)?.as_ref())),
             signer: key.choose_scheme(&SCHEMES).ok_or_else(unusable)?,
         })
@@ -165,7 +171,7 @@ mod tests {
     use super::*;
 
     fn key_and_offer() -> (Key, Offer) {
-        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem(), false).unwrap();
         let offer = json!({
             "cluster": "acme", "zone": "shop", "id": "0".repeat(32), "key_fingerprint": key.fingerprint,
             "policy_id": "1".repeat(64), "policy_key_version": 1, "policy_key": "2".repeat(64), "ticket": "t",
@@ -196,6 +202,14 @@ mod tests {
         let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
         let sent = Sealing { seal_here: true, policy_key: None }.send(&at, "shop", &call, json!({}));
         assert!(matches!(sent, Err(CliError::Usage(message)) if message.starts_with("--certificate")));
+    }
+
+    #[test]
+    fn a_dry_run_seals_no_key() {
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let sealed = |dry_run| Key::read(&pair.serialize_pem(), dry_run).unwrap().pkcs8.to_vec();
+        assert_eq!(sealed(false), pair.serialized_der());
+        assert_eq!(sealed(true), vec![0; pair.serialized_der().len()]);
     }
 
     #[test]

@@ -157,6 +157,30 @@ async fn a_recorded_upload_cannot_be_sent_again() {
 }
 
 #[tokio::test]
+async fn a_recorded_dry_run_is_no_real_upload() {
+    let world = World::new().await;
+    // The wide policy has a key, so its dry offers name a real one.
+    stored(&world, "plain.shop.example", "").await;
+    let narrow = Customer::new("www.shop.example", EU);
+    let id = world.stored(&narrow.upload(&narrow.offer(&world).await)).await;
+    let (wide, new) = (narrow.with("policy", ""), Customer::new("new.shop.example", ""));
+    let before = world.touched();
+    for (method, path, customer, question) in [
+        ("PUT", format!("certificates/{id}"), &wide, &wide.with("id", &*id)),
+        ("POST", "certificates".to_owned(), &new, &new),
+    ] {
+        let offer = world.shop("POST", "certificates:seal?dry_run=true", &question.fields).await;
+        let offer: Offer = serde_json::from_str(&offer.text).unwrap();
+        let mut body = customer.upload(&offer);
+        assert_eq!(world.shop(method, &format!("{path}?dry_run=true"), &body).await.status, 200);
+        assert_eq!(world.shop(method, &path, &body).await.code(), "conflict");
+        body["sealed_key"]["ticket"] = offer.ticket.strip_prefix("dry-").unwrap().into();
+        assert_eq!(world.shop(method, &path, &body).await.code(), "key-mismatch");
+    }
+    assert_eq!(world.touched(), before);
+}
+
+#[tokio::test]
 async fn nothing_is_stored_under_a_policy_key_that_ended_after_the_offer() {
     let world = World::new().await;
     world.unseal();

@@ -29,6 +29,9 @@ use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, TRIES_MAX};
 
+/// The start of a dry run's ticket. The proof covers it, so a reader of the request cannot make a real upload of it.
+const DRY: &str = "dry-";
+
 /// The field `sealed_key` of an upload.
 #[derive(Debug)]
 pub struct SealedKey {
@@ -115,7 +118,8 @@ impl Uploads {
         let Upload { mut certificate, mut policy, dry_run, .. } = upload;
         let mut seed = [0; 16];
         self.env.rng.fill(&mut seed).map_err(|error| internal("no randomness", &error))?;
-        let seed = hex::encode(seed);
+        let prefix = if dry_run { DRY } else { "" };
+        let seed = format!("{prefix}{}", hex::encode(seed));
         match &replaces {
             Some(id) => {
                 let old = self.cert(&zone.id, id).await?.content;
@@ -148,7 +152,8 @@ impl Uploads {
                 record = self.publisher.transact(settle).await?.0;
             }
             if let Some(record) = record {
-                let ticket = ticket_of(&self.publisher.directory().read(), &zone.id, &id).unwrap_or(seed);
+                let ticket = ticket_of(&self.publisher.directory().read(), &zone.id, &id);
+                let ticket = ticket.map_or(seed, |ticket| format!("{prefix}{ticket}"));
                 return Ok(self.describe(&zone.id, &id, &checked, &record, ticket));
             }
         }
@@ -181,9 +186,16 @@ impl Uploads {
             let detail = "`sealed_key` excludes `private_key` and `key_servers`.";
             return Err(Problem::new(Code::ExclusiveFields, detail).at("/sealed_key").hint("Send one of them."));
         }
+        let ticket = match sent.ticket.strip_prefix(DRY) {
+            Some(_) if !upload.dry_run => {
+                let problem = Problem::new(Code::Conflict, "The key was sealed for a dry run.").at("/sealed_key");
+                return Err(problem.hint("Request an offer without `dry_run`, and seal the key again."));
+            }
+            rest => rest.unwrap_or(&sent.ticket),
+        };
         let (policy, offer) = {
             let directory = self.publisher.directory().read();
-            if ticket_of(&directory, zone, id).map_or(sent.ticket.contains('.'), |ticket| ticket != sent.ticket) {
+            if ticket_of(&directory, zone, id).map_or(ticket.contains('.'), |present| present != ticket) {
                 return Err(outdated());
             }
             let stored = Exposure::of(&directory).usable(&directory, &decision.id).map(|key| &key.record);
