@@ -45,7 +45,7 @@ pub struct Sealing {
 
 impl Sealing {
     /// Makes an upload's call, with its key sealed if the options say so. `target` has the offer's fields that find the
-    /// certificate to replace. The answer then names the policy's key in `sealed_to`.
+    /// certificate to replace. If the key was stored, the answer names the policy's key in `sealed_to`.
     pub fn send(
         &self,
         at: &AuthorityArgs,
@@ -82,14 +82,20 @@ impl Sealing {
             match at.call(&Call::send(call.method.clone(), &call.path, body.clone())) {
                 Err(CliError::Refused(refusal))
                     if refusal.problem["pointer"] == "/sealed_key" && offers < OFFERS_MAX => {}
-                Ok(Some(Value::Object(mut answer))) => {
-                    answer.insert("sealed_to".to_owned(), offer.policy_key.into());
-                    return Ok(Some(answer.into()));
-                }
+                Ok(Some(answer)) => return Ok(Some(with_policy_key(answer, offer.policy_key))),
                 other => return other,
             }
         }
     }
+}
+
+/// Adds `sealed_to` if the upload wrote a log entry. A dry run or an unchanged deployment stores no key, and the offer
+/// of a dry run may name a policy key that will never exist.
+fn with_policy_key(mut answer: Value, policy_key: String) -> Value {
+    if answer["index"].as_u64().is_some_and(|index| index > 0) {
+        answer["sealed_to"] = policy_key.into();
+    }
+    answer
 }
 
 /// The line about the policy key of a sealed upload; empty for other uploads.
@@ -210,6 +216,14 @@ mod tests {
         let sealed = |dry_run| Key::read(&pair.serialize_pem(), dry_run).unwrap().pkcs8.to_vec();
         assert_eq!(sealed(false), pair.serialized_der());
         assert_eq!(sealed(true), vec![0; pair.serialized_der().len()]);
+    }
+
+    #[test]
+    fn only_a_stored_key_is_reported_as_sealed() {
+        let line = |answer| sealed_to(&with_policy_key(answer, "22".to_owned()));
+        assert_eq!(line(json!({ "index": 7 })), "Sealed   here, to policy key 22\n");
+        assert_eq!(line(json!({ "index": 0 })), "");
+        assert_eq!(line(json!({ "index": 0, "outcome": "unchanged" })), "");
     }
 
     #[test]
