@@ -430,7 +430,8 @@ impl Uploads {
                 // A copy would lack its key server, or keep a key that its owner has taken home.
                 undo::end(directory, &mut plan, &cert.zone, &cert.id);
             } else if let Some(old) = old {
-                undo::keep(directory, &mut plan, owner, old, &cert, now_ms);
+                let keep = if sealed.is_some() { undo::keep_before_sealed } else { undo::keep };
+                keep(directory, &mut plan, owner, old, &cert, now_ms);
             }
             if let Some(record) = key_server {
                 plan.put(record.clone());

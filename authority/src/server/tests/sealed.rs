@@ -181,6 +181,22 @@ async fn a_recorded_dry_run_is_no_real_upload() {
 }
 
 #[tokio::test]
+async fn garbage_for_the_same_certificate_can_be_undone() {
+    let world = World::new().await;
+    world.unseal();
+    let customer = Customer::new("www.shop.example", EU);
+    let id = world.stored(&customer.with("private_key", customer.key.serialize_pem()).fields).await;
+    // The second attempt must not replace the good copy.
+    for _ in 0..2 {
+        let body = customer.upload_of(&customer.with("id", &*id).offer(&world).await, &garbage());
+        assert_eq!(world.shop("PUT", &format!("certificates/{id}"), &body).await.status, 200);
+    }
+    assert!(!is_read(&world, "fra-1", Generation::FIRST, &id).await);
+    assert_eq!(world.shop("POST", &format!("certificates/{id}/undo"), &json!({})).await.status, 200);
+    assert!(is_read(&world, "fra-1", Generation::FIRST, &id).await);
+}
+
+#[tokio::test]
 async fn nothing_is_stored_under_a_policy_key_that_ended_after_the_offer() {
     let world = World::new().await;
     world.unseal();

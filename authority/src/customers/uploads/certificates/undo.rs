@@ -58,12 +58,33 @@ pub struct Undone {
 
 /// Plans the copy of a certificate that `fresh` replaces.
 pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
-    let before = &old.content;
-    let is_same_chain = before.chain == fresh.chain && before.served_by == fresh.served_by;
-    if is_same_chain && is_same_policy(directory, before, fresh) {
-        // The same certificate was sent again, perhaps because the answer was lost: the existing copy stays.
-        return;
+    // If the same certificate is sent again, perhaps because the answer was lost, the existing copy stays.
+    if !is_repeated(directory, &old.content, fresh) {
+        make_copy(directory, plan, owner, old, fresh, now_ms);
     }
+}
+
+/// As [`keep`], if the key of `fresh` is sealed. Its bytes may be wrong, so the same certificate needs a copy, too.
+pub(super) fn keep_before_sealed(
+    directory: &Directory,
+    plan: &mut Plan,
+    owner: &Zone,
+    old: &StoredCert,
+    fresh: &Cert,
+    now_ms: u64,
+) {
+    let has_copy = directory.rotations().replaced_by(&fresh.key()).is_some_and(|copy| copy.until_ms >= now_ms);
+    if !has_copy || !is_repeated(directory, &old.content, fresh) {
+        make_copy(directory, plan, owner, old, fresh, now_ms);
+    }
+}
+
+fn is_repeated(directory: &Directory, before: &Cert, fresh: &Cert) -> bool {
+    before.chain == fresh.chain && before.served_by == fresh.served_by && is_same_policy(directory, before, fresh)
+}
+
+fn make_copy(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
+    let before = &old.content;
     let not_after_ms = validity(&before.chain[0]).map_or(0, |(_, not_after_s)| not_after_s.saturating_mul(1000));
     let until_ms = not_after_ms.min(now_ms + UNDO_MS);
     // Another policy needs room on every machine.
