@@ -1,7 +1,8 @@
 //! The calls under `/client/v4`, for scripts and SDKs that were written for another service.
 //!
 //! `{zone}` is the zone's own id. Invariant: each call does the same as a native call, with the same checks; only the
-//! format differs. One exception is for Terraform: a stored certificate can be created again under another policy.
+//! format differs. One exception is for Terraform: a stored certificate can be created again under another policy,
+//! if the request names that policy.
 
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::EVERYWHERE;
@@ -16,20 +17,26 @@ use super::callers::Caller;
 use super::certificates::page;
 use crate::customers::tokens::expires_on;
 use crate::customers::uploads::certificates::{CertView, Uploaded};
-use crate::customers::uploads::{PreviousAccess, Upload};
+use crate::customers::uploads::{PreviousAccess, Upload, Uploads};
 use crate::problem::{Code, not_found};
 use crate::server::shapes::{
     CertificateResult, CreateRequest, DeleteResult, EditRequest, Envelope, GeoRestrictions, LABEL_POINTER, Message,
     PolicyText, Status,
 };
 
-/// Numbers of messages: a warning about the policy, and the previous holders of the key.
+/// Numbers of messages: a warning about the policy, the previous holders of the key, and a certificate stored twice.
 const WARNING: u32 = 80_100;
 const BEFORE: u32 = 80_101;
+const TWICE: u32 = 80_102;
 
 /// Advice for a change without the key. Terraform sends only the fields that have changed.
 const KEY_HINT: &str = "Send `private_key` with this change. With Terraform, run `terraform apply -replace=ADDRESS`, \
                         and set `create_before_destroy` so that the site stays available.";
+
+/// Advice for a certificate that is stored already. These calls have no PUT.
+const STORED_HINT: &str = "PATCH to that id changes it. To store it again under another policy, send `policy`; \"\" is \
+                           everywhere. For another chain in Terraform, apply once without `create_before_destroy`; the \
+                           site then has no certificate for a moment.";
 
 fn shown(view: CertView, now_s: u64) -> CertificateResult {
     let in_time = (view.not_before..=view.not_after).contains(&now_s);
@@ -55,11 +62,29 @@ fn before(before: &PreviousAccess) -> Message {
     Message { code: BEFORE, message: format!("{} ({names})", before.note) }
 }
 
-fn uploaded(uploaded: Uploaded, now_s: u64) -> Reply<Envelope<CertificateResult>> {
+/// Names the zone's other records of the same certificate: their policies still apply to its key.
+async fn stored_twice(uploads: &Uploads, new: &CertView) -> Vec<Message> {
+    let others: Vec<CertId> = {
+        let directory = uploads.publisher.directory().read();
+        let leaf = |id: &CertId| directory.certs().get(&(new.zone.clone(), id.clone())).map(|info| info.leaf_sha256);
+        let named = new.hostnames.iter().take(1).flat_map(|name| directory.names().of(name));
+        let is_twin = |id: &CertId| *id != new.id && leaf(id) == leaf(&new.id);
+        named.map(|found| found.id.clone()).filter(is_twin).collect()
+    };
+    let mut messages = Vec::new();
+    for id in others {
+        let Ok(CertView { policy, .. }) = uploads.get(&new.zone, &id).await else { continue };
+        let message = format!("It is also stored as {id}, under `{policy}`. That policy applies until you delete it.");
+        messages.push(Message { code: TWICE, message });
+    }
+    messages
+}
+
+fn uploaded(uploaded: Uploaded, more: Vec<Message>, now_s: u64) -> Reply<Envelope<CertificateResult>> {
     let warnings = uploaded.placement.warnings.iter();
     let remark = |text: &str| Message { code: WARNING, message: text.to_owned() };
     let messages = warnings.map(|warning| remark(&format!("[{}] {}", warning.code, warning.message)));
-    let messages = messages.chain(uploaded.before.iter().map(before)).collect();
+    let messages = messages.chain(uploaded.before.iter().map(before)).chain(more).collect();
     let result = shown(uploaded.certificate, now_s);
     Answer::ok(&Envelope { messages, ..Envelope::done(result) })
 }
@@ -82,10 +107,17 @@ pub(super) async fn create(request: Request) -> Reply<Envelope<CertificateResult
     let asked = Upload {
         certificate: Some(certificate),
         private_key: Some(private_key),
-        may_repeat: true,
+        // A script that has forgotten the policy must not put a stored key on all machines.
+        may_repeat: policy.is_some(),
         ..upload(policy, Some(bundle_method))
     };
-    uploaded(request.api.uploads.create(&request.actor(), &zone, asked).await?, now_s)
+    let created = request.api.uploads.create(&request.actor(), &zone, asked).await;
+    let created = created.map_err(|problem| match problem.code() {
+        Code::CertificateStored => problem.hint(STORED_HINT),
+        _ => problem,
+    })?;
+    let twice = stored_twice(&request.api.uploads, &created.certificate).await;
+    uploaded(created, twice, now_s)
 }
 
 pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>> {
@@ -99,7 +131,7 @@ pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>>
         Code::KeyRequired => problem.hint(KEY_HINT),
         _ => problem,
     });
-    uploaded(advised?, now_s)
+    uploaded(advised?, Vec::new(), now_s)
 }
 
 pub(super) async fn get(request: Request) -> Reply<Envelope<CertificateResult>> {

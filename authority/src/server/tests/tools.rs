@@ -67,7 +67,8 @@ async fn terraform_changes_a_policy_by_a_replacement_without_a_gap() {
     let world = World::new().await;
     let us_or_eu = json!({ "policy": "country: US or region: EU" });
     let label = json!({ "geo_restrictions": { "label": "eu" } });
-    for (first, second) in [(&us_or_eu, &label), (&label, &us_or_eu), (&us_or_eu, &json!({})), (&label, &json!({}))] {
+    let all = json!({ "policy": "" });
+    for (first, second) in [(&us_or_eu, &label), (&label, &us_or_eu), (&us_or_eu, &all), (&label, &all)] {
         let base = upload(&["www.shop.example"]);
         let (first, second) = (resource(&base, first), resource(&base, second));
         let old = create(&world, &first).await;
@@ -88,6 +89,29 @@ async fn terraform_changes_a_policy_by_a_replacement_without_a_gap() {
         assert_eq!(served, 1);
         call(&world, "DELETE", &new, &Value::Null).await;
     }
+}
+
+#[tokio::test]
+async fn a_stored_key_gets_no_second_policy_silently() {
+    let world = World::new().await;
+    let base = upload(&["www.shop.example"]);
+    let narrow = resource(&base, &json!({ "policy": "region: EU" }));
+    let (old, before) = (create(&world, &narrow).await, world.touched());
+    for forgotten in [json!({}), json!({ "policy": null })] {
+        let refused = call(&world, "POST", PATH, &resource(&base, &forgotten)).await["errors"][0].take();
+        assert_eq!(refused["code"], 1220, "{refused}");
+        assert!(refused["message"].as_str().unwrap().contains("PATCH to that id"), "{refused}");
+    }
+    let removed = call(&world, "PATCH", &old, &json!({ "policy": null })).await;
+    assert_eq!(removed["errors"][0]["code"], 80_022, "{removed}");
+    assert_eq!(world.touched(), before);
+
+    // Another certificate for the same name is not mentioned.
+    create(&world, &upload(&["www.shop.example"])).await;
+    let wide = call(&world, "POST", PATH, &resource(&base, &json!({ "policy": "" }))).await;
+    let twice: Vec<&Value> = wide["messages"].as_array().unwrap().iter().filter(|one| one["code"] == 80_102).collect();
+    let expected = format!("{}, under `region: EU`", old.rsplit('/').next().unwrap());
+    assert!(matches!(twice[..], [one] if one["message"].as_str().unwrap().contains(&expected)), "{wide}");
 }
 
 /// A value with the names of types in place of its contents. Warnings are left out: they depend on the data centres.
