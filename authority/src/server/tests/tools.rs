@@ -96,7 +96,7 @@ async fn a_stored_key_gets_no_second_policy_silently() {
     let world = World::new().await;
     let base = upload(&["www.shop.example"]);
     let narrow = resource(&base, &json!({ "policy": "region: EU" }));
-    let (old, before) = (create(&world, &narrow).await, world.touched());
+    let (old, before) = (create(&world, &narrow).await, world.touched().0);
     for forgotten in [json!({}), json!({ "policy": null })] {
         let refused = call(&world, "POST", PATH, &resource(&base, &forgotten)).await["errors"][0].take();
         assert_eq!(refused["code"], 1220, "{refused}");
@@ -104,7 +104,7 @@ async fn a_stored_key_gets_no_second_policy_silently() {
     }
     let removed = call(&world, "PATCH", &old, &json!({ "policy": null })).await;
     assert_eq!(removed["errors"][0]["code"], 80_022, "{removed}");
-    assert_eq!(world.touched(), before);
+    assert_eq!(world.touched().0, before);
 
     // Another certificate for the same name is not mentioned.
     create(&world, &upload(&["www.shop.example"])).await;
