@@ -45,7 +45,7 @@ pub struct Sealing {
 
 impl Sealing {
     /// Makes an upload's call, with its key sealed if the options say so. `target` has the offer's fields that find the
-    /// certificate to replace. The answer then names the policy's key in `sealed_to`.
+    /// certificate to replace. If the key was stored, the answer names the policy's key in `sealed_to`.
     pub fn send(
         &self,
         at: &AuthorityArgs,
@@ -63,7 +63,9 @@ impl Sealing {
         let Some(Value::String(pem)) = body.as_object_mut().and_then(|body| body.remove("private_key")) else {
             return Err(CliError::Usage("--seal-here needs --key-file".to_owned()));
         };
-        let key = Key::read(&Zeroizing::new(pem))?;
+        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
+        let dry_run = query.contains("dry_run=true");
+        let key = Key::read(&Zeroizing::new(pem), dry_run)?;
         if body["certificate"].as_str().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
             let message = "--certificate: the file contains a private key, which would be sent in clear; remove it";
             return Err(CliError::Usage(message.to_owned()));
@@ -71,7 +73,6 @@ impl Sealing {
         for name in ["certificate", "policy"] {
             question[name] = body[name].clone();
         }
-        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
         let question = Call::post(format!("/v1/zones/{zone}/certificates:seal{query}"), question);
         let mut offers = 0;
         loop {
@@ -81,14 +82,20 @@ impl Sealing {
             match at.call(&Call::send(call.method.clone(), &call.path, body.clone())) {
                 Err(CliError::Refused(refusal))
                     if refusal.problem["pointer"] == "/sealed_key" && offers < OFFERS_MAX => {}
-                Ok(Some(Value::Object(mut answer))) => {
-                    answer.insert("sealed_to".to_owned(), offer.policy_key.into());
-                    return Ok(Some(answer.into()));
-                }
+                Ok(Some(answer)) => return Ok(Some(with_policy_key(answer, offer.policy_key))),
                 other => return other,
             }
         }
     }
+}
+
+/// Adds `sealed_to` if the upload wrote a log entry. A dry run or an unchanged deployment stores no key, and the offer
+/// of a dry run may name a policy key that will never exist.
+fn with_policy_key(mut answer: Value, policy_key: String) -> Value {
+    if answer["index"].as_u64().is_some_and(|index| index > 0) {
+        answer["sealed_to"] = policy_key.into();
+    }
+    answer
 }
 
 /// The line about the policy key of a sealed upload; empty for other uploads.
@@ -105,15 +112,20 @@ struct Key {
 }
 
 impl Key {
-    fn read(pem: &str) -> Result<Self, CliError> {
+    /// A dry run seals zeros: the machines of a policy that was only previewed could open its bytes.
+    fn read(pem: &str, dry_run: bool) -> Result<Self, CliError> {
         let unusable = || {
             let message = "--key-file: not an unencrypted PEM key of RSA, P-256, P-384 or Ed25519";
             CliError::Usage(message.to_owned())
         };
         let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unusable())?;
         let key = any_supported_type(&der).map_err(|_| unusable())?;
+        let mut pkcs8 = Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?);
+        if dry_run {
+            pkcs8.fill(0);
+        }
         Ok(Self {
-            pkcs8: Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?),
+            pkcs8,
             fingerprint: hex::encode(Sha256::digest(key.public_key().ok_or_else(unusable)?.as_ref())),
             signer: key.choose_scheme(&SCHEMES).ok_or_else(unusable)?,
         })
@@ -165,7 +177,7 @@ mod tests {
     use super::*;
 
     fn key_and_offer() -> (Key, Offer) {
-        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem(), false).unwrap();
         let offer = json!({
             "cluster": "acme", "zone": "shop", "id": "0".repeat(32), "key_fingerprint": key.fingerprint,
             "policy_id": "1".repeat(64), "policy_key_version": 1, "policy_key": "2".repeat(64), "ticket": "t",
@@ -196,6 +208,22 @@ mod tests {
         let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
         let sent = Sealing { seal_here: true, policy_key: None }.send(&at, "shop", &call, json!({}));
         assert!(matches!(sent, Err(CliError::Usage(message)) if message.starts_with("--certificate")));
+    }
+
+    #[test]
+    fn a_dry_run_seals_no_key() {
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let sealed = |dry_run| Key::read(&pair.serialize_pem(), dry_run).unwrap().pkcs8.to_vec();
+        assert_eq!(sealed(false), pair.serialized_der());
+        assert_eq!(sealed(true), vec![0; pair.serialized_der().len()]);
+    }
+
+    #[test]
+    fn only_a_stored_key_is_reported_as_sealed() {
+        let line = |answer| sealed_to(&with_policy_key(answer, "22".to_owned()));
+        assert_eq!(line(json!({ "index": 7 })), "Sealed   here, to policy key 22\n");
+        assert_eq!(line(json!({ "index": 0 })), "");
+        assert_eq!(line(json!({ "index": 0, "outcome": "unchanged" })), "");
     }
 
     #[test]
