@@ -175,6 +175,20 @@ async fn a_record_is_not_lost_when_its_precondition_changed_before_its_entry_arr
     assert!(publisher.directory().read().certs().contains_key(&(zone, id)), "it stands in the store");
 }
 
+/// A newer version writes new kinds of records, such as `order/` once was, in the entries of known ones.
+#[tokio::test]
+async fn an_unknown_kind_of_record_does_not_hide_the_rest_of_its_entry() {
+    let (world, zone) = (World::new().await, "shop".parse::<ZoneId>().unwrap());
+    let publisher = world.rival_publisher();
+    let id: CertId = world.stored(&upload(&["www.shop.example"])).await.parse().unwrap();
+    let key = Key::new(bytes::Bytes::from_static(b"newer/shop")).unwrap();
+    let conditions = vec![Condition { key: key.clone(), mod_index: 7 }];
+    let (mut write, index) = entry(&world, &RecordKey::Cert(zone.clone(), id.clone()), conditions);
+    write.ops.insert(0, Op::Put { key, value: "x".into() });
+    apply(publisher.client(), publisher.directory(), &write, index).await.unwrap();
+    assert!(publisher.directory().read().certs().contains_key(&(zone, id)));
+}
+
 #[tokio::test]
 async fn a_write_that_the_store_refused_is_not_taken_although_its_conditions_hold() {
     let (world, zone) = (World::new().await, "other".parse::<ZoneId>().unwrap());
