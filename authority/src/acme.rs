@@ -5,10 +5,10 @@
 //! Invariant: the CA is a stranger. Its time, its bytes, and the attempts in all and for each zone are bounded, and
 //! only other attempts wait for it. The account's key is only in this process's memory (docs/adr/0030-acme.md).
 
+mod budget;
 mod exchange;
 mod https;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,14 +19,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::budget::Budget;
 pub use self::exchange::Ca;
 use crate::customers::uploads::certificates::requests::orders::Attempt;
 use crate::customers::uploads::{Upload, Uploads};
 use crate::fleet::reports::Reports;
 use crate::issuer::OURSELVES;
-use crate::limits::{
-    ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNHEARD_WAIT, ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS,
-};
+use crate::limits::{ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNHEARD_WAIT};
 use crate::metrics;
 use crate::problem::Problem;
 
@@ -42,20 +41,13 @@ pub struct Acme {
     ca: Ca,
     /// Running attempts: one for each zone.
     running: Admission<ZoneId>,
-    /// The time at which each zone has its whole burst of attempts again, in milliseconds since 1970.
-    free_ms: Mutex<HashMap<ZoneId, u64>>,
+    budget: Mutex<Budget>,
 }
 
 impl Acme {
     /// Orders from this CA. The reports show which machines have a challenge.
     pub fn new(uploads: Arc<Uploads>, reports: Arc<Reports>, ca: Ca) -> Arc<Self> {
-        Arc::new(Self {
-            uploads,
-            reports,
-            ca,
-            running: Admission::new(ACME_ATTEMPTS_MAX, 1),
-            free_ms: Mutex::default(),
-        })
+        Arc::new(Self { uploads, reports, ca, running: Admission::new(ACME_ATTEMPTS_MAX, 1), budget: Mutex::default() })
     }
 
     fn env(&self) -> &Env {
@@ -76,25 +68,30 @@ impl Acme {
     pub fn start(self: &Arc<Self>, attempts: &mut JoinSet<()>) {
         let ((due, failing), now_ms) = (self.uploads.due_orders(), self.env().clock.unix_ms());
         metrics::acme_failing(failing);
-        let mut free_ms = self.free_ms.lock();
-        free_ms.retain(|_, free_ms| *free_ms > now_ms);
+        self.budget.lock().tidy(now_ms);
         for (zone, id) in due {
-            if free_ms.get(&zone).is_some_and(|ms| *ms > now_ms + (ACME_ZONE_BURST - 1) * ACME_ZONE_INTERVAL_MS) {
+            let (Ok(permit), this) = (self.running.try_admit(zone.clone()), self.clone()) else { continue };
+            // Counted before it begins: an attempt that cannot take its order also writes to the audit log.
+            let is_requested = self.uploads.is_requested(&zone, &id);
+            if !self.budget.lock().take(&zone, is_requested, now_ms) {
                 continue;
             }
-            let (Ok(permit), this) = (self.running.try_admit(zone.clone()), self.clone()) else { continue };
             attempts.spawn(async move {
-                if let Err(problem) = this.attempt(&zone, &id).await {
+                let has_failed = this.attempt(&zone, &id).await.unwrap_or_else(|problem| {
                     tracing::warn!(%zone, %id, problem = problem.detail(), "cannot write the state of an ACME order");
+                    true
+                });
+                if has_failed {
+                    this.budget.lock().fail(&zone, this.env().clock.unix_ms());
                 }
                 drop(permit);
             });
         }
     }
 
-    async fn attempt(&self, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
-        let Some(attempt) = self.uploads.begin_attempt(zone, id, self.ca.retry().0).await? else { return Ok(()) };
-        *self.free_ms.lock().entry(zone.clone()).or_insert(self.env().clock.unix_ms()) += ACME_ZONE_INTERVAL_MS;
+    /// Runs one attempt, unless another process has the order; returns whether it failed.
+    async fn attempt(&self, zone: &ZoneId, id: &CertId) -> Result<bool, Problem> {
+        let Some(attempt) = self.uploads.begin_attempt(zone, id, self.ca.retry().0).await? else { return Ok(false) };
         let mut challenges = Vec::new();
         let outcome = timeout(ACME_ATTEMPT_MAX, self.obtain(&attempt, &mut challenges)).await;
         let failure = outcome.unwrap_or_else(|_| Err("The CA did not issue the certificate in time.".to_owned())).err();
@@ -103,7 +100,8 @@ impl Acme {
             None => tracing::info!(%zone, %id, "the ACME CA issued a certificate"),
             Some(_) => tracing::warn!(%zone, %id, "an ACME order failed; `cinnabar cert requests` shows the reason"),
         }
-        self.uploads.end_attempt(&attempt, &challenges, failure.as_deref()).await
+        self.uploads.end_attempt(&attempt, &challenges, failure.as_deref()).await?;
+        Ok(failure.is_some())
     }
 
     /// Gets and stores one certificate. The challenges are left in `challenges`, also after a failure.
@@ -117,6 +115,8 @@ impl Acme {
             self.await_arrival(index).await;
             exchange::validate(&mut order).await?;
         }
+        exchange::await_ready(&mut order).await?;
+        self.uploads.confirm_attempt(attempt, &request.hostnames).await.map_err(ours)?;
         let upload =
             Upload { certificate: Some(exchange::finish(&mut order, &request.csr).await?), ..Upload::default() };
         let stored = self.uploads.complete(OURSELVES, &request.zone, &request.id, upload, Some(attempt)).await;

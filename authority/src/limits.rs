@@ -259,6 +259,14 @@ pub const ACME_ATTEMPTS_MAX: usize = 8;
 pub const ACME_ZONE_BURST: u64 = 30;
 /// Time after which a zone may start one more, in ms.
 pub const ACME_ZONE_INTERVAL_MS: u64 = 2 * 60 * 1000;
+/// A failed attempt counts as this many of its zone's attempts.
+pub const ACME_FAILURE_WEIGHT: u64 = 5;
+/// Attempts for owners' requests that all zones together may start in a row, at one process. Renewals do not count.
+pub const ACME_REQUESTED_BURST: u64 = 60;
+/// Time after which one more of them may start, in ms.
+pub const ACME_REQUESTED_INTERVAL_MS: u64 = 90 * 1000;
+/// Age from which an account that the CA refuses is replaced, in ms.
+pub const ACME_ACCOUNT_MS_MIN: u64 = 3600 * 1000;
 /// Maximum duration of one attempt.
 pub const ACME_ATTEMPT_MAX: Duration = Duration::from_secs(5 * 60);
 /// Time after which an attempt counts as lost with its process, and its challenges expire, in ms.

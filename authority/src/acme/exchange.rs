@@ -16,14 +16,15 @@ use tokio::time::sleep;
 
 use super::https::Https;
 use crate::config::AcmeConfig;
-use crate::limits::{ACME_POLL_FIRST, ACME_POLL_MAX, ACME_RETRY_MS_MAX, ACME_RETRY_MS_MIN};
+use crate::limits::{ACME_ACCOUNT_MS_MIN, ACME_POLL_FIRST, ACME_POLL_MAX, ACME_RETRY_MS_MAX, ACME_RETRY_MS_MIN};
 
 /// The operator's ACME CA, and this process's account there.
 pub struct Ca {
     conf: AcmeConfig,
     https: Https,
-    /// Created for the first order.
-    account: Mutex<Option<Account>>,
+    env: Env,
+    /// Created for the first order; with that time, in milliseconds since 1970.
+    account: Mutex<Option<(Account, u64)>>,
 }
 
 impl Ca {
@@ -36,7 +37,7 @@ impl Ca {
             let (least, most) = (DurationMs(ACME_RETRY_MS_MIN), DurationMs(ACME_RETRY_MS_MAX));
             return Err(format!("acme.retry: {} is outside {least} to {most}", conf.retry));
         }
-        Ok(Self { https: Https::new(&conf, env.clone())?, conf, account: Mutex::default() })
+        Ok(Self { https: Https::new(&conf, env.clone())?, conf, env: env.clone(), account: Mutex::default() })
     }
 
     pub(super) fn retry(&self) -> DurationMs {
@@ -45,24 +46,29 @@ impl Ca {
 
     async fn account(&self) -> Result<Account, Error> {
         let mut kept = self.account.lock().await;
-        if let Some(account) = &*kept {
+        if let Some((account, _)) = &*kept {
             return Ok(account.clone());
         }
         let contact: Vec<&str> = self.conf.contact.iter().map(String::as_str).collect();
         let new = NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
         let builder = Account::builder_with_http(Box::new(self.https.clone()));
         let (account, _) = builder.create(&new, self.conf.directory.clone(), None).await?;
-        Ok(kept.insert(account).clone())
+        Ok(kept.insert((account, self.env.clock.unix_ms())).0.clone())
     }
 
     /// Places an order for these names.
     pub(super) async fn order(&self, hostnames: &[Hostname]) -> Result<Order, String> {
         let names: Vec<Identifier> = hostnames.iter().map(|name| Identifier::Dns(name.to_string())).collect();
         let placed = self.account().await.map_err(failed)?.new_order(&NewOrder::new(&names)).await;
-        if let Err(Error::Api(problem)) = &placed
-            && problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:accountDoesNotExist")
-        {
-            *self.account.lock().await = None;
+        if let Err(Error::Api(problem)) = &placed {
+            self.account.lock().await.take_if(|(_, made_ms)| match problem.r#type.as_deref() {
+                Some("urn:ietf:params:acme:error:accountDoesNotExist") => true,
+                // The answer for a deactivated account (RFC 8555 section 7.3.6), but perhaps also for one zone's name.
+                Some("urn:ietf:params:acme:error:unauthorized") => {
+                    self.env.clock.unix_ms().abs_diff(*made_ms) >= ACME_ACCOUNT_MS_MIN
+                }
+                _ => false,
+            });
         }
         placed.map_err(failed)
     }
@@ -126,12 +132,18 @@ pub(super) async fn validate(order: &mut Order) -> Result<(), String> {
     Ok(())
 }
 
-/// Sends the signing request, and returns the chain as PEM.
-pub(super) async fn finish(order: &mut Order, csr: &[u8]) -> Result<String, String> {
+/// Waits until the CA would take the signing request.
+pub(super) async fn await_ready(order: &mut Order) -> Result<(), String> {
     let mut pause = ACME_POLL_FIRST;
     while order.refresh().await.map_err(failed)?.status == OrderStatus::Pending {
         wait(&mut pause).await;
     }
+    Ok(())
+}
+
+/// Sends the signing request, and returns the chain as PEM.
+pub(super) async fn finish(order: &mut Order, csr: &[u8]) -> Result<String, String> {
+    let mut pause = ACME_POLL_FIRST;
     order.finalize_csr(csr).await.map_err(failed)?;
     loop {
         match order.certificate().await.map_err(failed)? {

@@ -11,7 +11,7 @@ use cinnabar_daemon::Env;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{HOST, RETRY_AFTER};
-use hyper::{Request, Uri};
+use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use rustls::pki_types::ServerName;
@@ -39,6 +39,12 @@ fn address_of(uri: &Uri) -> Option<String> {
     Some(format!("{}:{}", host.to_ascii_lowercase(), uri.port_u16().unwrap_or(443)))
 }
 
+/// The library panics if this field of the directory is not an address.
+fn has_nonce_address(directory: &[u8]) -> bool {
+    let directory: serde_json::Value = serde_json::from_slice(directory).unwrap_or_default();
+    directory["newNonce"].as_str().is_some_and(|address| address.parse::<Uri>().is_ok())
+}
+
 impl Https {
     /// The client for the host of the directory; an error names the key of the configuration.
     pub fn new(conf: &AcmeConfig, env: Env) -> Result<Self, String> {
@@ -55,7 +61,7 @@ impl Https {
         self,
         mut request: Request<BodyWrapper<Bytes>>,
     ) -> Result<BytesResponse, Box<dyn StdError + Send + Sync>> {
-        let uri = request.uri().clone();
+        let (uri, is_directory) = (request.uri().clone(), request.method() == Method::GET);
         if address_of(&uri).as_ref() != Some(&self.address) {
             return Err("it names an address that is not on the host of its directory".into());
         }
@@ -71,6 +77,9 @@ impl Https {
         // The library adds its value to the time without a check, so a large one would panic.
         parts.headers.remove(RETRY_AFTER);
         let body = Limited::new(body, ACME_ANSWER_BYTES_MAX).collect().await?.to_bytes();
+        if is_directory && !has_nonce_address(&body) {
+            return Err(format!("its directory ({}) has no valid `newNonce`", parts.status).into());
+        }
         Ok(BytesResponse { parts, body: Box::new(body) })
     }
 }

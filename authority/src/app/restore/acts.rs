@@ -192,7 +192,12 @@ fn is_there(directory: &Directory, act: &Act) -> bool {
         return machines.all(|machine| (machine.state == MachineState::Draining) == drains);
     };
     if ["delete", "remove", "lift"].iter().any(|ends| act.act.starts_with(ends)) {
-        return !directory.standing(&key).live || is_newer(&key);
+        let is_gone = |key: &RecordKey| !directory.standing(key).live || is_newer(key);
+        return match &key {
+            // The standing order is deleted with it, and may have been the only record.
+            RecordKey::Request(zone, id) => is_gone(&key) && is_gone(&RecordKey::Order(zone.clone(), id.clone())),
+            _ => is_gone(&key),
+        };
     }
     match &key {
         // A certificate that was uploaded again has another id.

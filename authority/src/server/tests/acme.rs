@@ -2,11 +2,12 @@
 //! honest CA.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_authority_api::records::Challenge;
-use cinnabar_authority_api::{CertId, ZoneId, proto};
+use cinnabar_authority_api::records::{Cert, Challenge};
+use cinnabar_authority_api::{CertId, RecordKey, ZoneId, proto};
 use cinnabar_daemon::config::DurationMs;
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
@@ -16,15 +17,22 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::requests::{NAME, get, pass, requested, signed};
-use super::world::{DAY_S, World, upload};
+use super::sealed::replacement;
+use super::world::{DAY_S, Who, World, at, new_key, upload};
 use super::wrapping::{rotate, switch};
 use crate::acme::{Acme, Ca};
+use crate::app::restore::acts::Acts;
 use crate::config::AcmeConfig;
 use crate::customers::uploads::Upload;
 use crate::customers::uploads::certificates::requests::orders::Attempt;
 use crate::fleet::reports::Reports;
-use crate::limits::{ACME_ANSWER_BYTES_MAX, ACME_ARRIVAL_MAX, ACME_LEASE_MS, ACME_UNHEARD_WAIT, ACME_ZONE_BURST};
+use crate::limits::{
+    ACME_ACCOUNT_MS_MIN, ACME_ANSWER_BYTES_MAX, ACME_ARRIVAL_MAX, ACME_FAILURE_WEIGHT, ACME_LEASE_MS,
+    ACME_UNHEARD_WAIT, ACME_ZONE_BURST, REQUEST_MS,
+};
 use crate::problem::{Code, Problem};
+use crate::records::directory::Directory;
+use crate::records::publisher::Plan;
 
 const RETRY_MS: u64 = 60_000;
 
@@ -33,6 +41,7 @@ fn shop() -> ZoneId {
 }
 
 /// A world with a CA that answers every request with `lie`, on top of the fields of all kinds of honest answers.
+/// With `refuses`, it refuses orders, and tells how often its directory was read.
 async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
     let world = World::new().await;
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -50,14 +59,26 @@ async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
         "status": "pending", "identifier": { "type": "dns", "value": NAME },
         "challenges": [{ "type": "tls-alpn-01", "url": url, "token": "t", "status": "pending" }],
     });
+    if lie["refuses"] == true {
+        body["newOrder"] = format!("{url}refused").into();
+    }
     body.as_object_mut().unwrap().extend(lie.as_object().unwrap().clone());
     let answer = hyper::Response::builder().header("replay-nonce", "n").header("location", &url);
     let answer = answer.header("retry-after", u64::MAX).body(Full::new(Bytes::from(body.to_string()))).unwrap();
     tokio::spawn(async move {
+        let reads = AtomicUsize::new(0);
         while let Ok((tcp, _)) = listener.accept().await {
             let Ok(stream) = tls.accept(tcp).await else { continue };
             let service = hyper::service::service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
-                http_body_util::BodyExt::collect(request.into_body()).await.map(|_| answer.clone())
+                let reads = reads.fetch_add(usize::from(request.method() == "GET"), Ordering::SeqCst);
+                let mut answer = answer.clone();
+                if request.uri() == "/refused" {
+                    let problem =
+                        json!({ "type": "urn:ietf:params:acme:error:unauthorized", "detail": reads.to_string() });
+                    *answer.status_mut() = hyper::StatusCode::FORBIDDEN;
+                    *answer.body_mut() = Full::new(Bytes::from(problem.to_string()));
+                }
+                http_body_util::BodyExt::collect(request.into_body()).await.map(|_| answer)
             });
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         }
@@ -106,6 +127,7 @@ async fn a_lying_ca_gets_no_challenge_and_the_owner_sees_why() {
         (json!({ "identifier": { "type": "dns", "value": "other.example" } }), "not ordered"),
         (json!({ "newOrder": "https://127.0.0.1:1/" }), "not on the host"),
         (json!({ "padding": "x".repeat(ACME_ANSWER_BYTES_MAX) }), "length limit"),
+        (json!({ "newNonce": "a b" }), "no valid `newNonce`"),
         (json!({ "challenges": [] }), "does not offer tls-alpn-01"),
         // It skips the validation, and is polled: the answer has an absurd Retry-After.
         (json!({ "status": "valid", "error": { "detail": "no\u{1b}[2J".repeat(999) } }), "refused: no [2Jno"),
@@ -130,10 +152,11 @@ async fn failures_double_the_pause_and_a_zone_has_a_budget_of_attempts() {
         pass(&world, 1);
     }
     world.api.uploads.cancel("test", &shop(), &id).await.unwrap();
-    for _ in 0..=ACME_ZONE_BURST {
+    pass(&world, DAY_S * 1000);
+    for _ in 0..=ACME_ZONE_BURST / ACME_FAILURE_WEIGHT {
         ordered(&world).await;
     }
-    for _ in 0..ACME_ZONE_BURST {
+    for _ in 0..ACME_ZONE_BURST / ACME_FAILURE_WEIGHT {
         assert_eq!(run_due(&acme).await, 1, "one at a time");
     }
     assert_eq!((run_due(&acme).await, world.api.uploads.due_orders().0.len()), (0, 1));
@@ -182,7 +205,7 @@ async fn a_renewal_is_due_at_two_thirds_and_never_undoes_what_the_owner_did() {
     own["policy"] = "region: EU and not country: FR".into();
     assert_eq!(world.shop("PUT", &path, &own).await.status, 200);
     let stale = deliver(&world, &id, &attempt, signed(&world, &request, &[])).await;
-    assert_eq!(stale.unwrap_err().code(), Code::Conflict);
+    assert_eq!(stale.unwrap_err().code(), Code::NotFound);
     pass(&world, ACME_LEASE_MS);
     let (attempt, request) = begun(&world, &id).await;
     deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
@@ -194,6 +217,155 @@ async fn a_renewal_is_due_at_two_thirds_and_never_undoes_what_the_owner_did() {
     assert!(deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.is_err());
     world.api.uploads.end_attempt(&attempt, &[], Some("too late")).await.unwrap();
     assert_eq!(get(&world, "requests").await["total"], 0);
+}
+
+async fn problem_of(world: &World, id: &CertId) -> String {
+    get(world, &format!("requests/{id}")).await["acme"]["problem"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn a_name_that_left_the_zone_is_not_ordered_although_the_ca_counts_it_as_validated() {
+    let (world, acme, _) = lied_to(json!({ "status": "valid", "error": { "detail": "it was asked" } })).await;
+    let id = ordered(&world).await;
+    let (running, _) = begun(&world, &id).await;
+    let domains = json!({ "domains": ["rest.shop.example"] }).to_string();
+    assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, domains).await.status, 200);
+    let refused = world.api.uploads.confirm_attempt(&running, &[NAME.parse().unwrap()]).await;
+    assert_eq!(refused.unwrap_err().code(), Code::HostnameOutsideZone);
+    pass(&world, ACME_LEASE_MS);
+    assert_eq!(run_due(&acme).await, 1);
+    assert!(problem_of(&world, &id).await.contains("not inside zone"));
+}
+
+#[tokio::test]
+async fn a_waiting_order_never_undoes_a_later_upload_or_undo() {
+    for change in ["plain", "sealed", "undo"] {
+        let (world, ..) = lied_to(json!({})).await;
+        let id: CertId = world.stored(&upload(&[NAME])).await.parse().unwrap();
+        let path = format!("certificates/{id}");
+        assert_eq!(world.shop("PUT", &path, &upload(&[NAME])).await.status, 200);
+        requested(&world, json!({ "replaces": id, "acme": true })).await;
+        let (attempt, request) = begun(&world, &id).await;
+        assert_eq!(world.shop("PUT", &path, &json!({ "http2": true })).await.status, 200);
+        assert_eq!(get(&world, &format!("requests/{id}")).await, request, "a setting withdraws nothing");
+        let mut plain = upload(&[NAME]);
+        plain["policy"] = "region: EU".into();
+        let changed = match change {
+            "plain" => world.shop("PUT", &path, &plain).await,
+            "sealed" => world.shop("PUT", &path, &replacement(&world, NAME, "region: EU").await).await,
+            _ => world.shop("POST", &format!("{path}/undo"), &json!({})).await,
+        };
+        assert_eq!(changed.status, 200, "{changed:?}");
+        assert!(deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.is_err(), "{change}");
+
+        pass(&world, 61 * DAY_S * 1000);
+        let (attempt, request) = begun(&world, &id).await;
+        deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+        assert_eq!(get(&world, &path).await["policy"], changed.json()["policy"], "{change}");
+    }
+}
+
+#[tokio::test]
+async fn a_sealed_key_replaces_an_ordered_one_unless_a_renewal_came_between() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    let path = format!("certificates/{id}");
+    let early = replacement(&world, NAME, "region: EU").await;
+    requested(&world, json!({ "replaces": id })).await;
+    let (attempt, request) = begun(&world, &id).await;
+    deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+    assert_eq!(world.shop("PUT", &path, &early).await.code(), "conflict");
+    assert_eq!(world.shop("PUT", &path, &replacement(&world, NAME, "region: EU").await).await.status, 200);
+    let now = get(&world, &path).await;
+    assert!(now["key_fingerprint"] != request["key_fingerprint"] && now["acme"].is_object(), "{now}");
+}
+
+#[tokio::test]
+async fn a_renewal_takes_no_name_from_a_later_upload() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    let later = world.stored(&upload(&[NAME])).await;
+    pass(&world, 60 * DAY_S * 1000);
+    let (attempt, request) = begun(&world, &id).await;
+    deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+    let directory = world.api.uploads.publisher.directory().read();
+    assert_eq!(directory.names().of(&NAME.parse().unwrap())[0].id.as_str(), later);
+}
+
+#[tokio::test]
+async fn a_nearly_expired_certificate_replaces_nothing_and_an_expired_request_stays_failed() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    requested(&world, json!({ "replaces": id })).await;
+    let (attempt, _) = begun(&world, &id).await;
+    world.api.uploads.end_attempt(&attempt, &[], Some("no")).await.unwrap();
+    pass(&world, REQUEST_MS);
+    world.api.uploads.end_requests().await.unwrap();
+    assert_eq!(get(&world, &format!("requests/{id}")).await["acme"]["state"], "failed");
+
+    pass(&world, 60 * DAY_S * 1000);
+    let (attempt, request) = begun(&world, &id).await;
+    let mut csr = rcgen::CertificateSigningRequestParams::from_pem(request["csr"].as_str().unwrap()).unwrap();
+    let now_s = world.api.env.clock.unix_ms() / 1000;
+    (csr.params.not_before, csr.params.not_after) = (at(now_s), at(now_s + 3));
+    let brief = csr.signed_by(&rcgen::Issuer::new(rcgen::CertificateParams::default(), new_key())).unwrap().pem();
+    assert!(deliver(&world, &id, &attempt, brief).await.unwrap_err().detail().contains("renewed at once"));
+}
+
+#[tokio::test]
+async fn a_refused_account_is_replaced_once_an_hour() {
+    let (world, acme, _) = lied_to(json!({ "refuses": true })).await;
+    let id = ordered(&world).await;
+    for (pause_ms, accounts) in [(0, 1), (RETRY_MS, 1), (ACME_ACCOUNT_MS_MIN, 1), (4 * RETRY_MS, 2), (8 * RETRY_MS, 2)]
+    {
+        pass(&world, pause_ms);
+        assert_eq!(run_due(&acme).await, 1);
+        assert_eq!(problem_of(&world, &id).await, format!("The CA refused: {accounts}"));
+    }
+}
+
+#[tokio::test]
+async fn attempts_that_cannot_write_use_up_the_budget() {
+    let (world, acme, _) = lied_to(json!({})).await;
+    let id = ordered(&world).await;
+    // This process never learns of the other's lease, so the store refuses each of its writes.
+    world.rival_uploads().begin_attempt(&shop(), &id, RETRY_MS).await.unwrap().unwrap();
+    for _ in 0..ACME_ZONE_BURST / ACME_FAILURE_WEIGHT {
+        assert_eq!(run_due(&acme).await, 1);
+    }
+    assert_eq!((run_due(&acme).await, world.api.uploads.due_orders().0.len()), (0, 1));
+}
+
+#[tokio::test]
+async fn a_process_that_does_not_know_an_order_leaves_none_behind() {
+    let (world, acme, _) = lied_to(json!({})).await;
+    let id: CertId = world.stored(&upload(&[NAME])).await.parse().unwrap();
+    let behind = world.rival_uploads();
+    requested(&world, json!({ "replaces": id, "acme": true })).await;
+    assert_eq!(behind.delete("test", &shop(), &id).await.unwrap_err().code(), Code::Conflict);
+
+    // An older version deletes only the certificate.
+    let deleted = world.api.uploads.publisher.transact(|_| {
+        let mut plan = Plan::new();
+        plan.end::<Cert>(RecordKey::Cert(shop(), id.clone()));
+        Ok::<_, Problem>((plan, ()))
+    });
+    deleted.await.unwrap();
+    assert_eq!(run_due(&acme).await, 1);
+    assert!(problem_of(&world, &id).await.contains("no certificate"));
+}
+
+#[tokio::test]
+async fn a_restore_lists_cancelled_renewals_that_it_resumes() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    let backup = world.rival_publisher();
+    pass(&world, DAY_S * 1000);
+    world.api.uploads.cancel("test", &shop(), &id).await.unwrap();
+    let acts = Acts::read(&world.audit_file(), 0).unwrap();
+    let is_lost = |directory: &Directory| acts.lost(directory).iter().any(|lost| lost.act == "delete request");
+    assert!(is_lost(&backup.directory().read()));
+    assert!(!is_lost(&world.api.uploads.publisher.directory().read()));
 }
 
 #[tokio::test]

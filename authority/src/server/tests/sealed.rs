@@ -63,6 +63,12 @@ impl Customer {
     }
 }
 
+/// The body of a sealed replacement of a certificate, with a new key pair.
+pub async fn replacement(world: &World, name: &str, policy: &str) -> Value {
+    let customer = Customer::new(name, policy);
+    customer.upload(&customer.with("deploy", true).offer(world).await)
+}
+
 fn garbage() -> WrappedSecret {
     WrappedSecret::from_bytes(&[1; 200]).unwrap()
 }

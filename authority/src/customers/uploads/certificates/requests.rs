@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_authority_api::records::{
-    CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
+    Cert, CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
 };
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 use schemars::JsonSchema;
@@ -327,11 +327,36 @@ impl Uploads {
 /// Plans the deletion of the request and the standing order of an id, as far as they exist.
 pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
     let name = (zone.clone(), id.clone());
+    // Another process may have written them a moment ago.
+    plan.rest_on(RecordKey::Request(zone.clone(), id.clone())).rest_on(RecordKey::Order(zone.clone(), id.clone()));
     if directory.requests().waiting.contains_key(&name) {
         plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
     }
     if directory.requests().orders.contains_key(&name) {
         plan.end::<Order>(RecordKey::Order(zone.clone(), id.clone()));
+    }
+}
+
+/// If the owner gives a certificate another key, policy, key server or other names, plans the end of what was ordered
+/// for it before: its completion would undo the change. The standing order stays, and renews the new certificate.
+pub(super) fn withdraw(directory: &Directory, plan: &mut Plan, cert: &Cert, has_key_server: bool, now_ms: u64) {
+    let (name, own) = ((cert.zone.clone(), cert.id.clone()), |key: &PolicyRef| directory.rotations().own(&key.id.0));
+    let Some(old) = directory.certs().get(&name) else { return };
+    let is_same_key = old.spki_sha256 == cert.spki_sha256 && own(&old.policy) == own(&cert.policy);
+    if is_same_key && same(&old.hostnames, &cert.hostnames) && !has_key_server {
+        return;
+    }
+    if !directory.requests().orders.contains_key(&name) {
+        // Another process may have written it a moment ago.
+        plan.rest_on(RecordKey::Order(name.0, name.1));
+        return;
+    }
+    plan.put(orders::fresh(&cert.zone, &cert.id, false, now_ms));
+    let request = RecordKey::Request(cert.zone.clone(), cert.id.clone());
+    if directory.requests().waiting.contains_key(&name) {
+        plan.end::<CertRequest>(request);
+    } else {
+        plan.rest_on(request);
     }
 }
 
@@ -388,6 +413,16 @@ fn rest_on_cert(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &Cert
 /// Could an unauthorised party know the private key?
 fn is_exposed(directory: &Directory, request: &CertRequest) -> bool {
     may_be_known(directory, &Exposure::of(directory), &request.policy, &request.earlier)
+}
+
+/// Can no machine open the private key any more, or could an unauthorised party know it?
+fn is_unusable(directory: &Directory, request: &CertRequest) -> bool {
+    let opens = directory.policy(&request.policy).is_some_and(|info| info.record.state.decrypts());
+    !opens || is_exposed(directory, request)
+}
+
+fn same(one: &[Hostname], other: &[Hostname]) -> bool {
+    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
 }
 
 fn joined(hostnames: &[Hostname]) -> String {

@@ -4,16 +4,15 @@
 //! and deletes the request, so the policy key is never unused in between.
 //! Invariant: a renewal changes only chain and key pair. It never undoes a change that the owner made in the meantime.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::records::{Cert, CertRequest, Content};
-use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
+use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::orders::{self, Attempt};
-use super::{is_exposed, joined};
+use super::{is_unusable, joined, same};
 use crate::audit::acts::tell;
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
@@ -107,10 +106,13 @@ impl Uploads {
             // A certificate that was deleted in the meantime is not found, and does not come back.
             let standing = self.publisher.directory().read().standing(&RecordKey::Cert(zone.id.clone(), id.clone()));
             let mut old = if standing.version > 0 { Some(self.cert(&zone.id, id).await?) } else { None };
-            let (owner, sent, is_ordered) = (zone.clone(), upload.clone(), attempt.is_some());
+            let (owner, sent, pause_ms) = (zone.clone(), upload.clone(), attempt.map(Attempt::pause_ms));
             let checked = self.blocking(move |this| {
                 let ready = this.ready(&owner, &request.id, &sent, &request.policy_text)?;
-                check_fit(&request, &sent, &ready, is_ordered)?;
+                check_fit(&request, &sent, &ready, pause_ms.is_some())?;
+                if let Some(pause_ms) = pause_ms {
+                    check_lasts(&ready, this.env.clock.unix_ms() + pause_ms)?;
+                }
                 if let Some(old) = &mut old {
                     old.may_return = this.may_return(&sent, &old.content, &ready)?;
                 }
@@ -166,8 +168,7 @@ impl Uploads {
         if versions != (*version, old.as_ref().map_or(0, |old| old.version)) {
             return Err(Unwritten::Outdated);
         }
-        let opens = directory.policy(&cert.policy).is_some_and(|info| info.record.state.decrypts());
-        if !opens || is_exposed(directory, request) {
+        if is_unusable(directory, request) {
             let detail = "The private key of this request is lost, or a lost machine may know it.";
             return Err(Problem::new(Code::KeyRequired, detail).hint("Make a new request.").into());
         }
@@ -182,6 +183,8 @@ impl Uploads {
                 if is_remote || !is_same {
                     return Err(Problem::new(Code::Conflict, "The certificate was changed during its renewal.").into());
                 }
+                // A renewal must not take a name from a certificate that the owner uploaded later.
+                cert.uploaded_ms = content.uploaded_ms;
             }
             Some(_) => {}
         }
@@ -191,8 +194,11 @@ impl Uploads {
         if order.is_some() {
             plan.put(orders::fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
         }
-        cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
-        plan.not_before(cert.uploaded_ms);
+        // In format 1, the record's time is used in place of this field.
+        if cert.uploaded_ms == 0 || directory.format() == 1 {
+            cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
+            plan.not_before(cert.uploaded_ms);
+        }
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
         let before = old.as_ref().map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
         serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
@@ -207,8 +213,12 @@ impl Uploads {
     }
 }
 
-fn same(one: &[Hostname], other: &[Hostname]) -> bool {
-    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
+/// Refuses a certificate of the ACME CA whose renewal would be due before the pause after this attempt has ended.
+fn check_lasts(ready: &CheckedUpload, next_ms: u64) -> Result<(), Problem> {
+    if orders::renewal_ms(ready.checked.leaf.not_before_s, ready.checked.leaf.not_after_s) > next_ms {
+        return Ok(());
+    }
+    Err(Problem::new(Code::InvalidField, "It would have to be renewed at once.").at("/certificate"))
 }
 
 /// Checks that an upload is for this request. An owner's CA may add names, such as `www`; the ACME CA may not.

@@ -13,7 +13,7 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{Draft, is_exposed, joined, rest_on_cert};
+use super::{Draft, is_unusable, joined, rest_on_cert};
 use crate::audit::acts::tell;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::uploads::certificates::key_servers;
@@ -102,9 +102,13 @@ fn needed_ms(directory: &Directory, exposure: &Exposure, order: &Order) -> Optio
         return Some(0);
     }
     let cert = directory.certs().get(&name)?;
-    let (first_s, last_s) = (cert.candidate.not_before_s, cert.candidate.not_after_s);
-    let due_s = last_s - last_s.saturating_sub(first_s) / 3;
-    Some(if may_be_known(directory, exposure, &cert.policy, &cert.earlier) { 0 } else { due_s.saturating_mul(1000) })
+    let due_ms = renewal_ms(cert.candidate.not_before_s, cert.candidate.not_after_s);
+    Some(if may_be_known(directory, exposure, &cert.policy, &cert.earlier) { 0 } else { due_ms })
+}
+
+/// The end of two thirds of a certificate's lifetime, in milliseconds since 1970.
+pub(super) fn renewal_ms(first_s: u64, last_s: u64) -> u64 {
+    (last_s - last_s.saturating_sub(first_s) / 3).saturating_mul(1000)
 }
 
 /// Has the pause or the lease of an order ended? A clock that was once far ahead must not stop the renewals.
@@ -120,6 +124,8 @@ impl Uploads {
         let needed_ms = needed_ms(&directory, &Exposure::of(&directory), order)?;
         let state = match order {
             Order { is_running: true, .. } if !is_free(order, now_ms) => "ordering",
+            // Also after the request has expired: what the owner asked for did not happen.
+            Order { is_requested: true, failures: 1.., .. } => "failed",
             _ if now_ms < needed_ms => "issued",
             Order { failures: 0, .. } => "waiting",
             _ => "failed",
@@ -139,6 +145,13 @@ impl Uploads {
         }
         due.sort_unstable();
         (due.into_iter().map(|(_, name)| name.clone()).collect(), failing)
+    }
+
+    /// Is the next attempt of an order for its owner's request, and not a renewal?
+    pub fn is_requested(&self, zone: &ZoneId, id: &CertId) -> bool {
+        let directory = self.publisher.directory().read();
+        let is_waiting = directory.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
+        is_waiting && order_in(&directory, zone, id).is_some_and(|order| order.is_requested)
     }
 
     /// Takes an order for one attempt; none if it is not due any more, for example because another process has it.
@@ -173,7 +186,8 @@ impl Uploads {
         let Order { zone, id, is_requested, .. } = &attempt.order;
         let (hostnames, policy, served_by) = if *is_requested {
             let (request, _) = self.waiting(zone, id).await?.ok_or_else(|| not_found("request"))?;
-            if !is_exposed(&self.publisher.directory().read(), &request) {
+            self.confirm_attempt(attempt, &request.hostnames).await?;
+            if !is_unusable(&self.publisher.directory().read(), &request) {
                 return Ok(request);
             }
             (request.hostnames, request.policy_text, request.served_by)
@@ -191,6 +205,28 @@ impl Uploads {
         };
         let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true };
         Ok(self.put_request(OURSELVES, &self.zone(zone)?, draft, &addition).await?.0)
+    }
+
+    /// Asks the store whether an attempt may still get a certificate for these names. All zones share one account, so
+    /// the CA may count a name as validated because of another zone's order.
+    ///
+    /// # Errors
+    /// `hostname-outside-zone`, `conflict`, `not-found`, `unavailable`.
+    pub async fn confirm_attempt(&self, attempt: &Attempt, names: &[Hostname]) -> Result<(), Problem> {
+        let Order { zone, id, .. } = &attempt.order;
+        let confirmed = self.publisher.transact(|directory| {
+            let mut plan = Plan::new();
+            attempt.check(directory, &mut plan)?;
+            let owner = directory.zones().get(zone).ok_or_else(|| not_found("zone"))?;
+            self.check_names(owner, names)?;
+            plan.rest_on(owner.key());
+            // An older version deletes a certificate without its order.
+            if directory.standing(&RecordKey::Cert(zone.clone(), id.clone())).version > 0 {
+                rest_on_cert(directory, &mut plan, zone, id)?;
+            }
+            Ok::<_, Problem>((plan, ()))
+        });
+        confirmed.await.map(drop)
     }
 
     /// Publishes the challenges of an attempt; returns the log entry.
