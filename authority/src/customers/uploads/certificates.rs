@@ -8,6 +8,7 @@ pub mod deploy;
 pub mod key_servers;
 pub mod requests;
 pub mod sealed;
+mod standing;
 mod tls;
 pub mod undo;
 
@@ -437,7 +438,7 @@ impl Uploads {
             } else if key.is_some() {
                 key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
             }
-            requests::withdraw(directory, &mut plan, &cert, key_server.is_some(), now_ms);
+            standing::withdraw(directory, &mut plan, &cert, key_server.is_some(), now_ms);
             plan.put(cert);
             check_ended(directory, &plan, owner)?;
             Ok((plan, ()))

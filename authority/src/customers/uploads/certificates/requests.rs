@@ -16,13 +16,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
+    CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
 };
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::orders::OrderView;
+use super::standing;
 use super::undo::may_be_known;
 use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
@@ -142,7 +143,7 @@ impl Uploads {
                 check_room(directory, owner)?;
             }
             if acme {
-                plan.put(orders::fresh(&owner.id, &id, true, now_ms));
+                plan.put(standing::fresh(&owner.id, &id, true, now_ms));
             } else if directory.standing(&order_key).live {
                 plan.end::<Order>(order_key.clone());
             }
@@ -337,29 +338,6 @@ pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &Ce
     }
 }
 
-/// If the owner gives a certificate another key, policy, key server or other names, plans the end of what was ordered
-/// for it before: its completion would undo the change. The standing order stays, and renews the new certificate.
-pub(super) fn withdraw(directory: &Directory, plan: &mut Plan, cert: &Cert, has_key_server: bool, now_ms: u64) {
-    let (name, own) = ((cert.zone.clone(), cert.id.clone()), |key: &PolicyRef| directory.rotations().own(&key.id.0));
-    let Some(old) = directory.certs().get(&name) else { return };
-    let is_same_key = old.spki_sha256 == cert.spki_sha256 && own(&old.policy) == own(&cert.policy);
-    if is_same_key && same(&old.hostnames, &cert.hostnames) && !has_key_server {
-        return;
-    }
-    if !directory.requests().orders.contains_key(&name) {
-        // Another process may have written it a moment ago.
-        plan.rest_on(RecordKey::Order(name.0, name.1));
-        return;
-    }
-    plan.put(orders::fresh(&cert.zone, &cert.id, false, now_ms));
-    let request = RecordKey::Request(cert.zone.clone(), cert.id.clone());
-    if directory.requests().waiting.contains_key(&name) {
-        plan.end::<CertRequest>(request);
-    } else {
-        plan.rest_on(request);
-    }
-}
-
 fn expired(directory: &Directory, now_ms: u64) -> Plan {
     let (mut plan, all) = (Plan::new(), directory.requests());
     let old = all.waiting.iter().filter(|(_, info)| info.created_ms + REQUEST_MS <= now_ms);
@@ -419,10 +397,6 @@ fn is_exposed(directory: &Directory, request: &CertRequest) -> bool {
 fn is_unusable(directory: &Directory, request: &CertRequest) -> bool {
     let opens = directory.policy(&request.policy).is_some_and(|info| info.record.state.decrypts());
     !opens || is_exposed(directory, request)
-}
-
-fn same(one: &[Hostname], other: &[Hostname]) -> bool {
-    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
 }
 
 fn joined(hostnames: &[Hostname]) -> String {

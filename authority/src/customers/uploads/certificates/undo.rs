@@ -16,7 +16,7 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{CertView, CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, requests};
+use super::{CertView, CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
 use crate::audit::acts::tell;
 use crate::customers::expiry;
 use crate::customers::policies::effective::OwnPolicy;
@@ -283,7 +283,7 @@ impl Uploads {
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
         serving::put(directory, &mut plan, &cert, &present.hostnames, now_ms / 1000);
         end(directory, &mut plan, &cert.zone, &cert.id);
-        requests::withdraw(directory, &mut plan, &cert, false, now_ms);
+        standing::withdraw(directory, &mut plan, &cert, false, now_ms);
         plan.put(cert);
         Ok(plan)
     }

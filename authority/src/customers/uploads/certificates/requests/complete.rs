@@ -12,10 +12,11 @@ use cinnabar_authority_api::records::{Cert, CertRequest, Content};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::orders::{self, Attempt};
-use super::{is_unusable, joined, same};
+use super::{is_unusable, joined};
 use crate::audit::acts::tell;
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::certificates::standing::{fresh, same};
 use crate::customers::uploads::certificates::{
     CheckedUpload, StoredCert, Uploaded, check_room, key_servers, tls, undo, view_of,
 };
@@ -192,7 +193,7 @@ impl Uploads {
             attempt.check(directory, &mut plan)?;
         }
         if order.is_some() {
-            plan.put(orders::fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
+            plan.put(fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
         }
         // In format 1, the record's time is used in place of this field.
         if cert.uploaded_ms == 0 || directory.format() == 1 {

@@ -70,12 +70,6 @@ impl Attempt {
     }
 }
 
-/// An order without a running or failed attempt.
-pub(super) fn fresh(zone: &ZoneId, id: &CertId, is_requested: bool, next_ms: u64) -> Order {
-    let (zone, id) = (zone.clone(), id.clone());
-    Order { zone, id, is_requested, is_running: false, next_ms, failures: 0, problem: String::new() }
-}
-
 /// Checks that the ACME CA can be asked for these names.
 pub(super) fn check_possible(hostnames: &[Hostname], has_ca: bool) -> Result<(), Problem> {
     let (detail, pointer) = match hostnames.iter().position(Hostname::is_wildcard) {
