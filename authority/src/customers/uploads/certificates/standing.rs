@@ -1,4 +1,4 @@
-//! What a change of a certificate does to its standing order at the ACME CA.
+//! The effect of a certificate's change on its standing order at the ACME CA.
 
 use std::collections::BTreeSet;
 
