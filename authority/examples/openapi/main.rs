@@ -12,7 +12,7 @@ use cinnabar_authority::limits::EXPIRING_DAYS_MAX;
 use cinnabar_authority::problem::{CONTENT_TYPE, ProblemDetails};
 use cinnabar_authority::server::answers::Style;
 use cinnabar_authority::server::callers::Kind;
-use cinnabar_authority::server::routes::{ROUTES, Route};
+use cinnabar_authority::server::routes::{AnswerSchema, Route, described};
 use cinnabar_authority::server::shapes::Envelope;
 use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
@@ -35,7 +35,7 @@ fn document() -> Value {
     let mut generator =
         settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator();
     let mut paths = Map::new();
-    for route in ROUTES.iter() {
+    for route in &described() {
         let entry = paths.entry(route.path).or_insert_with(|| json!({}));
         entry[route.method.to_lowercase()] = operation(route, &mut generator);
     }
@@ -71,7 +71,7 @@ fn document() -> Value {
     })
 }
 
-fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
+fn operation(route: &Route<AnswerSchema>, generator: &mut SchemaGenerator) -> Value {
     let Route { id, summary, body, answer, creates, query, .. } = *route;
     let style = Style::of(route.path);
     let mut parameters: Vec<Value> = ["zone", "id", "name"]
@@ -121,7 +121,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
 }
 
 /// The statuses of refusals that a call may give, ascending.
-fn statuses(route: &Route) -> Vec<u16> {
+fn statuses<A>(route: &Route<A>) -> Vec<u16> {
     let mut statuses = vec![400, 404, 405, 413, 500, 503];
     // An enrolling machine has its credentials in the body.
     if !route.allows(Kind::Anonymous) || route.body.is_some() {
@@ -137,7 +137,7 @@ fn statuses(route: &Route) -> Vec<u16> {
     statuses
 }
 
-fn security(route: &Route) -> Value {
+fn security(route: &Route<AnswerSchema>) -> Value {
     let mut security = Vec::new();
     if route.allows(Kind::Anonymous) {
         security.push(json!({}));
@@ -175,6 +175,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use cinnabar_authority::problem::Code;
+    use cinnabar_authority::server::routes::ROUTES;
 
     use super::*;
 

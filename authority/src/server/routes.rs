@@ -36,8 +36,27 @@ pub enum Cost {
 
 type Handler = Box<dyn Fn(Request) -> BoxFuture<'static, Result<Answer, Problem>> + Send + Sync>;
 
+/// Returns the schema of the type that a handler returns.
+pub type AnswerSchema = fn(&mut SchemaGenerator) -> Schema;
+
+/// Information that a row keeps about the type of its answer. The server keeps none, so that the linker can leave the
+/// code of all schemas out of the program.
+trait AnswerInfo {
+    fn of<T: JsonSchema>() -> Self;
+}
+
+impl AnswerInfo for () {
+    fn of<T: JsonSchema>() {}
+}
+
+impl AnswerInfo for AnswerSchema {
+    fn of<T: JsonSchema>() -> Self {
+        SchemaGenerator::subschema_for::<T>
+    }
+}
+
 /// A row of the table.
-pub struct Route {
+pub struct Route<A = ()> {
     /// The method, in capitals.
     pub method: &'static str,
     /// The address; `{zone}`, and after it `{id}` or `{name}`, stand for one segment each.
@@ -52,8 +71,8 @@ pub struct Route {
     pub query: &'static [&'static str],
     /// Does it answer 201?
     pub creates: bool,
-    /// The schema of the type that its handler returns.
-    pub answer: fn(&mut SchemaGenerator) -> Schema,
+    /// The schema of its answer, in the rows of [`described`].
+    pub answer: A,
     pub(super) handler: Handler,
     pub(super) cost: Cost,
     /// Is it refused while the store is a backup that no operator has accepted?
@@ -64,8 +83,14 @@ pub struct Route {
 }
 
 /// A row without body and query. Every method except `GET` costs one change.
-fn route<T, F>(method: &'static str, path: &'static str, callers: &'static [Kind], handler: fn(Request) -> F) -> Route
+fn route<A, T, F>(
+    method: &'static str,
+    path: &'static str,
+    callers: &'static [Kind],
+    handler: fn(Request) -> F,
+) -> Route<A>
 where
+    A: AnswerInfo,
     T: Serialize + JsonSchema + 'static,
     F: Future<Output = Reply<T>> + Send + 'static,
 {
@@ -77,8 +102,8 @@ where
         body: None,
         query: &[],
         creates: false,
-        answer: SchemaGenerator::subschema_for::<T>,
-        handler: Box::new(move |request| Box::pin(async move { Ok(handler(request).await?.untyped()) })),
+        answer: A::of::<T>(),
+        handler: boxed(handler),
         cost: if method == "GET" { Cost::Read } else { Cost::Change },
         is_guarded: true,
         is_upload: false,
@@ -86,7 +111,16 @@ where
     }
 }
 
-impl Route {
+/// Not a part of `route`, so that both kinds of rows share the code of a handler.
+fn boxed<T, F>(handler: fn(Request) -> F) -> Handler
+where
+    T: Serialize + 'static,
+    F: Future<Output = Reply<T>> + Send + 'static,
+{
+    Box::new(move |request| Box::pin(async move { Ok(handler(request).await?.untyped()) }))
+}
+
+impl<A> Route<A> {
     /// Is this kind of caller allowed?
     pub fn allows(&self, kind: Kind) -> bool {
         self.callers.contains(&kind)
@@ -161,7 +195,19 @@ const FACADE: &str = "/client/v4/zones/{zone}/custom_certificates";
 const FACADE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
 
 /// The table.
-pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(table);
+
+/// The table with the schemas of its answers, for `examples/openapi`.
+pub fn described() -> Vec<Route<AnswerSchema>> {
+    table()
+}
+
+fn table<A: AnswerInfo>() -> Vec<Route<A>> {
+    [zone_rows(), key_rows(), machine_rows(), console_rows()].into_iter().flatten().collect()
+}
+
+/// The description, policies, zones and credentials.
+fn zone_rows<A: AnswerInfo>() -> Vec<Route<A>> {
     vec![
         route("GET", "/v1/openapi.json", EVERYBODY, description).doc("openApi", "This description").unguarded(),
         route("POST", "/v1/policies:check", CALLERS, policies::check)
@@ -196,6 +242,12 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         route("GET", "/v1/clients", OPERATORS, clients::list).doc("listClients", "Lists clients of the Keyless door"),
         route("DELETE", "/v1/clients/{id}", OPERATORS, clients::remove)
             .doc("removeClient", "Removes a client of the Keyless door"),
+    ]
+}
+
+/// Certificates, requests and secrets.
+fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+    vec![
         route("POST", CERTIFICATES, CALLERS, certificates::create)
             .doc("createCertificate", "Stores a certificate")
             .reads("Upload")
@@ -257,6 +309,12 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         route("DELETE", FACADE_ONE, CUSTOMERS, facade::delete).doc("facadeDelete", "Deletes a certificate"),
         route("GET", "/client/v4/user/tokens/verify", CUSTOMERS, facade::verify_token)
             .doc("facadeVerifyToken", "Says whether the token is good"),
+    ]
+}
+
+/// Machines, and the system's keys.
+fn machine_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+    vec![
         route("POST", "/v1/enrol", EVERYBODY, machines::enrol)
             .doc("enrol", "Gives a machine its first certificate, for its token")
             .reads("Enrolment"),
@@ -313,6 +371,12 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .doc("takeStore", "Takes a store that was restored from a backup, and says what is lost")
             .reads("StoreRequest")
             .unguarded(),
+    ]
+}
+
+/// Sessions, views of the cluster, and the inventory.
+fn console_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+    vec![
         route("GET", SESSION, EVERYBODY, console::current).doc("getSession", "Shows the session of the cookie"),
         route("POST", SESSION, EVERYBODY, console::sign_in)
             .doc("signIn", "Begins a session of the console, and sets its cookie")
@@ -341,7 +405,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .doc("reloadInventory", "Reads inventory and schema again, and lists what they change")
             .reads("ReloadRequest"),
     ]
-});
+}
 
 /// Address and method of every row, as labels of metrics.
 pub fn labels() -> impl Iterator<Item = (&'static str, &'static str)> {
