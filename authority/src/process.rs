@@ -18,6 +18,7 @@ use cinnabar_daemon::env::BoxListener;
 use cinnabar_daemon::health::{self, Health};
 use cinnabar_daemon::process::{config, failed};
 use cinnabar_daemon::shutdown::Drained;
+use cinnabar_daemon::threads::blocking;
 use cinnabar_daemon::{
     Acceptor, Admin, Env, Hangup, ProcessError, Role, Shutdown, Tls, descriptors, memory, scrape, systemd, telemetry,
 };
@@ -234,9 +235,15 @@ fn serve_pages(conf: &AuthorityConfig, env: &Env, tls: &Arc<Tls>, pages: axum::R
     Ok(())
 }
 
-/// Runs until it is asked to stop; a SIGHUP reloads the files.
+/// Runs until it is asked to stop; a SIGHUP reloads the certificates, the inventory and the schema.
 async fn until_asked(app: &Arc<App>, asked: &Shutdown, hangup: &mut Hangup, https: Option<Arc<Https>>) {
     while asked.run_or_stop(hangup.recv()).await.is_some() {
+        let tls = app.tls.clone();
+        match blocking(move || tls.reload()).await {
+            Ok(Ok(outcome)) => tracing::info!(?outcome, "certificate files checked"),
+            Ok(Err(error)) => tracing::error!(%error, "new certificates refused, the old ones stay in use"),
+            Err(_) => {}
+        }
         reload_and_log(app).await;
         if let Some(https) = https.clone() {
             https.look(&mut String::new()).await;
