@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
-use cinnabar_authority_api::records::MachineState;
+use cinnabar_authority_api::records::{Because, MachineState, Rotation};
 use cinnabar_authority_api::schema::{Facts, Schema};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
 use schemars::JsonSchema;
@@ -100,6 +100,21 @@ impl LostAccess {
         }
         self.because_of.iter().fold(START.to_owned(), |command, machine| command + " --because-of " + machine.as_str())
     }
+}
+
+/// Revoked machines that had keys, and that no later rotation excludes; as many as one rotation allows.
+pub fn unrotated(directory: &Directory) -> Vec<MachineId> {
+    let rotations: Vec<_> = directory.rotations().all().filter(|rotation| !directory.is_cancelled(rotation)).collect();
+    let needs_rotation = |id: &&MachineId| {
+        let Some(newest) = directory.ever_issued_in(id).map(|(generation, _)| generation).max() else { return false };
+        let excludes = |rotation: &Rotation| match &rotation.because {
+            Because::Routine => false,
+            Because::Machines(machines) => machines.binary_search(id).is_ok(),
+            Because::Compromised => true,
+        };
+        !rotations.iter().any(|rotation| rotation.generation > newest && excludes(rotation))
+    };
+    directory.revoked().keys().filter(needs_rotation).take(ROTATION_MACHINES_MAX).cloned().collect()
 }
 
 /// Finds keys that machines may know but may no longer use.

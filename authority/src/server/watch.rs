@@ -1,5 +1,6 @@
 //! The operators' calls for alarms and canaries, and to reload the inventory.
 
+use cinnabar_authority_api::MachineId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -8,6 +9,7 @@ use super::answers::{Answer, Reply};
 use crate::app::reload::{Reloaded, reload};
 use crate::canaries::shares::Shares;
 use crate::input::fields::Fields;
+use crate::machines::changes::unrotated;
 use crate::problem::{Code, Problem};
 use crate::watch::Alarms;
 
@@ -16,6 +18,8 @@ use crate::watch::Alarms;
 pub(super) struct AlarmsAnswer {
     /// One sentence each.
     alarms: Vec<String>,
+    /// Revoked machines that need a rotation with `--because-of`; as many as one rotation allows.
+    unrotated: Vec<MachineId>,
     #[serde(flatten)]
     found: Alarms,
 }
@@ -28,7 +32,8 @@ fn unready() -> Problem {
 pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
     request.query.finish()?;
     let found = request.api.watch.get().ok_or_else(unready)?.alarms();
-    Answer::ok(&AlarmsAnswer { alarms: found.lines(), found })
+    let unrotated = unrotated(&request.api.uploads.publisher.directory().read());
+    Answer::ok(&AlarmsAnswer { alarms: found.lines(), unrotated, found })
 }
 
 /// `GET /v1/canaries`
