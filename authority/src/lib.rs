@@ -31,3 +31,4 @@ pub mod records;
 pub mod rotation;
 pub mod server;
 pub mod watch;
+mod words;

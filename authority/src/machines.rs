@@ -59,6 +59,7 @@ use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, Publisher};
+use crate::words;
 
 /// Largest number of expired enrolment tokens that are deleted when a new one is made.
 const SWEPT_MAX: usize = 64;
@@ -482,7 +483,7 @@ impl Machines {
         };
         let names = revocation.machines.iter().map(MachineId::as_str).collect::<Vec<_>>().join(" ");
         let details = [("machines", names.as_str()), ("reason", reason), ("where", filter)];
-        let subject = format!("{} machines", revocation.machines.len());
+        let subject = words::count(revocation.machines.len(), "machine", "machines");
         tell(&self.deps.audit, actor, "revoke machines", &subject, &details).await?;
         let at_ms = self.now_ms();
         let written = self.deps.publisher.transact_urgently(|directory| {

@@ -38,6 +38,7 @@ use crate::metrics;
 use crate::records::directory::Directory;
 use crate::records::holders::HolderIndex;
 use crate::records::publisher::Publisher;
+use crate::words::count;
 
 /// Interval at which changes are checked for.
 const TICK: Duration = Duration::from_secs(1);
@@ -180,10 +181,6 @@ fn out_of_date(directory: &Directory, inventory: &Inventory, alarms: &mut Alarms
     alarms.lost = lost(directory, &machines);
 }
 
-fn count(n: usize, one: &str, many: &str) -> String {
-    if n == 1 { format!("1 {one}") } else { format!("{n} {many}") }
-}
-
 impl WeakPolicy {
     fn line(&self) -> String {
         let Self { canonical, zone, holders, least, .. } = self;
@@ -192,7 +189,7 @@ impl WeakPolicy {
             0 => format!("No data centre holds `{canonical}`: {keys} of zone {zone} cannot be used."),
             _ => {
                 let holding = count(*holders, "data centre holds", "data centres hold");
-                format!("Only {holding} `{canonical}`, with {keys} of zone {zone}; {least} are expected.")
+                format!("Only {holding} `{canonical}`, with {keys} of zone {zone}; the zone wants {least} holders.")
             }
         }
     }

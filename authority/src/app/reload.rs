@@ -25,6 +25,7 @@ use crate::digest::sha256;
 use crate::fleet::inventory::{INVENTORY_BYTES_MAX, Inventory};
 use crate::machines::changes::{Changes, changes, compare, lost};
 use crate::problem::{Code, Problem, internal};
+use crate::words::count;
 
 /// Largest schema file, in bytes.
 const SCHEMA_BYTES_MAX: usize = 1024 * 1024;
@@ -165,7 +166,7 @@ pub async fn reload(app: &Arc<App>, actor: &str, confirm: Option<&str>, dry_run:
         let names = machines.iter().take(MACHINES_TOLD_MAX).map(|machine| machine.id.as_str());
         let names = names.collect::<Vec<_>>().join(" ");
         let details = [("machines", names.as_str()), ("files", files.digest.as_str()), ("rotation", rotation)];
-        let subject = format!("{} machines", machines.len());
+        let subject = count(machines.len(), "machine", "machines");
         tell(&app.audit, actor, "change attributes", &subject, &details).await?;
     }
     // The schema first: the inventory may use labels that only the new schema has.

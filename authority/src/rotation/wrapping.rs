@@ -44,6 +44,7 @@ use crate::limits::{
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::{Directory, PolicyInfo};
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::words;
 
 /// Time between two checks while the rotation and the restriction do not change.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -274,7 +275,7 @@ impl Wrapping {
         self.issuer.check_open()?;
         let batches = batches(&self.publisher().directory().read());
         let count: usize = batches.iter().map(|(_, keys)| keys.len()).sum();
-        tell(&self.uploads.audit, OURSELVES, WHY, &format!("{count} keys"), &[]).await?;
+        tell(&self.uploads.audit, OURSELVES, WHY, &words::count(count, "key", "keys"), &[]).await?;
         let failed = Mutex::new(None);
         let wrapped = stream::iter(batches).for_each_concurrent(REWRAPPED_BATCHES, |batch| async {
             // After the first failure no further batch starts; those that have started run to their end.

@@ -34,9 +34,9 @@ const KEY_HINT: &str = "Send `private_key` with this change. With Terraform, run
                         and set `create_before_destroy` so that the site stays available.";
 
 /// Advice for a certificate that is stored already. These calls have no PUT.
-const STORED_HINT: &str = "PATCH to that id changes it. To store it again under another policy, send `policy`; \"\" is \
-                           everywhere. For another chain in Terraform, apply once without `create_before_destroy`; the \
-                           site then has no certificate for a moment.";
+const STORED_HINT: &str = "To change it, send a PATCH to that id. To store a second copy under another policy, send \
+                           `policy`; an empty policy means everywhere. To change only the chain with Terraform, apply \
+                           once without `create_before_destroy`. The site then has no certificate for a moment.";
 
 fn shown(view: CertView, now_s: u64) -> CertificateResult {
     let in_time = (view.not_before..=view.not_after).contains(&now_s);

@@ -29,13 +29,14 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Alarms, count};
+use super::Alarms;
 use crate::config::WebhookConfig;
 use crate::limits::{
     WEBHOOK_ANSWER_BYTES_MAX, WEBHOOK_ATTEMPT_MAX, WEBHOOK_ATTEMPTS_MAX, WEBHOOK_BYTES_MAX, WEBHOOK_FILE_BYTES_MAX,
     WEBHOOK_INTERVAL_MIN, WEBHOOK_PAUSE_FIRST, WEBHOOK_PAUSE_MAX,
 };
 use crate::metrics;
+use crate::words::count;
 
 /// A policy that lost holders.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -83,7 +84,7 @@ impl Notice {
             let line = |policy: &NoticedPolicy| {
                 let NoticedPolicy { canonical, holders, least, .. } = policy;
                 let holding = count(*holders, "data centre holds", "data centres hold");
-                format!("{holding} `{canonical}`; {least} are expected.")
+                format!("{holding} `{canonical}`; a zone wants {least}.")
             };
             let mut lines: Vec<String> = policies.iter().map(line).collect();
             if named < self.policies.len() {

@@ -107,7 +107,7 @@ fn changed(answer: &Value, dry_run: bool) -> String {
         Some(effects) if len(&answer["few_holders"]) > 0 => {
             out + "Held by fewer data centres than advised:\n" + &table(effects, EFFECTS)
         }
-        _ => out + "Every policy keeps as many data centres as are advised.\n",
+        _ => out + "This change takes no policy below the advised number of holders.\n",
     }
 }
 

@@ -101,7 +101,7 @@ async fn a_customer_who_accepted_few_holders_is_warned_only_of_fewer() {
     assert_eq!((&alarms["alarms"], &alarms["below_minimum"]), (&json!([]), &json!(1)));
     watched.drain("par").await;
     watched.watch.look();
-    assert!(watched.alarms().await["alarms"][0].as_str().unwrap().contains("; 2 are expected."));
+    assert!(watched.alarms().await["alarms"][0].as_str().unwrap().contains("; the zone wants 2 holders."));
 }
 
 #[tokio::test]

@@ -110,7 +110,7 @@ async fn a_change_arrives_once_with_the_secret_and_is_repeated_when_it_is_refuse
         let body: Value = serde_json::from_str(body).unwrap();
         assert_eq!(
             (&body["cluster"], &body["text"]),
-            (&"acme".into(), &"1 data centre holds `region: EU`; 3 are expected.".into())
+            (&"acme".into(), &"1 data centre holds `region: EU`; a zone wants 3.".into())
         );
         assert_eq!(body["policies"][0]["holders"], 1);
     }

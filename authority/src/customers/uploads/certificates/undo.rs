@@ -29,6 +29,7 @@ use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::{CertInfo, Directory, Replaced};
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::serving;
+use crate::words::count;
 
 /// Interval between two searches for copies that can no longer be used.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -325,7 +326,7 @@ impl Uploads {
             return Ok(0);
         }
         let names = useless.iter().map(|(zone, id)| format!("{zone}/{id}")).collect::<Vec<_>>().join(" ");
-        let subject = format!("{} certificates", useless.len());
+        let subject = count(useless.len(), "certificate", "certificates");
         crate::audit::acts::tell(&self.audit, "authority", "end replaced certificates", &subject, &[("ids", &names)])
             .await?;
         let written = self.publisher.transact(|directory| {
