@@ -4,7 +4,7 @@ import { api } from './api.js';
 import { confirmAction } from './dialog.js';
 import { h } from './dom.js';
 import { announce, badge, facts, field, note, sentence, table } from './widgets.js';
-import { count, listed, number, signedMs } from './words.js';
+import { count, listed, number, regionName, signedMs } from './words.js';
 
 /** Rows of a table in a dialog. */
 const ROWS_MAX = 50;
@@ -23,7 +23,7 @@ export function revoke(machine, emptied) {
     label: 'Revoke machine',
     after: field('Reason', reason, 'It is kept in the machine’s record.'),
     async assess() {
-      const effect = blastRadius((await call({ reason: 'dry run', dry_run: true })).blast_radius);
+      const effect = blastRadius(machine, (await call({ reason: 'dry run', dry_run: true })).blast_radius);
       if (!emptied) return { effect };
       // Policies lose the same holder as by a drain.
       const { effects } = await api('POST', '/v1/data_centers:drain', {
@@ -37,27 +37,39 @@ export function revoke(machine, emptied) {
       };
     },
     async perform() {
-      const { blast_radius: radius } = await call({ reason: reason.value });
-      const next = ` To replace the keys that it could open, run \`cinnabar rotate start --because-of ${machine}\`.`;
-      done(`${machine} is revoked.`, radius.policies.length > 0 && sentence(next));
+      await call({ reason: reason.value });
+      done(`${machine} is revoked.`);
     },
   });
 }
 
-function blastRadius({ certificates, replaced_certificates: replaced, secrets }) {
+const rotateCommand = (machines) => `cinnabar rotate start${machines.map((id) => ` --because-of ${id}`).join('')}`;
+
+/** The warning about revoked machines that still need a rotation, from the answer of `/v1/alarms`. */
+export function rotationNote({ unrotated }) {
+  const text =
+    `A rotation is needed: the keys of ${listed(unrotated)} (revoked) may still open stored data. ` +
+    `Run \`${rotateCommand(unrotated)}\`. It encrypts customers’ keys again, but does not replace them.`;
+  return unrotated.length > 0 && note('warning', sentence(text));
+}
+
+function blastRadius(machine, { certificates, replaced_certificates: replaced, secrets }) {
+  const shortId = (id) => h('code', { title: id }, id.slice(0, 8));
+  const certificate = (kind) => (each) => [kind, each.zone, listed(each.hostnames, 3), shortId(each.id)];
   const rows = [
-    ...certificates.map(({ zone, hostnames }) => ['certificate', zone, listed(hostnames, 3)]),
-    ...replaced.map(({ zone, hostnames }) => ['replaced certificate', zone, listed(hostnames, 3)]),
-    ...secrets.map(({ zone, name }) => ['secret', zone, name]),
+    ...certificates.map(certificate('certificate')),
+    ...replaced.map(certificate('replaced certificate')),
+    ...secrets.map(({ zone, name }) => ['secret', zone, name, '–']),
   ];
   return [
     note('warning', 'This cannot be undone. The machine gets no more signatures, and its id is never used again.'),
+    h('p', sentence(`Afterwards, run \`${rotateCommand([machine])}\`, so that it cannot open new uploads.`)),
     h(
       'div',
       h('h3', `It could open ${count(rows.length, 'key')} of customers`),
-      rows.length > 0 && h('p.quiet', 'It may have copied them. Their owners should replace them.'),
+      rows.length > 0 && h('p.quiet', 'It may have copied them. Only their owners can replace them.'),
     ),
-    firstRows('Keys that it could open', ['Kind', 'Zone', 'Name'], rows),
+    firstRows('Keys that it could open', ['Kind', 'Zone', 'Name', 'Id'], rows),
   ];
 }
 
@@ -120,7 +132,7 @@ function restrictionEffect(answer) {
     listed(Object.entries(machines).map(([id, some]) => `${id} (${count(some, 'machine')})`));
   const [losing, regaining] = [places(answer.loses_keys), places(answer.regains_keys)];
   const slower = answer.slower.map(({ region, keys, extra_ms: wait }) => [
-    region,
+    regionName(region),
     keys,
     signedMs(wait.p50),
     signedMs(wait.p95),

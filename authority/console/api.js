@@ -36,7 +36,7 @@ export async function api(method, address, body) {
 
 export const get = (address) => api('GET', address);
 
-/** All items of a list whose pages are linked by `next`. */
+/** The items of a list whose pages are linked by `next`. The array has `isPartial` if pages are left unread. */
 export async function getAll(address, field) {
   let page = await get(address);
   let items = page[field];
@@ -44,7 +44,7 @@ export async function getAll(address, field) {
     page = await get(address + path`?after=${page.next}`);
     items = items.concat(page[field]);
   }
-  return items;
+  return Object.assign(items, { isPartial: Boolean(page.next) });
 }
 
 /** Template tag for addresses. A value cannot leave its segment, even if it comes from a stranger's link. */

@@ -22,7 +22,7 @@ export async function auditLog() {
   const search = filterField('Filter the lines', (text) => ((filter = text), draw()));
   const top = heading(
     'Audit log',
-    'The newest lines of this process of the authority. Each is written before its action.',
+    'The newest actions on this authority server. Each line is written before its action.',
     search,
   );
   const check = h('p.footnote', sentence('`cinnabar-authority audit-verify` checks the whole log.'));

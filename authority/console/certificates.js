@@ -93,10 +93,10 @@ export async function certificatePage({ parameters: { zone = '', id = '' } }) {
   }
   const last = h(
     'div.stack.tight',
-    h('h2', 'Private key, or a replacement'),
+    h('h2', 'Upload the key again, or a new certificate'),
     h('p.quiet', 'The stored key is encrypted to its policy, so a new policy needs the key again.'),
     files.element,
-    checkbox(compromised, 'The old key may be known to others. Allow no undo.'),
+    checkbox(compromised, 'The old key may be stolen. Do not keep it for “Undo replacement”.'),
   );
   const top = h('div.stack');
   render(top, details(certificate));
@@ -111,7 +111,7 @@ export async function certificatePage({ parameters: { zone = '', id = '' } }) {
 const holders = ({ holders: { count: some, of } }) => `${some} of ${count(of, 'data centre')} can open the key.`;
 
 /** The API's note about data centres that may have copied a key. */
-export const formerHolders = (before) => [sentence(before.note), ` (${listed(before.could_open)})`];
+export const formerHolders = (before) => h('span.caution', sentence(before.note), ` (${listed(before.could_open)})`);
 
 function details(certificate) {
   const { active_on: active, undo_until_ms: undoUntil, not_after: end } = certificate;
@@ -130,9 +130,9 @@ function details(certificate) {
         ['State', condition(certificate)],
         ['Expires', time(end * 1000), h('small', utc(end * 1000))],
         active && [
-          'Active on',
+          'Delivery confirmed by',
           `${active.machines} of ${count(active.of, 'machine')}`,
-          h('small', 'by holders’ last reports'),
+          h('small', active.machines < active.of ? 'waiting for the next reports' : 'all that hold the key'),
         ],
         ['Key', certificate.key_type, h('small', `TLS ${certificate.min_tls_version} or newer`)],
         ['Issuer', certificate.issuer],

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { badge, card, empty, facts, table } from './widgets.js';
-import { count, country, ms, number, signedMs } from './words.js';
+import { count, country, ms, number, regionName, signedMs } from './words.js';
 
 const slowest = (check) => Math.max(0, ...check.details.routes.map((route) => route.ms));
 
@@ -16,7 +16,7 @@ export function brief(check) {
 export function summary(check, today) {
   const { holders, latency, survives } = check;
   const countries = (of) => (of.countries.length > 5 ? number(of.countries.length) : of.countries.join(', '));
-  const was = (text) => today && h('small', `today: ${text}`);
+  const was = (text) => today && h('small', `saved: ${text}`);
   const survived = (of) =>
     of.any_one_country ? 'any country' : of.any_one_data_center ? 'any data centre' : 'nothing';
   return facts(
@@ -31,20 +31,26 @@ export function summary(check, today) {
 export function waits({ latency }, today) {
   const before = new Map(today?.latency.regions.map((region) => [region.region, region.extra_ms.p95]));
   const longest = Math.max(1, ...latency.regions.map((region) => region.extra_ms.p95), ...before.values());
+  const hasChart = latency.regions.some((region) => Math.round(region.extra_ms.p95) > 0);
   const bar = (kind, value) => h(`span.${kind}`, { style: { width: `${(100 * value) / longest}%` } });
   const rows = latency.regions.map(({ region, local, of, extra_ms: { p50, p95 } }) => [
-    region,
+    regionName(region),
     `${local} of ${of}`,
     signedMs(p50),
     signedMs(p95),
     ...(today ? [before.has(region) ? change(p95 - before.get(region)) : '–'] : []),
-    h('div.bar', { 'aria-hidden': 'true' }, bar('p95', p95), bar('p50', p50)),
+    ...(hasChart ? [h('div.bar', { 'aria-hidden': 'true' }, bar('p95', p95), bar('p50', p50))] : []),
   ]);
-  const columns = ['Region', 'Holders#', 'Median#', 'p95#', ...(today ? ['Against today#'] : []), 'Median and p95'];
+  const columns = ['Region', 'Holders#', 'Median#', 'p95#', ...(today ? ['Against saved#'] : [])];
+  if (hasChart) columns.push('Median (solid), p95 (pale)');
   const basis = latency.basis === 'measured' ? 'The round trips are measured.' : 'Some round trips may be estimates.';
   return card(
     'Added wait for a new connection',
-    h('div.waits', rows.length > 0 ? table('Added wait by region', columns, rows) : empty('There are no regions.')),
+    h(
+      'div.waits',
+      { class: hasChart && 'charted' },
+      rows.length > 0 ? table('Added wait by region', columns, rows) : empty('There are no regions.'),
+    ),
     h('p.footnote', `${basis} Resumed sessions need no signature and do not wait.`),
   );
 }

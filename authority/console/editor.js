@@ -8,7 +8,7 @@ import { brief, dataCenters, losses, role, summary, waits } from './cost.js';
 import { h, render } from './dom.js';
 import { legend, worldMap } from './map.js';
 import { button, card, note, problemNote, sentence } from './widgets.js';
-import { country, listed } from './words.js';
+import { country, listed, regionName } from './words.js';
 
 /** Pause in typing after which the text is checked. */
 const TYPING_MS = 300;
@@ -135,13 +135,14 @@ export class PolicyEditor {
     render(
       this.#presets,
       this.#network.presets.map(({ id, policy }) => preset(PRESET_NAMES[id] ?? id, policy)),
-      this.#stored !== null && preset('Today', this.#stored.trim()),
+      this.#stored !== null && preset('Saved policy', this.#stored.trim()),
     );
     this.#input.ariaInvalid = String(Boolean(problem?.span));
     const { id: refused, text: clicked } = this.#unchangeable;
     render(
       this.#verdict,
       problem ? problemNote(problem, problem.span && caret(text, problem.span)) : warnings(check),
+      check && today && formerHolders(check, today),
       text === clicked && note('warning', `The text is unchanged: operators keep keys out of ${refused} for now.`),
     );
 
@@ -185,6 +186,15 @@ function warnings(check) {
   ];
 }
 
+/** The warning about data centres that hold the stored key, and would not hold it under the checked policy. */
+function formerHolders(check, today) {
+  const former = today.holders.data_centers.filter((id) => !check.holders.data_centers.includes(id));
+  const text =
+    `${listed(former)} may have copied the present key. A new policy cannot take it back. ` +
+    'Use a new key if they must not have it.';
+  return former.length > 0 && note('warning', text);
+}
+
 /** The text with a caret under the error. The span counts bytes of UTF-8. */
 function caret(text, { start, end }) {
   const bytes = new TextEncoder().encode(text);
@@ -194,14 +204,17 @@ function caret(text, { start, end }) {
 
 function help({ labels }) {
   const examples = { country: ['two letters, such as DE'], data_center: ['a name on the map'] };
-  const values = (label) => listed(label.values ?? label.members ?? examples[label.kind], 20);
+  const values = (name, label) => {
+    const all = label.values ?? label.members ?? examples[label.kind];
+    return listed(name === 'region' ? all.map(regionName) : all, 20);
+  };
   return h(
     'details',
     h('summary', 'How to write a policy'),
     h('p', sentence('Join conditions with `and`, `or`, `not` and parentheses: `region: EU and not country: FR`.')),
     h(
       'ul',
-      Object.entries(labels).map(([name, label]) => h('li', h('code', `${name}:`), ' ', values(label))),
+      Object.entries(labels).map(([name, label]) => h('li', h('code', `${name}:`), ' ', values(name, label))),
     ),
   );
 }

@@ -1,9 +1,10 @@
 // The generations of the system keys, the progress of a rotation, and the restriction.
 
-import { lift, restrict } from './actions.js';
+import { lift, restrict, rotationNote } from './actions.js';
 import { get, getAll } from './api.js';
 import { h } from './dom.js';
-import { badge, button, card, empty, facts, heading, liveView, note, sentence, table, time } from './widgets.js';
+import { badge, button, card, empty, facts, heading, liveView, note } from './widgets.js';
+import { partialNote, sentence, table, time } from './widgets.js';
 import { count, listed, number } from './words.js';
 
 /** The steps of a rotation in their order. A routine one has no `renew` and no `wrap`. */
@@ -20,9 +21,10 @@ const TONES = { 'under-way': 'info', paused: 'warning', ended: 'good', cancelled
 
 export function keyGenerations({ session }) {
   return liveView(async () => {
-    const [status, restriction, machines] = await Promise.all([
+    const [status, restriction, alarms, machines] = await Promise.all([
       get('/v1/rotation'),
       get('/v1/restriction'),
+      get('/v1/alarms'),
       getAll('/v1/machines', 'machines'),
     ]);
     const side = h(
@@ -33,6 +35,8 @@ export function keyGenerations({ session }) {
     const how = sentence('The console cannot start or change a rotation. Use `cinnabar rotate start`.');
     return [
       heading('Keys', `Generation ${status.generation} of the system keys is in use.`),
+      rotationNote(alarms),
+      partialNote(machines),
       h('div.columns', card('Rotation', h('div.stack', rotation(status.rotation)), h('p.footnote', how)), side),
     ];
   });
@@ -63,13 +67,15 @@ function rotation(view) {
       view.ended_on ? ['Ended', time(view.ended_on)] : ['Started', time(view.started_on)],
     ),
     view.state !== 'cancelled' && h('ol.steps', steps.map(item)),
-    h(
-      'div.stack.tight',
-      progress('Policy keys', view.policy_keys),
-      progress('Machine keys', view.machine_keys),
-      !isRoutine && progress('Customers’ keys', view.customer_keys),
-      progress('Proofs', view.proofs),
-    ),
+    // The figures describe the present records, so after the end they would count later uploads.
+    !view.ended_on &&
+      h(
+        'div.stack.tight',
+        progress('Policy keys', view.policy_keys),
+        progress('Machine keys', view.machine_keys),
+        !isRoutine && progress('Customers’ keys', view.customer_keys),
+        progress('Proofs', view.proofs),
+      ),
     waits.length > 0 && h('div.tall', table('Waits', ['Waits for', 'Reason', 'If it takes too long'], waits)),
     view.not_waited_for.length > 0 && h('p.quiet', `Not waited for: ${listed(view.not_waited_for)}`),
   ];
@@ -88,7 +94,7 @@ function generations({ generation: active }, machines) {
   const rows = [...new Set([active, ...byGeneration.keys()])]
     .sort((a, b) => b - a)
     .map((each) => [each, state(each), number(byGeneration.get(each)?.length ?? 0)]);
-  return card('Generations', table('Generations', ['Generation', 'State', 'Newest key of machines#'], rows));
+  return card('Generations', table('Generations', ['Generation', 'State', 'Machines on it#'], rows));
 }
 
 function restrictionCard({ restriction, customer_keys_left: left }, mayRestrict) {

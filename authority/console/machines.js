@@ -1,9 +1,10 @@
 // Data centres and their machines, with the actions drain and revoke.
 
-import { drain, revoke, undrain } from './actions.js';
+import { drain, revoke, rotationNote, undrain } from './actions.js';
 import { get, getAll } from './api.js';
 import { h, render } from './dom.js';
-import { badge, button, card, empty, filterField, heading, note, sentence, table, time } from './widgets.js';
+import { badge, button, card, empty, filterField, heading, note } from './widgets.js';
+import { partialNote, sentence, table, time } from './widgets.js';
 import { country, number } from './words.js';
 
 /** Machines that are shown at once. */
@@ -12,7 +13,7 @@ const TONES = { live: 'good', draining: 'warning', revoked: 'bad', 'not-enrolled
 
 export async function machineList({ session, parameters }) {
   let [centers, machines, filter] = [[], [], parameters.filter ?? ''];
-  const lists = h('div.columns');
+  const [warnings, lists] = [h('div.stack.tight'), h('div.columns')];
   const matches = (...names) => names.some((name) => name?.toLowerCase().includes(filter));
   function revokeMachine(id) {
     const { data_center: center, state } = machines.find((machine) => machine.id === id);
@@ -35,10 +36,14 @@ export async function machineList({ session, parameters }) {
     );
   }
   async function refresh() {
-    [{ data_centers: centers }, machines] = await Promise.all([
+    let alarms;
+    [{ data_centers: centers }, machines, alarms] = await Promise.all([
       get('/v1/data_centers'),
       getAll('/v1/machines', 'machines'),
+      get('/v1/alarms'),
     ]);
+    render(warnings, rotationNote(alarms), partialNote(machines));
+    warnings.hidden = !warnings.hasChildNodes();
     draw();
   }
   await refresh();
@@ -53,6 +58,7 @@ export async function machineList({ session, parameters }) {
     ),
     !session.may.includes('revoke') &&
       note('info', sentence('A token cannot revoke machines. Sign in with `cinnabar console`.')),
+    warnings,
     lists,
   );
   return { element, refresh };

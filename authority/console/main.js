@@ -28,7 +28,7 @@ const VIEWS = new Map([
   ['request', { open: requestPage, under: 'certificates' }],
   ['secrets', { open: secretList, label: 'Secrets' }],
   ['secret', { open: secretPage, under: 'secrets' }],
-  ['policies', { open: policyTrial, label: 'Policies' }],
+  ['policies', { open: policyTrial, label: 'Try a policy' }],
   ['machines', { open: machineList, label: 'Machines', forOperators: true }],
   ['replication', { open: replication, label: 'Replication', forOperators: true }],
   ['round-trips', { open: roundTrips, label: 'Round trips', forOperators: true }],

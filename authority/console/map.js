@@ -6,6 +6,7 @@
 import { h, render } from './dom.js';
 import { WORLD_WIDTH, project } from './projection.js';
 import { button } from './widgets.js';
+import { regionName } from './words.js';
 import { signedMs } from './words.js';
 
 /** Room for one label in pixels, without the width of its text. It is large enough for a finger. */
@@ -34,7 +35,10 @@ export function worldMap(onPick) {
         region = name;
         draw();
       };
-      return button(name ?? 'World', choose, { 'aria-pressed': String(name === region) });
+      return button(name ?? 'World', choose, {
+        'aria-pressed': String(name === region),
+        title: name && regionName(name),
+      });
     };
     render(zoom, h('small', 'Zoom'), [null, ...regions].map(chip));
     const size = { width: canvas.clientWidth, height: canvas.clientHeight };

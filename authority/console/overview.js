@@ -1,5 +1,6 @@
 // The operators' first page: standing warnings, the data centres, and the canaries.
 
+import { rotationNote } from './actions.js';
 import { get } from './api.js';
 import { h, render } from './dom.js';
 import { legend, worldMap } from './map.js';
@@ -53,18 +54,25 @@ function point(center) {
 }
 
 function totals(centers, { machines, silent }, { generation }, { total }) {
-  const serving = centers.filter((center) => center.live > 0 && !center.silent);
+  const equipped = centers.filter((center) => center.machines > 0);
+  const serving = equipped.filter((center) => center.live > 0 && !center.silent);
+  const others = centers.length - equipped.length;
   return facts(
-    ['Data centres that serve', `${number(serving.length)} of ${number(centers.length)}`],
+    [
+      'Data centres that serve',
+      `${number(serving.length)} of ${number(equipped.length)}`,
+      others > 0 && h('small', `and ${number(others)} without machines`),
+    ],
     ['Machines that report', `${number(machines - silent)} of ${number(machines)}`],
     ['Certificates', number(total)],
     ['Key generation', generation],
   );
 }
 
-function standingWarnings({ alarms }, { rotation, restriction }) {
+function standingWarnings({ alarms, unrotated }, { rotation, restriction }) {
   const toKeys = h('a', { href: link('keys') }, 'A rotation');
   const notes = [
+    rotationNote({ unrotated }),
     ...alarms.map((alarm) => note('warning', sentence(alarm))),
     restriction && note('info', 'All keys are restricted to ', h('code', restriction.policy), '.'),
     rotation && !rotation.ended_on && note('info', toKeys, ` to generation ${rotation.generation} has not ended yet.`),

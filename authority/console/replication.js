@@ -2,7 +2,7 @@
 
 import { getAll } from './api.js';
 import { h } from './dom.js';
-import { badge, card, heading, liveView, table } from './widgets.js';
+import { badge, card, heading, liveView, partialNote, table } from './widgets.js';
 import { count, ms, number } from './words.js';
 
 /** Healthy machines that are shown under one node. The others are counted. */
@@ -15,6 +15,7 @@ export function replication() {
     const columns = ['Node', 'Role', 'Data centre', 'Fed by', 'Health', 'Entries behind#', 'Lag#'];
     return [
       heading('Replication', 'Each node copies the store from the node above it.'),
+      partialNote(nodes),
       card(
         null,
         table('Nodes', columns, tree(nodes).map(row)),

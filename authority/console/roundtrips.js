@@ -3,7 +3,7 @@
 import { getAll } from './api.js';
 import { h, render } from './dom.js';
 import { legend } from './map.js';
-import { button, card, empty, filterField, heading, scrolling } from './widgets.js';
+import { button, card, empty, filterField, heading, partialNote, scrolling } from './widgets.js';
 import { ms, number, signedMs } from './words.js';
 
 /** Rows, and columns, that are shown at once. */
@@ -29,7 +29,8 @@ export async function roundTrips() {
   }
   function draw() {
     const shown = pairs.filter(({ from, to }) => from.includes(filter) || to.includes(filter));
-    render(content, shown.length > 0 ? matrix(shown, order, sort) : empty('No round trip has been measured here yet.'));
+    const grid = shown.length > 0 ? matrix(shown, order, sort) : empty('No round trip has been measured here yet.');
+    render(content, grid, partialNote(pairs));
   }
   async function refresh() {
     pairs = await getAll('/v1/round_trips', 'pairs');
@@ -47,7 +48,8 @@ export async function roundTrips() {
     ['slow', 'over 25 % slower'],
     ['very-slow', 'over twice as slow'],
   );
-  return { element: h('div.stack', top, card(null, content, symbols)), refresh };
+  const example = h('p.footnote', '“16 +10” means 16 ms, which is 10 ms more than the distance suggests.');
+  return { element: h('div.stack', top, card(null, content, symbols, example)), refresh };
 }
 
 function matrix(pairs, order, sort) {

@@ -31,6 +31,10 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 
 export const note = (tone, ...children) => h(`div.note.${tone}`, h('div', children));
 
+/** A warning if `getAll` did not read the whole list. */
+export const partialNote = (items) =>
+  items.isPartial && note('warning', `The list is too long. This page covers its first ${number(items.length)} items.`);
+
 export const empty = (text) => h('p.empty', text);
 
 export const time = (value) =>

@@ -3,6 +3,19 @@
 const NUMBERS = new Intl.NumberFormat('en');
 const RELATIVE = new Intl.RelativeTimeFormat('en');
 const COUNTRIES = new Intl.DisplayNames('en', { type: 'region' });
+/** The regions of the default schema. */
+const REGIONS = new Map([
+  ['AFR', 'Africa'],
+  ['APAC', 'Asia-Pacific'],
+  ['EEUR', 'Eastern Europe'],
+  ['ENAM', 'Eastern North America'],
+  ['EU', 'European Union'],
+  ['ME', 'Middle East'],
+  ['OC', 'Oceania'],
+  ['SAM', 'South America'],
+  ['WEUR', 'Western Europe'],
+  ['WNAM', 'Western North America'],
+]);
 const UNITS_MS = { year: 31_557_600_000, day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1000 };
 
 export const number = (value) => NUMBERS.format(value);
@@ -17,6 +30,9 @@ export function signedMs(value) {
 }
 
 export const country = (code) => (/^[A-Z]{2}$/.test(code) ? COUNTRIES.of(code) : code);
+
+/** Such as `OC (Oceania)`. */
+export const regionName = (code) => (REGIONS.has(code) ? `${code} (${REGIONS.get(code)})` : code);
 
 /** A time as the command line prints it, from milliseconds since 1970 or RFC 3339. */
 export const utc = (time, length = 16) => `${new Date(time).toISOString().slice(0, length).replace('T', ' ')} UTC`;

@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { basename } from 'node:path';
 
 import { button, flow, inspect, link, row, shows, signIn, title } from './browser.mjs';
-import { certificate, cinnabar, sign, stored } from './demo.mjs';
+import { certificate, chained, cinnabar, sign, stored } from './demo.mjs';
 import { marker, policy, settles } from './editor.mjs';
 
 const notice = (page) => page.locator('#notice');
@@ -36,12 +36,13 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await drop(page, first.key, first.chain);
   await button(page, 'Save certificate').click();
   await title(page, host);
-  await shows(page.locator('.facts').first(), /Expires\s+in 90 days[^]*Active on\s+(\d+) of \1 machines/);
+  await shows(page.locator('.facts').first(), /Expires\s+in 90 days[^]*Delivery confirmed by\s+(\d+) of \1 machines/);
 
   await button(page.getByRole('group', { name: 'Presets' }), 'EU').click();
   await marker(page, 'cdg').click();
   await settles(page, 'region: EU and not dc: cdg');
   await shows(row(page, 'Added wait by region', 'APAC'), /0 of 1(\s+\+\d+\sms){3}/);
+  await shows(page.locator('#verdict .note.warning').last(), /cdg.*syd may have copied the present key/);
   assert.equal((await stored(host)).policy, 'everywhere', 'nothing is saved yet');
   await button(page, 'Save changes').click();
   await shows(errors(page), /few-holders|key-required/);
@@ -50,7 +51,8 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await shows(errors(page), /few-holders/);
   await page.getByLabel('I accept').check();
   await button(page, 'Save changes').click();
-  await shows(notice(page), /Saved\. 2 of \d+ data centres[^]*syd/);
+  await shows(notice(page), /Saved\. 2 of \d+ data centres/);
+  await shows(notice(page).locator('.caution'), /syd/);
   const narrowed = await stored(host);
   assert.equal(narrowed.policy, 'region: EU and not dc: cdg');
 
@@ -84,6 +86,21 @@ flow('a refused upload is explained in the words of the API', async (page) => {
   await shows(errors(page), /key-mismatch/);
   await inspect(page, 'upload');
   assert.equal(await stored('refused.shop.example'), undefined);
+});
+
+flow('a chain file is added to the certificate, without duplicates', async (page, requests) => {
+  await signIn(page);
+  for (const kind of ['leaf', 'full']) {
+    const host = `${kind}.shop.example`;
+    const files = await chained(host);
+    await link(page, 'Upload a certificate').click();
+    await drop(page, files[kind], files.key, files.ca);
+    await button(page, 'Save certificate').click();
+    await title(page, host);
+    const sent = requests.findLast((request) => request.postData()?.includes('sealed_key')).postDataJSON();
+    assert.equal(sent.certificate, readFileSync(files.full, 'utf8'));
+    await link(page, 'Certificates').click();
+  }
 });
 
 flow('a browser that cannot seal says so, and sends the key', async (page, requests) => {

@@ -54,6 +54,20 @@ export async function certificate(host, file = host) {
   return { chain, key };
 }
 
+/** Makes a certificate that a CA signed; returns the paths of it, its key, the CA, and both certificates together. */
+export async function chained(host) {
+  const [leaf, key, ca, caKey, full] = ['leaf', 'key', 'ca', 'ca-key', 'full'].map((part) =>
+    join(scratch, `${part}.pem`),
+  );
+  const make = (...words) =>
+    run('openssl', 'req', '-x509', '-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:P-256', '-nodes', ...words);
+  await make('-subj', '/CN=Test CA', '-addext', 'basicConstraints=critical,CA:TRUE', '-keyout', caKey, '-out', ca);
+  const extensions = ['-addext', `subjectAltName=DNS:${host}`, '-addext', 'basicConstraints=critical,CA:FALSE'];
+  await make('-subj', `/CN=${host}`, ...extensions, '-CA', ca, '-CAkey', caKey, '-keyout', key, '-out', leaf);
+  writeFileSync(full, readFileSync(leaf, 'utf8') + readFileSync(ca, 'utf8'));
+  return { leaf, key, ca, full };
+}
+
 /** Acts as a customer's CA: signs a request, and returns the path of the certificate. */
 export async function sign(request) {
   const [ca, asked, issued] = [

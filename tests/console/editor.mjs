@@ -21,13 +21,14 @@ export async function settles(page, text) {
 
 async function open(page) {
   await signIn(page);
-  await link(page, 'Policies').click();
+  await link(page, 'Try a policy').click();
   await settles(page, '');
 }
 
 flow('presets and typed texts show holders, routes, waits and losses', async (page) => {
   await open(page);
   assert.ok(await page.locator('.land').evaluate((land) => land.getBBox().width > 1000), 'the outlines are drawn');
+  assert.equal(await page.locator('.waits th').count(), 4, 'no chart while nobody waits');
   for (const [preset, text] of [
     ['US', 'country: US'],
     ['EU', 'region: EU'],
@@ -43,7 +44,7 @@ flow('presets and typed texts show holders, routes, waits and losses', async (pa
   await shows(row(page, 'Data centres', 'syd'), /asks nrt, \d+\sms/);
   await shows(row(page, 'Losses', 'Japan'), /asks? another holder, up to \+\d+\sms/);
   await shows(row(page, 'Added wait by region', 'APAC'), /1 of 1\s+0\sms/);
-  await shows(row(page, 'Added wait by region', 'ENAM'), /0 of 1\s+\+\d+\sms/);
+  await shows(row(page, 'Added wait by region', 'ENAM'), /Eastern North America\)\s+0 of 1\s+\+\d+\sms/);
   await button(page, 'WEUR').click();
   await marker(page, 'syd').waitFor({ state: 'detached' });
 });

@@ -8,6 +8,8 @@ import { marker, policy, settles } from './editor.mjs';
 
 const stateOf = async (id) => (await cinnabar('machine', 'list')).machines.find((machine) => machine.id === id).state;
 
+const rotationNote = (page) => page.locator('.note.warning', { hasText: /rotate start .*--because-of iad-1/ });
+
 async function open(page, view) {
   await page.goto(demo.console);
   await link(page, view).click();
@@ -40,8 +42,11 @@ flow('the overview has the standing warnings and the canaries', async (page) => 
   await eventually(async () => {
     const { alarms } = await page.evaluate(async () => (await fetch('../v1/alarms')).json());
     assert.ok(alarms.length > 0, 'the demonstration has lost a holder');
+    const [rotation, ...others] = await page.locator('.note.warning').allInnerTexts();
+    // The demonstration has revoked two machines, and started a rotation because of the other one.
+    assert.match(rotation, /rotate start --because-of gru-1\./);
     assert.deepEqual(
-      await page.locator('.note.warning').allInnerTexts(),
+      others,
       alarms.map((text) => text.replaceAll('`', '')),
     );
   });
@@ -117,10 +122,10 @@ flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard 
   await page.keyboard.type('region: EU');
   await reach(page, marker(page, 'iad'), 'Space');
   await settles(page, 'region: EU or dc: iad');
-  await shows(page.locator('.figures'), /Longest added wait\s+\+\d+\sms\s+today: 0\sms/);
+  await shows(page.locator('.figures'), /Longest added wait\s+\+\d+\sms\s+saved: 0\sms/);
   await choose(page, demo.spare_key);
   await reach(page, button(page, 'Close the message'));
-  if (process.env.SCREENSHOTS) await shows(page.locator('.facts').first(), /Active on\s+(\d+) of \1/);
+  if (process.env.SCREENSHOTS) await shows(page.locator('.facts').first(), /Delivery confirmed by\s+(\d+) of \1/);
   await inspect(page, 'certificate');
   await reach(page, button(page, 'Save changes'));
   await shows(page.locator('#notice'), /Saved/);
@@ -134,6 +139,7 @@ flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard 
   // The focus has returned to the button.
   await page.keyboard.press('Enter');
   await row(page, 'Keys that it could open', host).waitFor();
+  await row(page, 'Keys that it could open', (await stored(host)).id.slice(0, 8)).waitFor();
   await shows(row(page, 'Policies', 'dc: iad'), /4 → 3/);
   await page.keyboard.type('stolen');
   await inspect(page, 'revoke');
@@ -141,12 +147,13 @@ flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard 
   await reach(page, button(page, 'Revoke machine'));
   await shows(row(page, 'Machines', 'iad-1'), /revoked stolen <img src=x>/);
   assert.equal(await stateOf('iad-1'), 'revoked');
+  await rotationNote(page).waitFor();
   await inspect(page, 'machines');
 
   await reach(page, link(page, 'Audit'));
   await reach(page, page.getByRole('searchbox', { name: 'Filter the lines' }), null);
   await page.keyboard.type('<img');
-  await shows(page.locator('tbody'), /revoke[^]*console session/);
+  await shows(page.locator('tbody'), /revoke machines\s+1 machine\b[^]*console session/);
   await page.keyboard.press('Escape');
   await inspect(page, 'audit');
 });
@@ -182,7 +189,7 @@ flow('a restriction shows its effect first, and can be lifted', async (page) => 
   await button(page, 'Lift…').click();
   assert.equal((await cinnabar('restrict')).restriction.policy, 'not country: DE');
   await button(page, 'Cancel').click();
-  await link(page, 'Policies').click();
+  await link(page, 'Try a policy').click();
   await policy(page).fill('country: JP');
   await settles(page, 'country: JP');
   await marker(page, 'fra').click();
@@ -226,4 +233,22 @@ flow('a rotation is shown while it runs', async (page) => {
   await cinnabar('rotate', 'resume');
   await shows(page.locator('.facts'), /ended/);
   assert.equal(await page.locator('.steps li:not(.done)').count(), 0);
+  assert.equal(await page.locator('progress').count(), 0);
+});
+
+flow('a revoked machine has a warning until a rotation excludes it', async (page) => {
+  // The routine rotation of the last test was not enough.
+  for (const view of ['Overview', 'Keys']) {
+    await open(page, view);
+    await rotationNote(page).waitFor();
+  }
+  await cinnabar('rotate', 'start', '--because-of', 'iad-1');
+  await rotationNote(page).waitFor({ state: 'detached' });
+});
+
+flow('a list that is too long to read has a warning', async (page) => {
+  const json = { nodes: [{ name: 'a', role: 'replica', health: 'ok' }], next: 'a' };
+  await page.route(/v1\/nodes/, (route) => route.fulfill({ json }));
+  await open(page, 'Replication');
+  await shows(page.locator('.note.warning'), /first 50 items/);
 });

@@ -13,7 +13,7 @@ flow('a zone’s token signs in, and its revocation ends the session', async (pa
   await inspect(page, 'sign-in');
   const { id, token } = await cinnabar('token', 'create', '--zone', 'shop');
   await signIn(page, token);
-  assert.deepEqual(await page.locator('nav a').allInnerTexts(), ['Certificates', 'Secrets', 'Policies']);
+  assert.deepEqual(await page.locator('nav a').allInnerTexts(), ['Certificates', 'Secrets', 'Try a policy']);
   const [{ secure, httpOnly, sameSite }] = await page.context().cookies();
   assert.deepEqual([secure, httpOnly, sameSite], [true, true, 'Strict']);
   assert.deepEqual(await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]), [
