@@ -61,6 +61,19 @@ hash_type!(ChainHead, 32, "Head of the hash chain at an index; 32 zero bytes at 
 hash_type!(StateHash, STATE_HASH_BYTES, "Hash over all live records; see `docs/formats.md`, \"State hash\".");
 hash_type!(StoreId, 16, "Names one history: random, new at init, at restore and at recovery from a lost quorum.");
 
+/// Hashes some short parts and then `bytes`, with a copy of a hasher that has no input yet.
+///
+/// BLAKE3 hashes eight chunks at once only if one call passes them from a multiple of eight on. After a short first
+/// call, it would hash the first 8 KiB in narrow steps.
+pub fn hash_with_prefix(hasher: &blake3::Hasher, prefix: &[&[u8]], bytes: &[u8]) -> [u8; 32] {
+    const WIDE_BYTES: usize = 8 * blake3::CHUNK_LEN;
+    let prefix_bytes: usize = prefix.iter().map(|part| part.len()).sum();
+    let (start, rest) = bytes.split_at(WIDE_BYTES.saturating_sub(prefix_bytes).min(bytes.len()));
+    let mut first = Vec::with_capacity(prefix_bytes + start.len());
+    prefix.iter().chain([&start]).for_each(|part| first.extend_from_slice(part));
+    *hasher.clone().update(&first).update(rest).finalize().as_bytes()
+}
+
 impl ChainHead {
     /// The head before the first entry.
     pub const GENESIS: Self = Self([0; 32]);
@@ -70,12 +83,7 @@ impl ChainHead {
     pub fn next(&self, index: u64, term: u64, payload: &[u8]) -> Self {
         // BLAKE3 derives a key from the domain first; that part is the same for all entries.
         static HASHER: LazyLock<blake3::Hasher> = LazyLock::new(|| blake3::Hasher::new_derive_key(CHAIN_DOMAIN));
-        let mut hasher = HASHER.clone();
-        hasher.update(&self.0);
-        hasher.update(&index.to_le_bytes());
-        hasher.update(&term.to_le_bytes());
-        hasher.update(payload);
-        Self(*hasher.finalize().as_bytes())
+        Self(hash_with_prefix(&HASHER, &[&self.0, &index.to_le_bytes(), &term.to_le_bytes()], payload))
     }
 }
 

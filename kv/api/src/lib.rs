@@ -26,7 +26,7 @@ pub mod revocations;
 #[cfg(test)]
 mod tests;
 
-pub use chain::{ChainHead, STATE_HASH_BYTES, StateHash, StoreId};
+pub use chain::{ChainHead, STATE_HASH_BYTES, StateHash, StoreId, hash_with_prefix};
 pub use client::{COPY_ROLES, Client, ClientConfig, ClientError, Target, VOTER_ROLES, WriteOutcome};
 pub use error::Error;
 pub use frame::{Checkpoint, Entry, Frame, SignedCheckpoint};

@@ -414,3 +414,13 @@ fn an_invalid_cluster_name_is_refused() {
     bad[at] = b'/';
     assert!(Command::decode(&good).is_ok() && Command::decode(&bad).is_err());
 }
+
+#[test]
+fn a_prefix_and_bytes_hash_like_their_concatenation() {
+    let (hasher, bytes) = (blake3::Hasher::new_derive_key("a test"), (0..20_000u32).map(|n| (n % 251) as u8));
+    let bytes: Vec<u8> = bytes.collect();
+    for length in [0, 1, 8_186, 8_187, 8_188, 20_000] {
+        let whole = blake3::derive_key("a test", &[b"ab", &b"cde"[..], &bytes[..length]].concat());
+        assert_eq!(crate::hash_with_prefix(&hasher, &[b"ab", b"cde"], &bytes[..length]), whole, "{length}");
+    }
+}
