@@ -1,7 +1,7 @@
 //! Every limit of this crate that is not part of the contract; units last. Relations are asserted at the end.
 
 use cinnabar_daemon::MemberLimits;
-use cinnabar_kv_api::limits::{FRAME_BYTES_MAX, FRAME_BYTES_TARGET, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+use cinnabar_kv_api::limits::{FRAME_BYTES_MAX, FRAME_BYTES_TARGET, PAYLOAD_BYTES_MAX, RECORD_BYTES_MAX, VOTERS_MAX};
 
 /// Size after which a log segment is closed and the next one begins.
 pub const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
@@ -33,22 +33,43 @@ pub const PURGE_EVERY_MS: u64 = 1_000;
 
 /// Entries applied as one range, with one state hash and one batch in the store.
 pub const RANGE_ENTRIES_MAX: usize = 256;
-/// Size of one stored piece of a value, in bytes. A sled page holds 16 items, or a few more after two pages were
-/// merged, and should stay under the 256 KiB that fit into sled's log.
-pub const PIECE_BYTES: usize = 6 * 1024;
-/// Largest value that is stored next to its key, in bytes.
-pub const INLINE_BYTES_MAX: usize = 4 * 1024;
+/// Largest value that the engine stores next to its key, in bytes. Longer ones are in value files.
+pub const INLINE_BYTES_MAX: usize = 127;
+/// Smallest size at which a value file is closed and the next one begins, in bytes.
+pub const VALUE_FILE_BYTES_MIN: u32 = 16 * 1024 * 1024;
+/// The same for a simulated host: even a short history then has many files, and cleans them.
+pub const SIMULATED_VALUE_FILE_BYTES: u32 = 2 * 1024;
+/// In a larger store, a value file is closed at the size of all files divided by this.
+pub const VALUE_FILE_PART: u64 = 128;
+/// Size at which a value file is always closed, in bytes.
+pub const VALUE_FILE_BYTES_MAX: u32 = 1024 * 1024 * 1024;
+/// Value files of one state, enough for 3 TiB. Each is open all the time, and has 12 bytes in every engine batch.
+pub const VALUE_FILES_MAX: usize = 4096;
+/// Bytes of values that are collected for one write to a value file.
+pub const VALUE_BUFFER_BYTES: usize = 256 * 1024;
+/// Bytes of replaced values above which value files are cleaned, in percent of their live bytes.
+pub const WASTE_PERCENT_MAX: u64 = 40;
+/// Replaced values that never start cleaning, as a number of the smallest files.
+pub const WASTE_FILES: u64 = 4;
+/// Bytes of a value file that are cleaned between two engine batches, unless writes require more.
+pub const CLEAN_STEP_BYTES: u32 = 1024 * 1024;
+/// Bytes that are cleaned for each written byte while the files waste too much. The file that is cleaned then has more
+/// than a quarter of waste, so cleaning frees more than writes add.
+pub const CLEANED_PER_WRITTEN: usize = 4;
 /// Bytes of records in memory that are applied but not yet in the engine; above this, `apply` waits.
 pub const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Records in one engine batch, unless a single range has more. Readers that miss the cache wait for the batch.
 pub const BATCH_RECORDS: usize = 512;
-/// Bytes of keys and values in one engine batch, likewise. sled's file grows with the size of its batches: with batches
-/// of 128 KiB it takes about twice the live bytes, with 512 KiB nearly four times.
-pub const BATCH_BYTES: usize = 128 * 1024;
+/// Bytes of keys and values in one engine batch, likewise. The value files are synced once for each batch.
+pub const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Time during which applied ranges are collected into one engine batch, in milliseconds.
-pub const GATHER_MS: u64 = 50;
+pub const GATHER_MS: u64 = 100;
+/// Keys that are read from the engine at once while all are read.
+pub const ENGINE_PAGE_KEYS: usize = 512;
 /// Bytes of the read cache.
 pub const CACHE_BYTES_DEFAULT: u64 = 512 * 1024 * 1024;
+/// Largest value that a write puts into the read cache before anybody has read its key, in bytes.
+pub const CACHED_UNREAD_BYTES_MAX: usize = 512;
 /// Bytes that the engine may keep in memory.
 pub const ENGINE_CACHE_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 /// Items of an engine batch per round that frees the objects which the batch replaced. A round frees up to 512 objects;
@@ -136,9 +157,9 @@ pub const SNAPSHOT_IDLE_MS_MAX: u64 = 2 * 60 * 1000;
 pub const RESTORE_SILENT_MS_MAX: u64 = 30_000;
 /// Bytes of the buffers through which snapshot files are written and read.
 pub const SNAPSHOT_BUFFER_BYTES: usize = 256 * 1024;
-/// Bytes of records in one engine batch while a snapshot is imported.
+/// Bytes of one engine batch while a snapshot is imported.
 pub const IMPORT_BATCH_BYTES: usize = 128 * 1024;
-/// Bytes of records after which an import waits for the disk: data that the engine has not written yet stays in memory.
+/// Bytes of such batches after which an import waits for the disk: data that the engine has not written yet stays in memory.
 pub const IMPORT_SYNC_BYTES: usize = 1024 * 1024;
 /// Bytes of pages that the engine keeps in memory while a snapshot is imported: records come in key order, and none is
 /// read again. The engine is reopened for serving.
@@ -178,7 +199,8 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = APPEND_BYTES_MAX + PAYLOAD_BYTES_MAX +
 const _: () = assert!(FRAME_BYTES_TARGET <= FEED_BYTES_MAX && FRAME_BYTES_MAX <= FEED_BYTES_MAX);
 const _: () = assert!(UPSTREAM_SILENT_MS_MAX < UPSTREAM_STILL_MS_MAX && UPSTREAM_STILL_MS_MAX < UPSTREAM_BEHIND_MS_MAX);
 const _: () = assert!(UPSTREAM_STILL_MS_MAX < VOTERS_AFTER_MS);
-const _: () = assert!(PIECE_BYTES * 24 + 24 * 600 < 256 * 1024);
+const _: () = assert!(CLEANED_PER_WRITTEN as u64 * WASTE_PERCENT_MAX > 100 + WASTE_PERCENT_MAX);
+const _: () = assert!(CLEAN_STEP_BYTES as usize > 2 * RECORD_BYTES_MAX && 2 * BATCH_BYTES < PENDING_BYTES_MAX);
 const _: () = assert!(FRAME_GAP_MS_MAX < TICK_MS && TICK_MS < UPSTREAM_SILENT_MS_MAX);
 const _: () =
     assert!(SNAPSHOT_REUSE_MS + SNAPSHOT_IDLE_MS_MAX < LOG_HELD_AFTER_MS && LOG_HELD_AFTER_MS < LOG_HELD_MS_MAX);

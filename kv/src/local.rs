@@ -19,11 +19,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::changes::ChangeRing;
+use crate::disk::Disk;
 use crate::files::{read_if_there, replace_file};
-use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES};
+use crate::limits::{
+    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES, INSTALL_BYTES_PER_SNAPSHOT,
+};
 use crate::log::LogEntry;
 use crate::snapshot::{self, Dump, Header, SnapshotError};
-use crate::state::{Outcome, Point, Read, State, StateOptions, StateWriter};
+use crate::state::{self, Meta, Outcome, Point, Read, State, StateOptions, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
 use crate::upgrade::Formats;
 
@@ -101,17 +104,46 @@ fn engine_in(options: &LocalOptions, name: &str) -> Result<Arc<dyn Engine>, Stor
     })
 }
 
-/// Imports a snapshot file into a new engine. An engine on disk uses as little memory as possible for this, and is
-/// reopened for serving.
-fn imported(options: &LocalOptions, name: &str, file: &Path) -> Result<(Header, Arc<dyn Engine>), SnapshotError> {
-    let cache_bytes = options.engine_cache_bytes.min(IMPORT_ENGINE_CACHE_BYTES);
-    let engine = engine_in(&LocalOptions { engine_cache_bytes: cache_bytes, ..options.clone() }, name)?;
-    let header = snapshot::import(file, &engine)?;
-    if options.dir.is_none() {
-        return Ok((header, engine));
+/// Fills a new engine for the state at `index`; returns its name, too. An engine on disk uses as little memory as
+/// possible for this, and is reopened for serving. After an error, its folder is removed.
+fn filled<T, E: From<StoreError> + From<io::Error>>(
+    options: &LocalOptions,
+    index: u64,
+    fill: impl FnOnce(Arc<dyn Engine>) -> Result<T, E>,
+) -> Result<(String, Arc<dyn Engine>, T), E> {
+    let mut name = format!("{STATE_PREFIX}{index:020}");
+    let Some(dir) = &options.dir else {
+        let engine = engine_in(options, &name)?;
+        return Ok((name, engine.clone(), fill(engine)?));
+    };
+    // A second state at the same index must not write into the folder that is served.
+    if current_name(dir)?.as_ref() == Some(&name) {
+        name.push_str("-again");
     }
-    drop(engine);
-    Ok((header, engine_in(options, name)?))
+    let folder = dir.join(&name);
+    if fs::exists(&folder) {
+        fs::remove_dir_all(&folder)?;
+    }
+    let small = store::open(&folder, options.engine_cache_bytes.min(IMPORT_ENGINE_CACHE_BYTES));
+    let done = small.map_err(E::from).and_then(fill).and_then(|found| Ok((engine_in(options, &name)?, found)));
+    let (engine, found) = done.inspect_err(|_| drop(fs::remove_dir_all(&folder)))?;
+    Ok((name, engine, found))
+}
+
+/// Opens the engine with this name. One of an older format is copied first, and the copy becomes the current state.
+fn migrated(options: &LocalOptions, name: String, wrong: bool) -> Result<(String, Arc<dyn Engine>), StoreError> {
+    let old = engine_in(options, &name)?;
+    let (Some(dir), Some(meta)) = (&options.dir, Meta::load_older(&*old)?) else { return Ok((name, old)) };
+    if wrong {
+        return Err(damaged("state hash mismatch".to_owned()));
+    }
+    Disk::new(dir.clone()).check_room(meta.record_bytes * INSTALL_BYTES_PER_SNAPSHOT).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot migrate the state in {}: {error}", dir.display()))
+    })?;
+    tracing::info!(records = meta.records, bytes = meta.record_bytes, "migrating the state to a newer format");
+    let (name, engine, ()) = filled(options, meta.applied.index, |new| state::migrate(&*old, meta, new))?;
+    replace_file(dir, CURRENT_FILE, name.as_bytes())?;
+    Ok((name, engine))
 }
 
 fn damaged(problem: String) -> StoreError {
@@ -190,16 +222,12 @@ impl Local {
             }
             wrong = named_in(dir, WRONG_FILE)?.as_ref() == Some(&name);
         }
-        let engine = engine_in(&options, &name)?;
-        let unsure = engine.may_miss_a_page();
+        let (name, engine) = migrated(&options, name, wrong)?;
         let (state, mut writer) = State::open(engine, StateOptions { cache_bytes: options.cache_bytes })?;
         writer.read_as(formats);
         // Only now is it certain that no newer version wrote this folder.
         if let Some(dir) = &options.dir {
             remove_others(dir, &name)?;
-        }
-        if unsure {
-            Dump::open(&writer).map_err(|error| damaged(error.to_string())).and_then(Dump::check)?;
         }
         // Data that an earlier process left in the kernel's cache counts as durable only from here on.
         state.make_durable()?;
@@ -346,27 +374,8 @@ impl Local {
     /// [`SnapshotError`]; the old state is then still served.
     pub fn install(&self, file: &Path) -> Result<Header, SnapshotError> {
         let index = snapshot::read_header(file)?.index;
-        // A second install at the same index must not write into the folder that is served.
-        let taken = self.options.dir.as_deref().map(current_name).transpose()?.flatten();
-        let mut name = format!("{STATE_PREFIX}{index:020}");
-        if taken.as_ref() == Some(&name) {
-            name.push_str("-again");
-        }
-        if let Some(dir) = &self.options.dir
-            && fs::exists(dir.join(&name))
-        {
-            fs::remove_dir_all(dir.join(&name))?;
-        }
         self.stale.store(true, Ordering::Release);
-        let (header, engine) = match imported(&self.options, &name, file) {
-            Ok(imported) => imported,
-            Err(error) => {
-                if let Some(dir) = &self.options.dir {
-                    let _ = fs::remove_dir_all(dir.join(&name));
-                }
-                return Err(error);
-            }
-        };
+        let (name, engine, header) = filled(&self.options, index, |engine| snapshot::import(file, &engine))?;
         let (state, mut fresh) = State::open(engine, StateOptions { cache_bytes: self.options.cache_bytes })?;
         if let Some(dir) = &self.options.dir {
             replace_file(dir, CURRENT_FILE, name.as_bytes())?;

@@ -203,29 +203,6 @@ impl Dump {
         Ok(header)
     }
 
-    /// Reads the whole state and compares it with its own counts and hash.
-    ///
-    /// # Errors
-    /// [`StoreError::Damaged`] if they differ; errors of the store.
-    pub fn check(self) -> Result<(), StoreError> {
-        let disagrees = |problem| StoreError::Damaged { what: "state", problem };
-        let mut records = Importer::dry();
-        let mut add = |space, key: &Bytes, record: &Record| {
-            records.add(space, key.clone(), record.clone()).map_err(|error| match error {
-                ImportError::Malformed(problem) => disagrees(problem),
-                ImportError::Store(error) => error,
-            })
-        };
-        for (client, record) in &self.sessions {
-            add(b's', &Bytes::copy_from_slice(&client.0), record)?;
-        }
-        self.each_record(|key, record| Ok(add(b'k', key, record)?)).map_err(|error| match error {
-            SnapshotError::Store(error) | SnapshotError::Scan(ScanError::Store(error)) => error,
-            error => disagrees(error.to_string()),
-        })?;
-        records.check(&Header::new(&self.point, self.sessions.len() as u64, None)).map_err(disagrees)
-    }
-
     fn each_record(
         &self,
         mut each: impl FnMut(&Bytes, &Record) -> Result<(), SnapshotError>,
@@ -394,10 +371,9 @@ pub fn import_as(
     engine: &Arc<dyn Engine>,
     rename: impl FnOnce(&mut Header),
 ) -> Result<Header, SnapshotError> {
-    let (mut header, importer) = read(path, Importer::into(engine.clone()), |_, _| Ok(()))?;
+    let (mut header, importer) = read(path, Importer::into(engine.clone())?, |_, _| Ok(()))?;
     rename(&mut header);
     importer.finish(&header)?;
-    engine.make_durable()?;
     Ok(header)
 }
 

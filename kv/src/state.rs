@@ -2,8 +2,9 @@
 //!
 //! Flow of a committed range of entries: [`StateWriter::stage`] computes its changes and the state hash after it; a
 //! replica compares that hash with the signed one; [`StateWriter::commit`] makes the range readable at once, from
-//! memory; the flusher (`state/flusher.rs`) moves it into the engine, in one atomic batch with its point. Readers
-//! search the cache, then the pending records, then the engine, so that they seldom wait for a commit.
+//! memory; the flusher (`state/flusher.rs`) moves it into the engine, in one atomic batch with its point, and long
+//! values into value files (`state/values.rs`). Readers search the cache, then the pending records, then the engine, so
+//! that they seldom wait for a commit.
 //!
 //! Invariant: readers see exactly the state after some applied entry. The engine holds an earlier or the same such
 //! state, and its sum, number of records and point match.
@@ -13,9 +14,12 @@ mod flusher;
 pub mod hash;
 mod import;
 mod meta;
+mod migrate;
 mod record;
+mod record_writer;
 pub mod scan;
 mod sessions;
+mod values;
 
 #[cfg(test)]
 mod tests;
@@ -38,10 +42,14 @@ use flusher::Flusher;
 use hash::Space;
 pub use import::{ImportError, Importer};
 pub use meta::Meta;
+pub use migrate::migrate;
 pub use record::Record;
+use record::{Head, Records};
+use record_writer::RecordWriter;
 pub use sessions::session_of;
+pub use values::Item;
 
-use crate::limits::PENDING_BYTES_MAX;
+use crate::limits::{CACHED_UNREAD_BYTES_MAX, PENDING_BYTES_MAX};
 use crate::log::LogPoint;
 use crate::store::{Engine, StoreError};
 
@@ -188,7 +196,7 @@ pub struct Read {
 /// The readable state. Shared by readers, the writer and the flusher.
 #[derive(Debug)]
 pub struct State {
-    engine: Arc<dyn Engine>,
+    records: Records,
     cache: Cache<Key, Slot, Weigher>,
     pending: Arc<RwLock<Pending>>,
     scans: Mutex<scan::Scans>,
@@ -215,10 +223,12 @@ impl State {
     /// # Errors
     /// Errors of the engine, or [`StoreError::Damaged`] if the point does not follow its format.
     pub fn open(engine: Arc<dyn Engine>, options: StateOptions) -> Result<(Arc<Self>, StateWriter), StoreError> {
-        let tip = apply::Tip::load(&*engine)?;
+        let stored = RecordWriter::open(engine)?;
+        let records = stored.records().clone();
+        let tip = apply::Tip::load(&records, stored.meta().clone())?;
         let point = Arc::new(tip.point());
         let pending = Arc::<RwLock<Pending>>::default();
-        let flusher = Flusher::start(point.applied.index, engine.clone(), pending.clone())?;
+        let flusher = Flusher::start(point.applied.index, stored, pending.clone())?;
         let state = Arc::new(Self {
             cache: new_cache(options.cache_bytes),
             pending,
@@ -229,7 +239,7 @@ impl State {
             flusher,
             point: RwLock::new(point),
             reads: AtomicU64::new(0),
-            engine,
+            records,
         });
         let writer = StateWriter::new(state.clone(), tip);
         Ok((state, writer))
@@ -247,7 +257,7 @@ impl State {
 
     /// The engine underneath.
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.engine
+        &self.records.engine
     }
 
     /// Reads since the start that were not in the cache.
@@ -298,33 +308,36 @@ impl State {
         }
     }
 
+    /// Updates the cache after a write. A long value enters it only when it is read: most nodes never read most records,
+    /// and a rotation would push out those that they do.
+    fn refresh(&self, key: Key, slot: Slot) {
+        if slot.as_ref().is_none_or(|cached| cached.record.value.len() <= CACHED_UNREAD_BYTES_MAX) {
+            self.cache.insert(key, slot);
+        } else if let Err((key, slot)) = self.cache.replace(key, slot, true) {
+            // Only an insert makes the cache refuse the older record that a reader is about to insert.
+            self.cache.insert(key.clone(), slot);
+            self.cache.remove(&key);
+        }
+    }
+
     fn load(&self, key: &[u8]) -> Result<Slot, StoreError> {
         if let Some(waiting) = self.pending.read().records.get(key) {
             return Ok(waiting.slot.clone().map(|record| Cached { record, digest: waiting.digest }));
         }
-        let read = record::read_with_head(&*self.engine, Space::Record, key)?;
+        let read = self.records.read(Space::Record, key)?;
         Ok(read.map(|(head, record)| Cached { record, digest: head.digest }))
     }
 
     /// The parts of a record that the state hash and conditions need. Checked like every read: undetected damage would
     /// lead to a wrong answer, or to a wrong hash that a voter signs.
-    fn head(&self, key: &[u8]) -> Result<Option<record::Head>, StoreError> {
+    fn head(&self, key: &[u8]) -> Result<Option<Head>, StoreError> {
         if let Some(waiting) = self.pending.read().records.get(key) {
-            let head = |record: &Record| record::Head {
-                mod_index: record.mod_index,
-                length: record.value.len(),
-                digest: waiting.digest,
-            };
-            return Ok(waiting.slot.as_ref().map(head));
+            return Ok(waiting.slot.as_ref().map(|record| Head::of(record, waiting.digest)));
         }
-        if let Some(slot) = self.cache.peek(key) {
-            return Ok(slot.map(|Cached { record, digest }| record::Head {
-                mod_index: record.mod_index,
-                length: record.value.len(),
-                digest,
-            }));
+        match self.cache.peek(key) {
+            Some(slot) => Ok(slot.map(|cached| Head::of(&cached.record, cached.digest))),
+            None => self.records.head(Space::Record, key),
         }
-        Ok(record::read_with_head(&*self.engine, Space::Record, key)?.map(|(head, _)| head))
     }
 
     /// Highest applied index whose state is certainly on disk.
@@ -338,7 +351,7 @@ impl State {
     /// The flusher's error; the process must then end.
     pub fn make_durable(&self) -> Result<u64, StoreError> {
         self.flusher.drain(self.applied_index());
-        self.flusher.make_durable(&*self.engine)
+        self.flusher.make_durable(&self.records)
     }
 
     /// Writes the engine's present contents to the disk, without waiting for what was applied since.
@@ -346,7 +359,7 @@ impl State {
     /// # Errors
     /// As [`State::make_durable`].
     pub fn sync(&self) -> Result<u64, StoreError> {
-        self.flusher.make_durable(&*self.engine)
+        self.flusher.make_durable(&self.records)
     }
 
     /// Has the flusher failed? Then nothing applied since is on disk, and nothing will be.

@@ -21,6 +21,7 @@ use cinnabar_daemon::simulation;
 use self::journal::JournalEngine;
 pub use self::memory::MemoryEngine;
 pub use self::sled::SledEngine;
+use crate::limits::ENGINE_PAGE_KEYS;
 
 /// Reason why an engine failed. Its state can no longer be trusted.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +71,24 @@ pub fn open(dir: &Path, cache_bytes: u64) -> Result<Arc<dyn Engine>, StoreError>
     })
 }
 
+/// Calls `each` with every key that starts with `prefix`, and its value, in order.
+///
+/// # Errors
+/// Errors of the engine; the first error of `each`.
+pub fn each_with_prefix(
+    engine: &dyn Engine,
+    prefix: &[u8],
+    mut each: impl FnMut(Bytes, Bytes) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let mut from = prefix.to_vec();
+    loop {
+        let page = engine.range(prefix, &from, ENGINE_PAGE_KEYS)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        from = [last.as_ref(), &[0]].concat();
+        page.into_iter().try_for_each(|(key, value)| each(key, value))?;
+    }
+}
+
 /// Changes that are committed together: keys with their new value, or none to remove the key.
 pub type Batch = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
@@ -99,13 +118,7 @@ pub trait Engine: Send + Sync + 'static {
     /// Errors of the engine or I/O errors; the process must then end.
     fn make_durable(&self) -> Result<(), StoreError>;
 
-    /// Could a page that was not synced be missing after a crash, without an error from the engine? Then everything
-    /// must be read after opening.
-    fn may_miss_a_page(&self) -> bool {
-        false
-    }
-
-    /// Bytes on disk, measured.
+    /// Bytes of its folder, measured.
     fn disk_bytes(&self) -> u64;
 
     /// The folder, if it has one.

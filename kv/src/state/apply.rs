@@ -14,17 +14,15 @@ use serde::{Deserialize, Serialize};
 use super::flusher::{Range, Stored};
 use super::hash::{self, Digest, Space, Sum};
 use super::meta::{MEMBERSHIP_BYTES_MAX, Meta};
-use super::record::{self, Head, Record};
+use super::record::{Head, Record, Records};
 use super::sessions::{Session, SessionKey, SessionLookup, Sessions};
 use super::{Change, Changes, Outcome, Point, State, Waiting, scan};
 use crate::log::{LogEntry, LogPoint};
-use crate::store::{Engine, StoreError};
+use crate::store::{StoreError, each_with_prefix};
 use crate::upgrade::Formats;
 
 /// Format of log entries that introduced bound sessions.
 const BOUND_SESSIONS_FORMAT: u8 = 2;
-/// Sessions read at once while a state is opened.
-const LOAD_PAGE: usize = 512;
 
 /// Reason why a command was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,9 +52,8 @@ pub(super) struct Tip {
 }
 
 impl Tip {
-    pub(super) fn load(engine: &dyn Engine) -> Result<Self, StoreError> {
+    pub(super) fn load(records: &Records, meta: Meta) -> Result<Self, StoreError> {
         let damaged = |problem: String| StoreError::Damaged { what: "state point", problem };
-        let meta = Meta::load(engine)?;
         let sum = if meta.sum.is_empty() { Some(Sum::default()) } else { Sum::from_bytes(&meta.sum) };
         let mut tip = Self {
             applied: meta.applied,
@@ -67,19 +64,14 @@ impl Tip {
             membership: meta.membership,
             sessions: Sessions::default(),
         };
-        let prefix = [Space::Session as u8];
-        let mut from = prefix.to_vec();
-        loop {
-            let page = engine.range(&prefix, &from, LOAD_PAGE)?;
-            for (key, _) in &page {
-                let client = ClientId(key[1..].try_into().map_err(|_| damaged("a session's key".to_owned()))?);
-                let Some((head, record)) = record::read_with_head(engine, Space::Session, &client.0)? else { continue };
+        each_with_prefix(&*records.engine, &[Space::Session as u8], |key, stored| {
+            let client = ClientId(key[1..].try_into().map_err(|_| damaged("a session's key".to_owned()))?);
+            if let Some((head, record)) = records.complete(Space::Session, &client.0, Some(stored))? {
                 let session = Session::decode(&record.value).map_err(|error| damaged(error.to_string()))?;
                 tip.sessions.load(client, session, (head.digest, head.length));
             }
-            let Some((last, _)) = page.last().filter(|_| page.len() == LOAD_PAGE) else { break };
-            from = [last.as_ref(), &[0]].concat();
-        }
+            Ok(())
+        })?;
         if tip.sessions.len() as u64 != meta.sessions {
             return Err(damaged(format!("{} sessions, {} expected", tip.sessions.len(), meta.sessions)));
         }
@@ -110,7 +102,7 @@ impl Tip {
             sessions: self.sessions.len() as u64,
             store: self.store.clone(),
             membership: self.membership.clone(),
-            bound: self.sessions.are_bound(),
+            ..Meta::default()
         }
     }
 }
@@ -367,7 +359,7 @@ impl StateWriter {
             range.records.push(Stored { space: Space::Session, key, new: record, digest, old_length });
         }
         for (key, slot) in cached {
-            state.cache.insert(key, slot);
+            state.refresh(key, slot);
         }
         *state.point.write() = Arc::new(staged.point);
         state.applied.store(index, Ordering::Release);

@@ -4,11 +4,13 @@
 //! the cache, and writes the point and the clients' sessions again, so few large batches cost less than many small
 //! ones. Ranges that wait are readable from memory. If a caller waits for the engine, nothing is collected.
 //!
+//! Between batches it cleans the value files: a step when nothing else waits, and more after a large batch.
+//!
 //! Invariant: a batch consists of whole ranges with the point after the last of them, so that the engine always holds
 //! one applied state. An error ends the flusher permanently: what it could not write is still in the log, and the
 //! process must end.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,10 +21,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::Pending;
 use super::hash::{Digest, Space};
-use super::meta::{META_KEY, Meta};
-use super::record::{self, Record};
-use crate::limits::{BATCH_BYTES, BATCH_RECORDS, GATHER_MS};
-use crate::store::{Engine, StoreError};
+use super::meta::Meta;
+use super::record::{Record, Records};
+use super::record_writer::RecordWriter;
+use crate::limits::{BATCH_BYTES, BATCH_RECORDS, CLEAN_STEP_BYTES, CLEANED_PER_WRITTEN, GATHER_MS};
+use crate::store::StoreError;
 
 /// One record of a range, as it goes to the engine.
 #[derive(Debug)]
@@ -115,14 +118,15 @@ impl Flusher {
     /// Starts the thread; it ends with the state.
     pub(super) fn start(
         index: u64,
-        engine: Arc<dyn Engine>,
+        mut writer: RecordWriter,
         pending: Arc<RwLock<Pending>>,
     ) -> Result<Self, StoreError> {
         let shared = Shared { flushed: index.into(), durable: index.into(), ..Shared::default() };
         let shared = Arc::new(shared);
         let worker = Worker::start("state-flusher", {
             let shared = shared.clone();
-            move |wait| shared.turn(&*engine, &pending, wait)
+            let mut may_clean = true;
+            move |wait| shared.turn(&mut writer, &pending, &mut may_clean, wait)
         })?;
         Ok(Self { shared, worker })
     }
@@ -162,12 +166,12 @@ impl Flusher {
         queue.waiting -= 1;
     }
 
-    pub(super) fn make_durable(&self, engine: &dyn Engine) -> Result<u64, StoreError> {
+    pub(super) fn make_durable(&self, records: &Records) -> Result<u64, StoreError> {
         if self.failed() {
             return Err(failed());
         }
         let flushed = self.shared.flushed.load(Ordering::Acquire);
-        if let Err(error) = engine.make_durable() {
+        if let Err(error) = records.make_durable() {
             self.shared.failed.store(true, Ordering::Release);
             return Err(error);
         }
@@ -205,13 +209,13 @@ impl Queue {
 }
 
 impl Shared {
-    /// Waits for ranges, and then for some more.
-    fn gather(&self, queue: &mut MutexGuard<'_, Queue>) {
-        while queue.ranges.is_empty() && !queue.stop {
+    /// Waits for ranges, unless there is other work; and after the first range for some more.
+    fn gather(&self, queue: &mut MutexGuard<'_, Queue>, has_work: bool) {
+        while queue.ranges.is_empty() && !queue.stop && !has_work {
             self.more.wait(queue);
         }
         let gather = Duration::from_millis(GATHER_MS);
-        while !queue.stop && queue.waiting == 0 && !queue.is_full() {
+        while !queue.ranges.is_empty() && !queue.stop && queue.waiting == 0 && !queue.is_full() {
             if self.more.wait_for(queue, gather).timed_out() {
                 break;
             }
@@ -219,12 +223,10 @@ impl Shared {
     }
 
     /// The ranges of the next batch, if any; none when the thread must end.
-    fn next(&self, wait: bool) -> Option<Vec<Range>> {
+    fn next(&self, wait: bool, has_work: bool) -> Option<Vec<Range>> {
         let mut queue = self.queue.lock();
-        queue.busy = false;
-        self.less.notify_all();
         if wait {
-            self.gather(&mut queue);
+            self.gather(&mut queue, has_work);
         }
         if queue.stop {
             return None;
@@ -233,38 +235,68 @@ impl Shared {
         Some(queue.take())
     }
 
-    /// Commits the next batch; if `wait` is set, waits for it.
-    fn turn(&self, engine: &dyn Engine, pending: &RwLock<Pending>, wait: bool) -> Turn {
-        let Some(taken) = self.next(wait) else { return Turn::Ended };
-        let Some(last) = taken.last() else { return Turn::Idle };
-        if let Err(error) = commit(engine, &taken) {
-            tracing::error!(%error, "the state cannot be written; this process must exit");
-            self.failed.store(true, Ordering::Release);
-            self.queue.lock().busy = false;
-            self.less.notify_all();
-            return Turn::Ended;
+    /// Wakes the callers that wait for the engine.
+    fn end_batch(&self) {
+        self.queue.lock().busy = false;
+        self.less.notify_all();
+    }
+
+    /// Commits the next batch, and cleans; if `wait` is set, waits for work. `may_clean`: the last turn may have left
+    /// files to clean.
+    fn turn(&self, writer: &mut RecordWriter, pending: &RwLock<Pending>, may_clean: &mut bool, wait: bool) -> Turn {
+        let Some(taken) = self.next(wait, *may_clean) else { return Turn::Ended };
+        if taken.is_empty() && !*may_clean {
+            return Turn::Idle;
         }
-        self.flushed.store(last.index, Ordering::Release);
-        pending.write().leave(&taken);
-        Turn::Done
+        match self.work(writer, pending, taken) {
+            Ok(cleaned) => {
+                *may_clean = cleaned;
+                Turn::Done
+            }
+            Err(error) => {
+                tracing::error!(%error, "the state cannot be written; this process must exit");
+                self.failed.store(true, Ordering::Release);
+                self.end_batch();
+                Turn::Ended
+            }
+        }
+    }
+
+    /// Returns whether there may be more to clean.
+    fn work(
+        &self,
+        writer: &mut RecordWriter,
+        pending: &RwLock<Pending>,
+        taken: Vec<Range>,
+    ) -> Result<bool, StoreError> {
+        let written: usize = taken.iter().map(|range| Load::of(range).bytes).sum();
+        if let Some(last) = taken.last() {
+            write(writer, &taken)?;
+            writer.commit(last.meta.clone())?;
+            self.flushed.store(last.index, Ordering::Release);
+            pending.write().leave(&taken);
+            self.end_batch();
+        }
+        drop(taken);
+        for _ in 0..=written * CLEANED_PER_WRITTEN / CLEAN_STEP_BYTES as usize {
+            if !writer.clean()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 
 /// Writes each record once, as it is after the last range, over the engine's record from before the first.
-fn commit(engine: &dyn Engine, ranges: &[Range]) -> Result<(), StoreError> {
-    let mut newest: HashMap<(Space, &Bytes), (&Stored, usize)> = HashMap::new();
+fn write(writer: &mut RecordWriter, ranges: &[Range]) -> Result<(), StoreError> {
+    let mut newest: BTreeMap<(Space, &Bytes), (&Stored, usize)> = BTreeMap::new();
     for stored in ranges.iter().flat_map(|range| &range.records) {
         let place = newest.entry((stored.space, &stored.key)).or_insert((stored, stored.old_length));
         place.0 = stored;
     }
-    let mut batch = Vec::with_capacity(newest.len() + 1);
-    for ((space, key), (stored, old_length)) in newest {
-        let new = stored.new.as_ref().map(|record| (record, &stored.digest));
-        record::write(&mut batch, space, key, new, old_length);
-    }
-    let meta = ranges.last().map(|range| range.meta.encode());
-    batch.push((META_KEY.to_vec(), meta));
-    engine.commit(batch)
+    newest.into_iter().try_for_each(|((space, key), (stored, old_length))| {
+        writer.write(space, key, stored.new.as_ref().map(|record| (record, stored.digest)), old_length)
+    })
 }
 
 impl Pending {

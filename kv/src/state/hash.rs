@@ -8,7 +8,7 @@
 
 use std::sync::LazyLock;
 
-use cinnabar_kv_api::StateHash;
+use cinnabar_kv_api::{StateHash, hash_with_prefix};
 
 /// Numbers in the sum.
 const LANES: usize = 1024;
@@ -22,7 +22,7 @@ const SUM_DOMAIN: &str = "cinnabar 2026 kv state sum v1";
 pub type Digest = [u8; 32];
 
 /// Kind of record that a digest belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
     /// A client's record.
     Record = b'k' as isize,
@@ -35,13 +35,7 @@ pub fn digest(space: Space, key: &[u8], mod_index: u64, value: &[u8]) -> Digest 
     // BLAKE3 derives a key from the domain first; that part is the same for all records.
     static HASHER: LazyLock<blake3::Hasher> = LazyLock::new(|| blake3::Hasher::new_derive_key(RECORD_DOMAIN));
     let length = u16::try_from(key.len()).expect("keys are bounded");
-    let mut hasher = HASHER.clone();
-    hasher.update(&[space as u8]);
-    hasher.update(&length.to_le_bytes());
-    hasher.update(key);
-    hasher.update(&mod_index.to_le_bytes());
-    hasher.update(value);
-    *hasher.finalize().as_bytes()
+    hash_with_prefix(&HASHER, &[&[space as u8], &length.to_le_bytes(), key, &mod_index.to_le_bytes()], value)
 }
 
 /// The running sum.

@@ -7,12 +7,13 @@ use cinnabar_daemon::allocator::give_back;
 use cinnabar_kv_api::ClientId;
 
 use super::hash::{Space, Sum, digest};
-use super::meta::{META_KEY, Meta};
-use super::record::{self, Record};
+use super::meta::Meta;
+use super::record::Record;
+use super::record_writer::RecordWriter;
 use super::sessions::Session;
-use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_SYNC_BYTES};
+use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_SYNC_BYTES, INLINE_BYTES_MAX};
 use crate::snapshot::Header;
-use crate::store::{Batch, Engine, StoreError};
+use crate::store::{Engine, StoreError};
 
 /// Reason why records cannot be imported.
 #[derive(Debug, thiserror::Error)]
@@ -27,30 +28,26 @@ pub enum ImportError {
 
 /// Sums up records, and stores them unless it is a dry run.
 pub struct Importer {
-    engine: Option<Arc<dyn Engine>>,
+    writer: Option<RecordWriter>,
     sum: Sum,
     records: u64,
     record_bytes: u64,
     sessions: u64,
-    bound: bool,
     last: (u8, Bytes),
-    batch: Batch,
     batch_bytes: usize,
     unsynced_bytes: usize,
 }
 
 impl Importer {
-    fn new(engine: Option<Arc<dyn Engine>>) -> Self {
+    fn new(writer: Option<RecordWriter>) -> Self {
         let last = (Space::Session as u8, Bytes::new());
         Self {
-            engine,
+            writer,
             sum: Sum::default(),
             records: 0,
             record_bytes: 0,
             sessions: 0,
-            bound: false,
             last,
-            batch: Batch::new(),
             batch_bytes: 0,
             unsynced_bytes: 0,
         }
@@ -62,8 +59,11 @@ impl Importer {
     }
 
     /// Creates an importer that stores into an empty engine.
-    pub fn into(engine: Arc<dyn Engine>) -> Self {
-        Self::new(Some(engine))
+    ///
+    /// # Errors
+    /// Errors of the engine or its folder.
+    pub fn into(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
+        Ok(Self::new(Some(RecordWriter::open(engine)?)))
     }
 
     /// Adds the next record: sessions first, then records, each by key.
@@ -86,28 +86,27 @@ impl Importer {
         self.sum.add(&digest);
         if kind == Space::Session {
             let session = Session::decode(&record.value).ok().filter(|_| key.len() == size_of::<ClientId>());
-            let session = session.ok_or_else(|| malformed("a session does not follow its format"))?;
-            self.bound |= session.bound;
+            session.ok_or_else(|| malformed("a session does not follow its format"))?;
             self.sessions += 1;
         } else {
             self.records += 1;
             self.record_bytes += (key.len() + record.value.len()) as u64;
         }
-        if self.engine.is_some() {
-            self.batch_bytes += key.len() + record.value.len();
-            record::write(&mut self.batch, kind, &key, Some((&record, &digest)), 0);
+        if let Some(writer) = &mut self.writer {
+            self.batch_bytes += key.len() + record.value.len().min(INLINE_BYTES_MAX) + digest.len();
+            writer.write(kind, &key, Some((&record, digest)), 0)?;
         }
         self.last = (space, key);
         if self.batch_bytes >= IMPORT_BATCH_BYTES { Ok(self.flush()?) } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), StoreError> {
-        let Some(engine) = &self.engine else { return Ok(()) };
+        let Some(writer) = &mut self.writer else { return Ok(()) };
         self.unsynced_bytes += std::mem::take(&mut self.batch_bytes);
-        engine.commit(std::mem::take(&mut self.batch))?;
+        writer.commit_part()?;
         if self.unsynced_bytes >= IMPORT_SYNC_BYTES {
             self.unsynced_bytes = 0;
-            engine.make_durable()?;
+            writer.records().make_durable()?;
             // sled writes through blocks of a segment's size, which it has freed now.
             give_back();
         }
@@ -132,13 +131,12 @@ impl Importer {
         }
     }
 
-    /// Stores the remaining records and the point.
+    /// Stores the remaining records and the point; returns once everything is on disk.
     ///
     /// # Errors
     /// Errors of the engine.
-    pub fn finish(mut self, header: &Header) -> Result<(), StoreError> {
-        self.flush()?;
-        let Some(engine) = &self.engine else { return Ok(()) };
+    pub fn finish(self, header: &Header) -> Result<(), StoreError> {
+        let Some(mut writer) = self.writer else { return Ok(()) };
         let meta = Meta {
             applied: header.point(),
             sum: Bytes::copy_from_slice(&self.sum.to_bytes()),
@@ -147,8 +145,9 @@ impl Importer {
             sessions: self.sessions,
             store: header.store.clone(),
             membership: header.membership.clone(),
-            bound: self.bound,
+            ..Meta::default()
         };
-        engine.commit(vec![(META_KEY.to_vec(), Some(meta.encode()))])
+        writer.commit(meta)?;
+        writer.records().make_durable()
     }
 }

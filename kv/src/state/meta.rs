@@ -8,24 +8,23 @@ use cinnabar_daemon::id::ClusterId;
 use cinnabar_kv_api::{StoreId, codec};
 use serde::{Deserialize, Serialize};
 
+use super::values::Table;
 use crate::files::{with_checksum, without_checksum};
-use crate::limits::PIECE_BYTES;
+use crate::limits::{INLINE_BYTES_MAX, VALUE_FILES_MAX};
 use crate::log::LogPoint;
 use crate::store::{Engine, StoreError};
 
 /// The engine's key of this record.
 pub const META_KEY: &[u8] = b"m";
-/// Format of this record and of everything else in the engine. It is read first, so that an older version does not read
-/// the rest. Format 2 has bound sessions; the layout of this record is the same.
-const META_FORMAT: u8 = 2;
-/// Format of a state without bound sessions, which the previous version can read.
-const UNBOUND_FORMAT: u8 = 1;
-const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX;
-/// Largest membership, in bytes: five voters and as many learners need a tenth. One page of the engine holds this
-/// record and its neighbours, so it is limited like a piece of a value.
+/// Format of this record and of everything else in the engine and its folder. It is read first, so that an older version
+/// does not read the rest. The formats before this one have no value files (`state/migrate.rs`).
+const META_FORMAT: u8 = 3;
+const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX + 12 * VALUE_FILES_MAX;
+/// Largest membership, in bytes: five voters and as many learners need a tenth.
 pub const MEMBERSHIP_BYTES_MAX: usize = 16 * 1024;
 
-const _: () = assert!(PIECE_BYTES * 24 + 24 * 600 + META_BYTES_MAX <= 256 * 1024);
+// A page of sled has 16 items, or a few more after a merge, and must fit into sled's log (`store/sled.rs`).
+const _: () = assert!(200 * (600 + INLINE_BYTES_MAX) + META_BYTES_MAX <= 256 * 1024);
 
 /// Description of the engine's contents.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -44,15 +43,14 @@ pub struct Meta {
     pub store: Option<(ClusterId, StoreId)>,
     /// Index of the last membership and its encoded body.
     pub membership: Option<(LogPoint, Bytes)>,
-    /// Are there sessions bound to identities? Derived from the format.
-    #[serde(skip)]
-    pub bound: bool,
+    /// The value files.
+    pub files: Table,
 }
 
 impl Meta {
     /// Encodes.
     pub fn encode(&self) -> Vec<u8> {
-        with_checksum(&codec::encode(if self.bound { META_FORMAT } else { UNBOUND_FORMAT }, self))
+        with_checksum(&codec::encode(META_FORMAT, self))
     }
 
     /// Reads the record from an engine; the empty one if the engine is new.
@@ -60,22 +58,41 @@ impl Meta {
     /// # Errors
     /// Errors of the engine, [`StoreError::Damaged`], or [`StoreError::Newer`].
     pub fn load(engine: &dyn Engine) -> Result<Self, StoreError> {
-        let damaged = |problem: String| StoreError::Damaged { what: "state point", problem };
-        let Some(bytes) = engine.get(META_KEY)? else {
-            return match engine.range(b"", b"", 1)?.is_empty() {
-                true => Ok(Self::default()),
-                false => Err(damaged("it is missing".to_owned())),
-            };
-        };
-        let body = without_checksum(&bytes).ok_or_else(|| damaged("checksum mismatch".to_owned()))?;
-        if let Some(format) = body.first().filter(|format| **format > META_FORMAT) {
-            let what = engine.dir().map_or("the state".to_owned(), |dir| dir.display().to_string());
-            let problem = format!("format {format}, this version reads up to {META_FORMAT}");
-            return Err(StoreError::Newer { what, problem });
-        }
-        let bound = body.first() == Some(&META_FORMAT);
-        let format = if bound { META_FORMAT } else { UNBOUND_FORMAT };
-        let meta = codec::decode::<Self, META_BYTES_MAX>("state point", format, body);
-        Ok(Self { bound, ..meta.map_err(|error| damaged(error.to_string()))? })
+        stored(engine)?.map_or_else(|| Ok(Self::default()), |body| decode(META_FORMAT, &body))
     }
+
+    /// Reads the record if the engine has an older format.
+    ///
+    /// # Errors
+    /// As [`Meta::load`].
+    pub fn load_older(engine: &dyn Engine) -> Result<Option<Self>, StoreError> {
+        let older = stored(engine)?.filter(|body| matches!(body.first(), Some(1..META_FORMAT)));
+        // It lacks only the last field: add an empty table.
+        older.map(|body| decode(body[0], &[&body[..], &0u64.to_le_bytes()].concat())).transpose()
+    }
+}
+
+fn damaged(problem: String) -> StoreError {
+    StoreError::Damaged { what: "state point", problem }
+}
+
+fn decode(format: u8, body: &[u8]) -> Result<Meta, StoreError> {
+    codec::decode::<Meta, META_BYTES_MAX>("state point", format, body).map_err(|error| damaged(error.to_string()))
+}
+
+/// The stored record without its checksum; none if the engine is new.
+fn stored(engine: &dyn Engine) -> Result<Option<Bytes>, StoreError> {
+    let Some(bytes) = engine.get(META_KEY)? else {
+        return match engine.range(b"", b"", 1)?.is_empty() {
+            true => Ok(None),
+            false => Err(damaged("it is missing".to_owned())),
+        };
+    };
+    let body = without_checksum(&bytes).ok_or_else(|| damaged("checksum mismatch".to_owned()))?;
+    if let Some(format) = body.first().filter(|format| **format > META_FORMAT) {
+        let what = engine.dir().map_or("the state".to_owned(), |dir| dir.display().to_string());
+        let problem = format!("format {format}, this version reads up to {META_FORMAT}");
+        return Err(StoreError::Newer { what, problem });
+    }
+    Ok(Some(bytes.slice_ref(body)))
 }

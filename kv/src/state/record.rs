@@ -1,17 +1,24 @@
-//! Encoding of live records in the engine.
+//! Reads stored records: heads from the engine, long values from the value files.
 //!
-//! Head, under `space | key`: `mod index u64 | value length u32 | digest 32 | value, when at most INLINE_BYTES_MAX`.
-//! Pieces of a longer value, under `'p' | space | key length u16 | key | piece u16`, numbers in keys big-endian. The
-//! digest covers key, index and value: the state hash adds it up, and every read checks it.
+//! Head, under `space | key`: `mod index u64 | value length u32 | digest 32`, then the value itself or, for one in a
+//! value file, `file u32 | offset u32 | crc32c u32` over the engine's key and all before. The digest covers key, index
+//! and value: the state hash adds it up, and every read checks it. The checksum lets a write trust the head of the
+//! record that it replaces without reading the value.
 
-use bytes::{Bytes, BytesMut};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 
 use super::hash::{Digest, Space, digest};
-use crate::limits::{INLINE_BYTES_MAX, PIECE_BYTES};
-use crate::store::{Batch, Engine, StoreError};
+use super::values::{Item, Location, ValueFiles, item_bytes};
+use crate::limits::INLINE_BYTES_MAX;
+use crate::store::{Engine, StoreError};
 
 const HEAD_BYTES: usize = 44;
-const PIECE_SPACE: u8 = b'p';
+const LOCATION_BYTES: usize = 12;
+
+const _: () = assert!(LOCATION_BYTES <= INLINE_BYTES_MAX);
 
 /// A live record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,126 +40,168 @@ pub struct Head {
     pub digest: Digest,
 }
 
+/// The part of a stored record after its head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Body<'a> {
+    /// The value.
+    Inline(&'a [u8]),
+    /// Location of the value.
+    InFile(Location),
+}
+
 /// The engine's key of a record's head.
 pub fn head_key(space: Space, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1 + key.len());
-    out.push(space as u8);
-    out.extend_from_slice(key);
-    out
+    [&[space as u8], key].concat()
 }
 
-fn piece_key(space: Space, key: &[u8], piece: usize) -> Vec<u8> {
-    let length = u16::try_from(key.len()).expect("keys are bounded");
-    let piece = u16::try_from(piece).expect("values are bounded");
-    let mut out = Vec::with_capacity(6 + key.len());
-    out.extend_from_slice(&[PIECE_SPACE, space as u8]);
-    out.extend_from_slice(&length.to_be_bytes());
-    out.extend_from_slice(key);
-    out.extend_from_slice(&piece.to_be_bytes());
-    out
+pub(super) fn damaged(problem: impl Into<String>) -> StoreError {
+    StoreError::Damaged { what: "record", problem: problem.into() }
 }
 
-fn pieces(length: usize) -> usize {
-    if length <= INLINE_BYTES_MAX { 0 } else { length.div_ceil(PIECE_BYTES) }
+fn checksum(head_key: &[u8], bytes: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(head_key), bytes).to_le_bytes()
 }
 
-/// Adds to a batch the changes that replace a value of `old_length` bytes (0: none) under `key` by `new`.
-pub fn write(batch: &mut Batch, space: Space, key: &[u8], new: Option<(&Record, &Digest)>, old_length: usize) {
-    let mut count = 0;
-    match new {
-        Some((record, digest)) => {
-            let length = record.value.len();
-            let inline = if length <= INLINE_BYTES_MAX { &record.value[..] } else { &[] };
-            let mut head = Vec::with_capacity(HEAD_BYTES + inline.len());
-            head.extend_from_slice(&record.mod_index.to_le_bytes());
-            head.extend_from_slice(&u32::try_from(length).expect("values are bounded").to_le_bytes());
-            head.extend_from_slice(digest);
-            head.extend_from_slice(inline);
-            batch.push((head_key(space, key), Some(head)));
-            count = pieces(length);
-            for (n, piece) in record.value.chunks(PIECE_BYTES).enumerate().take(count) {
-                batch.push((piece_key(space, key, n), Some(piece.to_vec())));
+impl Head {
+    /// The head of a record with this digest.
+    pub fn of(record: &Record, digest: Digest) -> Self {
+        Self { mod_index: record.mod_index, length: record.value.len(), digest }
+    }
+
+    /// The bytes that the engine stores under `head_key`.
+    pub fn encode(&self, head_key: &[u8], body: Body<'_>) -> Vec<u8> {
+        let inline = if let Body::Inline(value) = body { value.len() } else { LOCATION_BYTES };
+        let mut out = Vec::with_capacity(HEAD_BYTES + inline);
+        out.extend(self.mod_index.to_le_bytes());
+        out.extend(u32::try_from(self.length).expect("values are bounded").to_le_bytes());
+        out.extend(self.digest);
+        match body {
+            Body::Inline(value) => out.extend_from_slice(value),
+            Body::InFile(at) => {
+                out.extend(at.file.to_le_bytes());
+                out.extend(at.offset.to_le_bytes());
+                out.extend(checksum(head_key, &out));
             }
         }
-        None => batch.push((head_key(space, key), None)),
+        out
     }
-    batch.extend((count..pieces(old_length)).map(|n| (piece_key(space, key, n), None)));
-}
 
-/// Reads a stored head.
-///
-/// # Errors
-/// [`StoreError::Damaged`] if it does not follow its format.
-pub fn parse_head(bytes: &[u8]) -> Result<(Head, &[u8]), StoreError> {
-    let damaged = |problem: &str| StoreError::Damaged { what: "record", problem: problem.to_owned() };
-    let (head, inline) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("too short"))?;
-    let mod_index = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
-    let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
-    let digest = head[12..].try_into().expect("thirty-two bytes");
-    let stored = if length <= INLINE_BYTES_MAX { length } else { 0 };
-    if inline.len() != stored {
-        return Err(damaged("length differs from its header"));
+    /// Reads the head at the start of stored bytes; returns it and the rest. Nothing is checked yet.
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`] if there are too few bytes.
+    pub fn split(bytes: &[u8]) -> Result<(Self, &[u8]), StoreError> {
+        let (head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("too short"))?;
+        let mod_index = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
+        let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
+        Ok((Self { mod_index, length, digest: head[12..].try_into().expect("thirty-two bytes") }, rest))
     }
-    Ok((Head { mod_index, length, digest }, inline))
-}
 
-/// Reads a record and checks its digest.
-///
-/// # Errors
-/// Errors of the engine, or [`StoreError::Damaged`] if the stored bytes are damaged.
-pub fn read(engine: &dyn Engine, space: Space, key: &[u8]) -> Result<Option<Record>, StoreError> {
-    Ok(read_with_head(engine, space, key)?.map(|(_, record)| record))
-}
-
-/// Reads a record with its head and checks its digest. A commit may replace the record between two pieces: then its
-/// head has changed afterwards, because no two have the same index, and the record is read again. If the head is
-/// unchanged and the pieces do not fit it, they are damaged.
-///
-/// # Errors
-/// As [`read`].
-pub fn read_with_head(engine: &dyn Engine, space: Space, key: &[u8]) -> Result<Option<(Head, Record)>, StoreError> {
-    let head_key = head_key(space, key);
-    let mut stored = engine.get(&head_key)?;
-    while let Some(bytes) = &stored {
-        let (head, inline) = parse_head(bytes)?;
-        let problem = match assemble(engine, space, key, &head, inline)? {
-            Ok(record) => return Ok(Some((head, record))),
-            Err(problem) => problem,
-        };
-        let again = engine.get(&head_key)?;
-        if again == stored {
-            return Err(StoreError::Damaged { what: "record", problem });
+    /// Reads the output of [`Head::encode`]. The head can be trusted if the value is in a file; otherwise only after
+    /// [`Head::matches`].
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`] if the bytes do not follow the format.
+    pub fn parse<'a>(head_key: &[u8], bytes: &'a [u8]) -> Result<(Self, Body<'a>), StoreError> {
+        let (head, rest) = Self::split(bytes)?;
+        if rest.len() == head.length {
+            return Ok((head, Body::Inline(rest)));
         }
-        stored = again;
+        if rest.len() != LOCATION_BYTES || head.length > RECORD_BYTES_MAX {
+            return Err(damaged("length differs from its header"));
+        }
+        if rest[8..] != checksum(head_key, &bytes[..HEAD_BYTES + 8]) {
+            return Err(damaged("checksum mismatch"));
+        }
+        let number = |at: usize| u32::from_le_bytes(rest[at..at + 4].try_into().expect("four bytes"));
+        Ok((head, Body::InFile(Location { file: number(0), offset: number(4) })))
     }
-    Ok(None)
+
+    /// Is this the record's key and value?
+    pub fn matches(&self, item: Item<'_>) -> bool {
+        item.value.len() == self.length && digest(item.space, item.key, self.mod_index, item.value) == self.digest
+    }
 }
 
-/// Completes a record from its head; the inner error says what did not match.
-///
-/// # Errors
-/// Errors of the engine.
-pub fn assemble(
-    engine: &dyn Engine,
-    space: Space,
-    key: &[u8],
-    head: &Head,
-    inline: &[u8],
-) -> Result<Result<Record, String>, StoreError> {
-    let value = if head.length <= INLINE_BYTES_MAX {
-        Bytes::copy_from_slice(inline)
-    } else {
-        let mut value = BytesMut::with_capacity(head.length);
-        for n in 0..pieces(head.length) {
-            match engine.get(&piece_key(space, key, n))? {
-                Some(piece) => value.extend_from_slice(&piece),
-                None => return Ok(Err(format!("piece {n} is missing"))),
+/// The stored records. An engine without a folder has no value files, and stores every value itself.
+#[derive(Debug, Clone)]
+pub struct Records {
+    /// The engine.
+    pub engine: Arc<dyn Engine>,
+    /// The value files.
+    pub files: Option<Arc<ValueFiles>>,
+}
+
+impl Records {
+    /// Reads a record and checks its digest. If the file of its value was removed in the meantime, the head has
+    /// changed, too, and the record is read again.
+    ///
+    /// # Errors
+    /// Errors of the engine or the files, or [`StoreError::Damaged`] if the stored bytes are damaged.
+    pub fn read(&self, space: Space, key: &[u8]) -> Result<Option<(Head, Record)>, StoreError> {
+        self.complete(space, key, self.engine.get(&head_key(space, key))?)
+    }
+
+    /// As [`Records::read`], with the bytes that the engine had for the key a moment ago.
+    ///
+    /// # Errors
+    /// As [`Records::read`].
+    pub fn complete(
+        &self,
+        space: Space,
+        key: &[u8],
+        mut stored: Option<Bytes>,
+    ) -> Result<Option<(Head, Record)>, StoreError> {
+        let head_key = head_key(space, key);
+        while let Some(bytes) = &stored {
+            let (head, body) = Head::parse(&head_key, bytes)?;
+            let value = match (body, &self.files) {
+                (Body::Inline(value), _) => Some(Bytes::copy_from_slice(value)),
+                (Body::InFile(at), Some(files)) => {
+                    // Only the value is read: the cache counts nothing else.
+                    let at = Location { offset: at.offset.saturating_add(item_bytes(key, 0)), ..at };
+                    files.read(at, u32::try_from(head.length).expect("parsed above"))?.map(Bytes::from)
+                }
+                (Body::InFile(_), None) => None,
+            };
+            if let Some(value) = value.filter(|value| head.matches(Item { space, key, value })) {
+                return Ok(Some((head, Record { mod_index: head.mod_index, value })));
             }
+            let again = self.engine.get(&head_key)?;
+            if again == stored {
+                return Err(damaged(match (body, &self.files) {
+                    (Body::InFile(at), Some(files)) => {
+                        format!("digest mismatch in {} at byte {}", files.path(at.file).display(), at.offset)
+                    }
+                    _ => "digest mismatch".to_owned(),
+                }));
+            }
+            stored = again;
         }
-        value.freeze()
-    };
-    if value.len() != head.length || digest(space, key, head.mod_index, &value) != head.digest {
-        return Ok(Err("digest mismatch".to_owned()));
+        Ok(None)
     }
-    Ok(Ok(Record { mod_index: head.mod_index, value }))
+
+    /// Reads and checks only a record's head.
+    ///
+    /// # Errors
+    /// As [`Records::read`].
+    pub fn head(&self, space: Space, key: &[u8]) -> Result<Option<Head>, StoreError> {
+        let head_key = head_key(space, key);
+        let Some(bytes) = self.engine.get(&head_key)? else { return Ok(None) };
+        match Head::parse(&head_key, &bytes)? {
+            (head, Body::Inline(value)) if !head.matches(Item { space, key, value }) => Err(damaged("digest mismatch")),
+            (head, _) => Ok(Some(head)),
+        }
+    }
+
+    /// Returns once every committed batch is on disk; removes the value files that are no longer needed then.
+    ///
+    /// # Errors
+    /// Errors of the engine or I/O errors; the process must then end.
+    pub fn make_durable(&self) -> Result<(), StoreError> {
+        match &self.files {
+            Some(files) => files.remove_unused(|| self.engine.make_durable()),
+            None => self.engine.make_durable(),
+        }
+    }
 }

@@ -303,7 +303,7 @@ impl State {
         let next = if after.is_empty() { Vec::new() } else { [after, &[0][..]].concat() };
         let from = Bytes::from(next.max(prefix.to_vec()));
         let space = record::head_key(Space::Record, prefix);
-        let stored = self.engine.range(&space, &record::head_key(Space::Record, &from), PAGE_KEYS)?;
+        let stored = self.records.engine.range(&space, &record::head_key(Space::Record, &from), PAGE_KEYS)?;
         let heads: BTreeMap<Bytes, Bytes> = stored.into_iter().map(|(key, head)| (key.slice(1..), head)).collect();
         let waiting = first_keys(&pending.records, &from, prefix);
         let undone = first_keys(&scans.undo, &from, prefix);
@@ -343,12 +343,7 @@ impl State {
         if let Some(waiting) = pending.records.get(key) {
             return Ok(waiting.slot.clone());
         }
-        let Some(head) = head else { return Ok(None) };
-        let (head, inline) = record::parse_head(head)?;
-        match record::assemble(&*self.engine, Space::Record, key, &head, inline)? {
-            Ok(record) => Ok(Some(record)),
-            Err(_) => record::read(&*self.engine, Space::Record, key),
-        }
+        Ok(self.records.complete(Space::Record, key, head.cloned())?.map(|(_, record)| record))
     }
 }
 

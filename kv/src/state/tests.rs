@@ -4,9 +4,11 @@
 mod damage;
 mod model;
 mod newer;
+mod older;
 mod readers;
 mod scans;
 mod sessions;
+mod values;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,25 +2,20 @@
 //!
 //! sled's `flush` hands bytes to the kernel (`sync_file_range`) and does no more. So this engine opens sled's log file
 //! as well and syncs it after each flush; sled's small files and folders are synced when they are created. A page above
-//! a quarter of a segment gets its own file under `blobs/`, which sled never syncs. Values are stored in pieces, and
-//! segments are large, so merged pages seldom need such a file. If there are any, they are synced here before the log,
-//! and the database is read completely when it is opened. docs/adr/0005 has the measurements.
+//! a quarter of a segment gets its own file under `blobs/`, which sled never syncs. No page of a state is that
+//! large, because long values are in value files (`state/values.rs`). docs/adr/0005 has the measurements.
 //!
 //! sled leaves replaced objects to crossbeam-epoch, which frees at most 512 of them at every 128th batch of a thread,
 //! however many a batch left, and sled reuses a part of its file only after that. So each commit here also frees
 //! replaced objects, as many as batches create: without this, memory and file grew with every byte written.
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_daemon::fs::sync_dir;
-use parking_lot::Mutex;
 
 use super::{Batch, Engine, StoreError};
 use crate::files::create_dir;
@@ -36,8 +31,6 @@ const SEGMENT_BYTES: usize = 1024 * 1024;
 /// Rounds of freeing after a flush: an object is freed two epochs after it was replaced, and a round begins at most
 /// one.
 const ROUNDS_AFTER_FLUSH: usize = 3;
-/// Folder of the pages that do not fit into the log.
-const LARGE_PAGES_DIR: &str = "blobs";
 
 /// A sled database and the descriptor through which it is synced.
 #[derive(Debug)]
@@ -46,10 +39,6 @@ pub struct SledEngine {
     /// sled's log file.
     file: File,
     dir: PathBuf,
-    /// Names of large pages that are on disk.
-    synced: Mutex<BTreeSet<OsString>>,
-    /// Were there large pages when the database was opened?
-    unsure: bool,
 }
 
 impl SledEngine {
@@ -59,7 +48,6 @@ impl SledEngine {
     /// Errors of sled, or I/O errors.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         create_dir(dir)?;
-        let unsure = !large_pages(dir)?.is_empty();
         let config = sled::Config::new().path(dir).segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes);
         let db = open_locked(&config.flush_every_ms(None))?;
         db.flush()?;
@@ -67,27 +55,7 @@ impl SledEngine {
             File::open(dir.join(name))?.sync_all()?;
         }
         sync_dir(dir)?;
-        Ok(Self { file: File::open(dir.join("db"))?, db, dir: dir.to_owned(), synced: Mutex::default(), unsure })
-    }
-
-    /// Syncs large pages that were not synced yet.
-    fn sync_large_pages(&self) -> io::Result<()> {
-        let found = large_pages(&self.dir)?;
-        let mut synced = self.synced.lock();
-        let folder = self.dir.join(LARGE_PAGES_DIR);
-        for name in found.difference(&synced) {
-            match File::open(folder.join(name)) {
-                Ok(file) => file.sync_all()?,
-                // The page was written again in the meantime.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-        if *synced != found {
-            sync_dir(&folder)?;
-            *synced = found;
-        }
-        Ok(())
+        Ok(Self { file: File::open(dir.join("db"))?, db, dir: dir.to_owned() })
     }
 }
 
@@ -96,14 +64,6 @@ impl SledEngine {
 fn free_garbage(rounds: usize) {
     for _ in 0..rounds {
         crossbeam_epoch::pin().flush();
-    }
-}
-
-fn large_pages(dir: &Path) -> io::Result<BTreeSet<OsString>> {
-    match fs::read_dir(dir.join(LARGE_PAGES_DIR)) {
-        Ok(entries) => entries.map(|entry| Ok(entry?.file_name())).collect(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        Err(error) => Err(error),
     }
 }
 
@@ -166,12 +126,7 @@ impl Engine for SledEngine {
     fn make_durable(&self) -> Result<(), StoreError> {
         self.db.flush()?;
         free_garbage(ROUNDS_AFTER_FLUSH);
-        self.sync_large_pages()?;
         Ok(self.file.sync_data()?)
-    }
-
-    fn may_miss_a_page(&self) -> bool {
-        self.unsure
     }
 
     fn disk_bytes(&self) -> u64 {

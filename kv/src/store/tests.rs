@@ -6,7 +6,7 @@ use std::path::Path;
 use proptest::prelude::*;
 
 use super::*;
-use crate::limits::{INLINE_BYTES_MAX, PIECE_BYTES};
+use crate::limits::INLINE_BYTES_MAX;
 
 fn sled(dir: &Path) -> SledEngine {
     SledEngine::open(dir, 8 << 20).unwrap()
@@ -170,8 +170,8 @@ fn values_as_the_state_stores_them_make_no_page_outside_the_log() {
         writer.apply_range(&[crate::log::LogEntry { point: last, payload }]).unwrap();
     };
     apply(Command::Genesis { cluster: "acme".parse().unwrap(), store_id: StoreId([1; 16]) });
-    // Lengths just below and above the limit for values stored next to their key, and some that end in a full piece.
-    let lengths = [20 * 1024, INLINE_BYTES_MAX, 60 * 1024, INLINE_BYTES_MAX + 1, 5 * PIECE_BYTES, 100, 64 * 1024 - 513];
+    // Lengths just below and above the limit for values stored next to their key, and long ones.
+    let lengths = [20 * 1024, INLINE_BYTES_MAX, 60 * 1024, INLINE_BYTES_MAX + 1, 4096, 100, 64 * 1024 - 513];
     for n in 0..2_400u64 {
         let length = lengths[usize::try_from(n % 7).unwrap()];
         // Every third write returns to an older key with another length; some delete one.
@@ -192,30 +192,6 @@ fn values_as_the_state_stores_them_make_no_page_outside_the_log() {
     }
     state.make_durable().unwrap();
     assert_eq!(blobs(dir.path()), 0);
-    assert!(!engine.may_miss_a_page());
-}
-
-#[test]
-fn a_database_with_a_page_outside_the_log_is_one_to_read_through() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = sled(dir.path());
-    // Values that are not split into pieces create such pages.
-    for n in 0..200 {
-        engine.commit(vec![(long_key(n, 512), Some(vec![0; 60 * 1024]))]).unwrap();
-    }
-    engine.make_durable().unwrap();
-    assert!(blobs(dir.path()) > 0 && !engine.may_miss_a_page());
-    // A page that was synced and has disappeared since is not an error.
-    for n in 0..200 {
-        engine.commit(vec![(long_key(n, 512), None)]).unwrap();
-        engine.make_durable().unwrap();
-    }
-    engine.commit(vec![(b"large".to_vec(), Some(vec![0; 300 * 1024]))]).unwrap();
-    engine.make_durable().unwrap();
-    drop(engine);
-    let engine = sled(dir.path());
-    assert!(engine.may_miss_a_page());
-    assert_eq!(all(&engine).len(), 1);
 }
 
 /// Number of parts of the file that are damaged, one at a time: sled panics on about half of them.

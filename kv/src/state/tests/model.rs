@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::super::sessions::Session;
 use super::*;
-use crate::limits::{BATCH_RECORDS, INLINE_BYTES_MAX, PIECE_BYTES};
+use crate::limits::{BATCH_RECORDS, INLINE_BYTES_MAX};
 use crate::state::meta::MEMBERSHIP_BYTES_MAX;
 
 #[derive(Debug, Clone, Default)]
@@ -174,17 +174,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    let edges = [
-        0,
-        1,
-        INLINE_BYTES_MAX,
-        INLINE_BYTES_MAX + 1,
-        PIECE_BYTES,
-        PIECE_BYTES + 1,
-        2 * PIECE_BYTES,
-        20 * 1024,
-        RECORD_BYTES_MAX - KEY_BYTES_MAX,
-    ];
+    let edges = [0, 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 4 * 1024, 20 * 1024, RECORD_BYTES_MAX - KEY_BYTES_MAX];
     let length = prop_oneof![3 => 0..100usize, 2 => proptest::sample::select(edges.to_vec())];
     (length, any::<u8>()).prop_map(|(length, fill)| vec![fill; length].into())
 }
@@ -444,7 +434,8 @@ fn a_dropped_state_no_longer_uses_its_engine() {
 
 #[test]
 fn ranges_that_share_a_batch_leave_the_last_of_them() {
-    let engine = memory();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = sled(dir.path());
     let (state, mut writer, mut tape) = named(&engine);
     // Each range is just under half a batch, so two of them can share one; the lengths of values go up and down.
     for (sequence, length) in (1..).zip([0, 60_000, 10, 20_000, 5_000, 4_096, 30_000, 1]) {
@@ -455,7 +446,7 @@ fn ranges_that_share_a_batch_leave_the_last_of_them() {
         }
     }
     state.make_durable().unwrap();
-    let pieces = engine.range(b"p", b"p", 1000).unwrap();
-    assert!(pieces.is_empty(), "{} pieces of values that are gone", pieces.len());
+    let files = Meta::load(&*engine).unwrap().files;
+    assert!(files.values().all(|usage| usage.live == 0), "{files:?}: replaced values are still live");
     assert_eq!(state.get(b"000").unwrap().record.unwrap().value.len(), 1);
 }

@@ -47,14 +47,14 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
         engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body)))]).unwrap();
         engine.make_durable().unwrap();
     };
-    set_format(3);
+    set_format(4);
     let before = engine().range(b"", b"", 100).unwrap();
     let other = dir.path().join("state-7");
     std::fs::create_dir(&other).unwrap();
     assert!(is_newer(opened()));
     assert!(other.exists(), "it is the newer version's");
     assert_eq!(engine().range(b"", b"", 100).unwrap(), before);
-    set_format(1);
+    set_format(3);
     // A newer layout of the folder has another kind of name in this file.
     let current = dir.path().join("CURRENT");
     let name = std::fs::read(&current).unwrap();

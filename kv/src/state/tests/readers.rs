@@ -181,26 +181,3 @@ fn a_slow_reader_never_puts_an_old_record_back_whatever_the_size_of_the_new_one(
         }
     }
 }
-
-#[test]
-fn a_value_replaced_while_its_pieces_are_read_is_read_again() {
-    let engine = memory();
-    let (state, mut writer, mut tape) = named(&engine);
-    writer.apply_range(&[tape.entry(write(1, vec![put("k", vec![1; 20_000])]))]).unwrap();
-    state.make_durable().unwrap();
-    drop((state, writer));
-    let ((reached, is_reached), (go, goes)) = (channel(), channel());
-    let key = record::head_key(Space::Record, b"k");
-    let gated = Arc::new(Gated { inner: engine, key, gate: Lock::new(None) });
-    let (state, mut writer) = State::open(gated.clone(), SMALL_CACHE).unwrap();
-    *gated.gate.lock() = Some((reached, goes));
-    std::thread::scope(|scope| {
-        // The head is read, then all pieces are replaced, then the pieces are read.
-        let reader = scope.spawn(|| state.get(b"k").unwrap().record.unwrap().value);
-        is_reached.recv().unwrap();
-        writer.apply_range(&[tape.entry(write(2, vec![put("k", vec![2; 20_000])]))]).unwrap();
-        state.make_durable().unwrap();
-        go.send(()).unwrap();
-        assert_eq!(reader.join().unwrap(), vec![2; 20_000]);
-    });
-}
