@@ -13,10 +13,10 @@ use cinnabar_kv::config::{ReplicaConfig, VoterConfig};
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
-use cinnabar_kv::state::{Outcome, State, StateOptions};
-use cinnabar_kv::store::{Engine, MemoryEngine};
+use cinnabar_kv::state::{Item, Outcome, State, StateOptions};
+use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv::upgrade::Formats;
-use cinnabar_kv_api::{Command, Entry, Frame};
+use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
 
 /// Bytes of a log record before its payload, as docs/formats.md has it.
 pub const RECORD_HEADER_BYTES: usize = 64;
@@ -127,6 +127,42 @@ pub fn log_entry(mut data: &[u8]) -> bool {
     assert_eq!(together, apart);
     assert_eq!(*whole.state().point(), *single.state().point());
     together.iter().any(|outcome| matches!(outcome, Outcome::Written { .. }))
+}
+
+/// The value that [`value_file`] stores under the key `k`.
+pub const VALUE: [u8; 300] = [b'v'; 300];
+
+/// The bytes of a state's only value file: cleaning can walk through them, and a read gives the written value or an
+/// error.
+pub fn value_file(data: &[u8]) -> bool {
+    let mut rest = data;
+    while let Some(item) = Item::parse(rest) {
+        rest = &rest[item.bytes() as usize..];
+    }
+    let dir = tempfile::tempdir().expect("a folder");
+    let engine = store::open(dir.path(), 1 << 20).expect("an empty engine");
+    let open = || State::open(engine.clone(), StateOptions { cache_bytes: 0 });
+    let (state, mut writer) = open().expect("an empty state opens");
+    let ops = vec![Op::Put { key: Key::new(&b"k"[..]).expect("a key"), value: VALUE.to_vec().into() }];
+    let commands = [
+        Command::Genesis { cluster: "demo".parse().expect("a name"), store_id: StoreId::default() },
+        Command::Write(Write { client: ClientId([7; 16]), sequence: 1, answered_below: 1, conditions: vec![], ops }),
+    ];
+    for (index, command) in (1..).zip(commands) {
+        let entry = LogEntry { point: LogPoint { index, ..LogPoint::default() }, payload: command.to_payload() };
+        writer.apply_range(&[entry]).expect("a write");
+    }
+    state.make_durable().expect("a sync");
+    drop((state, writer));
+    fs::write(dir.path().join("0000000001.values"), data).expect("a file");
+    match open().and_then(|(state, _)| state.get(b"k")) {
+        Ok(read) => assert_eq!(read.record.expect("it was written").value, VALUE[..]),
+        Err(error) => {
+            assert!(error.is_damage(), "{error}");
+            return false;
+        }
+    }
+    true
 }
 
 /// A frame as a replica receives it.

@@ -11,6 +11,8 @@ pub enum Defect {
     VoteNotSynced,
     /// Entries are acknowledged before they are on disk.
     AcknowledgedBeforeSynced,
+    /// The engine refers to values before they are on disk.
+    ValuesNotSynced,
     /// A voter installs a snapshot older than its leader claims, and lacks the entries in between.
     OldSnapshot,
     /// The log is purged although a node is taking a snapshot.
@@ -33,6 +35,7 @@ impl Defect {
         match self {
             Self::VoteNotSynced => "vote-not-synced",
             Self::AcknowledgedBeforeSynced => "acknowledged-before-synced",
+            Self::ValuesNotSynced => "values-not-synced",
             Self::OldSnapshot => "old-snapshot",
             Self::PurgedUnderSnapshot => "purged-under-snapshot",
             Self::ChainNotChecked => "chain-not-checked",
@@ -66,6 +69,7 @@ impl Defect {
         match self {
             Self::VoteNotSynced => Some(|path| path.file_name().is_some_and(|name| name == "vote.new")),
             Self::AcknowledgedBeforeSynced => Some(|path| path.extension().is_some_and(|end| end == "log")),
+            Self::ValuesNotSynced => Some(|path| path.extension().is_some_and(|end| end == "values")),
             _ => None,
         }
     }
