@@ -310,6 +310,7 @@ impl Log {
             tail: last,
             synced: last.index,
             purged: purged.index,
+            buffer: Vec::new(),
             dead: None,
         };
         let (jobs, waiting) = sync_channel(LOG_JOBS_MAX);

@@ -23,6 +23,9 @@ use crate::files::replace_file;
 /// Bytes of records that are collected before they are written and synced.
 const GROUP_BYTES: usize = 4 * 1024 * 1024;
 
+/// Bytes of records after which they are written: the buffer stays in the processor's cache.
+const WRITE_BYTES: usize = 128 * 1024;
+
 /// Called when a job is done, with the error that stopped it. Runs on the log's thread: it must neither block nor call
 /// the log.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -85,6 +88,8 @@ pub struct Writer {
     pub synced: u64,
     /// Index up to which entries are purged.
     pub purged: u64,
+    /// Memory for the records of one write.
+    pub buffer: Vec<u8>,
     /// The first error; every later job is answered with it.
     pub dead: Option<(io::ErrorKind, String)>,
 }
@@ -186,14 +191,14 @@ impl Writer {
         if entries.is_empty() {
             return Ok(());
         }
-        let mut out = Vec::new();
+        let mut out = std::mem::take(&mut self.buffer);
         while !entries.is_empty() {
             let (file, start) = self.segment()?;
             out.clear();
             let mut places = Vec::new();
             for entry in entries {
                 let place = start + out.len() as u64;
-                if place >= self.segment_bytes && !places.is_empty() {
+                if (place >= self.segment_bytes || out.len() >= WRITE_BYTES) && !places.is_empty() {
                     break;
                 }
                 places.push((entry.point.index, place));
@@ -210,6 +215,7 @@ impl Writer {
             index.written = self.tail.index;
             index.shrink_cache();
         }
+        self.buffer = out;
         if self.sync_appends { self.sync() } else { Ok(()) }
     }
 
