@@ -8,6 +8,7 @@
 
 mod fetch;
 mod history;
+mod join;
 pub mod upstream;
 pub mod verify;
 mod voters;
@@ -21,9 +22,10 @@ use bytes::Bytes;
 use cinnabar_daemon::mtls::{certificate_refusal, is_same_fault};
 use cinnabar_daemon::{Backoff, Clock, Env, NodeName, Shutdown, Tls};
 use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, SCAN_BYTES_MAX};
+use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
-use cinnabar_kv_api::proto::{TailRequest, TailResponse};
 use cinnabar_kv_api::{COPY_ROLES, Checkpoint, Frame, SignedCheckpoint, StoreId, VOTER_ROLES};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -470,21 +472,23 @@ impl Replica {
         let chain_head = if applied.index > 0 { applied.head.to_bytes() } else { Bytes::new() };
         let request = TailRequest { store_id, after_index: applied.index, chain_head };
         let silent = Duration::from_millis(UPSTREAM_SILENT_MS_MAX);
-        let mut frames = match tokio::time::timeout(silent, client.tail(request)).await {
+        let frames = match tokio::time::timeout(silent, client.tail(request)).await {
             Ok(Ok(frames)) => frames.into_inner(),
             Ok(Err(status)) => return status.into(),
             Err(_) => return TailEnd::Silent,
         };
         self.upstreams.following(chosen);
         let mut newest = (self.local.checkpoint_ms(), self.env.clock.now());
+        let mut frames = frames.fuse().peekable();
         loop {
-            let message = match tokio::time::timeout(silent, frames.message()).await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => return Status::unavailable("the upstream ended the stream").into(),
-                Ok(Err(status)) => return status.into(),
+            let message = match tokio::time::timeout(silent, frames.next()).await {
+                Ok(Some(Ok(message))) => message,
+                Ok(None) => return Status::unavailable("the upstream ended the stream").into(),
+                Ok(Some(Err(status))) => return status.into(),
                 Err(_) => return TailEnd::Silent,
             };
-            match self.receive(chosen, message) {
+            let waiting = join::waiting(message.frame, &mut frames);
+            match self.receive(chosen, &waiting, message.path) {
                 Err(end) => return end,
                 // Old entries come with old checkpoints: this node is catching up.
                 Ok(applied) if applied || self.local.checkpoint_ms() > newest.0 => {
@@ -519,16 +523,22 @@ impl Replica {
         Duration::from_millis(UPSTREAM_STILL_MS_MAX + TICK_MS * self.path.lock().len() as u64)
     }
 
-    /// Processes a received frame; returns whether it had entries.
-    fn receive(&self, chosen: usize, message: TailResponse) -> Result<bool, TailEnd> {
-        let result = self.take_frame(&message.frame);
+    /// Processes received frames; returns whether they had entries.
+    fn receive(&self, chosen: usize, frames: &[Bytes], names: Vec<String>) -> Result<bool, TailEnd> {
+        let result = match join::joined(frames).map(|frame| self.take(frame)) {
+            // Nothing was applied. One by one, the frames before a bad one still count.
+            None | Some(Err(TailEnd::Disbelieved(_) | TailEnd::Newer(_))) => {
+                frames.iter().try_fold(false, |applied, frame| Ok(self.take_frame(frame)? || applied))
+            }
+            Some(result) => result,
+        };
         match &result {
             Ok(applied) => {
                 if *applied {
-                    self.metrics.frame("applied");
+                    frames.iter().for_each(|_| self.metrics.frame("applied"));
                 }
                 let mut path = self.path.lock();
-                let named = message.path.into_iter().filter(|name| name.parse::<NodeName>().is_ok());
+                let named = names.into_iter().filter(|name| name.parse::<NodeName>().is_ok());
                 let named: Vec<String> = named.take(PATH_NAMES_MAX).collect();
                 if *path != named {
                     *path = named;
@@ -559,8 +569,11 @@ impl Replica {
     /// # Errors
     /// [`TailEnd`]; nothing of the frame was then applied.
     pub fn take_frame(&self, bytes: &[u8]) -> Result<bool, TailEnd> {
+        self.take(Frame::decode(bytes).map_err(Rejection::from)?)
+    }
+
+    fn take(&self, frame: Frame) -> Result<bool, TailEnd> {
         let _one = self.frames.lock();
-        let frame = Frame::decode(bytes).map_err(Rejection::from)?;
         let point = self.local.point();
         let (checkpoint, entries) = self.verifier.frame(&frame, &point.applied)?;
         if entries.is_empty() {

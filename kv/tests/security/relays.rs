@@ -14,9 +14,9 @@ use futures::{SinkExt, StreamExt};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
-use crate::forge::{Forger, Kind, SharedForger, StreamPrefix, chained, join};
-use crate::hostile::{Hostile, Script, message};
+use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
+use crate::forge::{Forger, Kind, SharedForger, StreamPrefix, chained, flipped, join};
+use crate::hostile::{Hostile, Script, message, open};
 
 /// Smallest number of entries that the relay keeps back, with a frame after them, before it sends its forgery.
 const KEPT_BACK: usize = 3;
@@ -159,4 +159,31 @@ async fn a_relay_that_is_silent_or_sends_only_old_heartbeats_is_left() {
     let upstreams = replica.upstreams();
     assert!(upstreams[0].1.starts_with("no frame and no heartbeat"), "{upstreams:?}");
     assert!(upstreams[1].1.contains("ended the stream"), "{upstreams:?}");
+}
+
+#[tokio::test]
+async fn of_frames_that_arrive_together_those_before_a_forged_one_are_applied() {
+    let pki = Pki::new();
+    let node = voter(&pki, "v1").await;
+    let client = pki.client(Role::Authority, &node.address);
+    let recording = Recording::start(&pki, &node.address).await;
+    let mut genuine = Vec::new();
+    for key in ["a", "b", "c", "d"] {
+        genuine = recording.up_to(write(&client, key, "value").await).await;
+    }
+    let forged_at = genuine.len() - 2;
+    let before = genuine[forged_at].after_index;
+    // The last checkpoint is genuine, and the chain to it is not.
+    let payload = &genuine[forged_at].entries[0].payload;
+    genuine[forged_at].entries[0].payload = flipped(payload, payload.len() - 1);
+    let script = Script::tail(move |request| {
+        let unseen = genuine.iter().filter(|frame| frame.after_index >= request.after_index);
+        Ok(open(unseen.map(|frame| Ok(message(frame.encode()))).collect()))
+    });
+    let (hostile, dir) = (Hostile::start(&pki, script), tempfile::tempdir().unwrap());
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&hostile.address], None);
+    replica.run();
+    until("the refusal", || replica.upstreams()[0].1.contains("does not reach the signed head")).await;
+    assert_eq!(replica.index(), before);
+    replica.stop().await;
 }
