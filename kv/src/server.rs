@@ -11,6 +11,7 @@ mod replication;
 pub mod resp;
 mod restore;
 mod revoke;
+mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_server::ClusterServer;
 use cinnabar_kv_api::proto::kv_server::KvServer;
 use cinnabar_kv_api::proto::replication_server::ReplicationServer;
+use cinnabar_kv_api::proto::writes_server::WritesServer;
 use tokio::net::UnixListener;
 use tonic::Status;
 
@@ -46,7 +48,7 @@ fn refuse(metrics: Metrics) -> impl Fn(&'static str, String) -> Status + Clone {
 
 macro_rules! bounded {
     ($server:ident, $service:expr, $bytes:expr) => {
-        $server::new($service).max_decoding_message_size($bytes).max_encoding_message_size($bytes)
+        $server::from_arc($service).max_decoding_message_size($bytes).max_encoding_message_size($bytes)
     };
 }
 
@@ -63,12 +65,18 @@ pub async fn serve_tcp(
     revocations::look(&node, &mut seen).await;
     shutdown.spawn(revocations::follow(node.clone(), seen));
     let incoming = Acceptor::new(listener, node.tls.clone(), AcceptorLimits::default());
+    let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
-        .add_service(bounded!(KvServer, kv::KvService::new(node.clone()), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(ReplicationServer, replication::ReplicationService::new(node.clone()), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(ClusterServer, cluster::ClusterService::new(node.clone()), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(RaftServer, raft::RaftService::new(node), RAFT_MESSAGE_BYTES_MAX))
+        .add_service(bounded!(WritesServer, Arc::new(writes::WritesService(kv.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(KvServer, kv, MESSAGE_BYTES_MAX))
+        .add_service(bounded!(
+            ReplicationServer,
+            Arc::new(replication::ReplicationService::new(node.clone())),
+            MESSAGE_BYTES_MAX
+        ))
+        .add_service(bounded!(ClusterServer, Arc::new(cluster::ClusterService::new(node.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(RaftServer, Arc::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await
 }
@@ -86,7 +94,7 @@ pub async fn serve_unix(
     let incoming = local::connections(listener, move |user| open.try_admit(user));
     grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
-        .add_service(bounded!(KvServer, kv::KvService::new(node), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(KvServer, Arc::new(kv::KvService::new(node)), MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await
 }

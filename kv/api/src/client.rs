@@ -4,6 +4,7 @@
 //! and passes it to the leader; an endpoint that does not answer is left for the next one, within the deadline.
 //! Invariant: voters remember the answer to every write that still waits for one ([`Window`]).
 
+mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use self::stream::WriteStream;
 use crate::limits::{MESSAGE_BYTES_MAX, SESSION_ANSWERS_MAX};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::kv_client::KvClient;
@@ -134,12 +136,15 @@ struct Inner {
 /// The nodes of a target, connected only to those that have an accepted role.
 struct Nodes {
     channels: Vec<Channel>,
+    /// One for each channel.
+    streams: Vec<WriteStream>,
     current: AtomicUsize,
 }
 
 impl Nodes {
     fn new(channels: Vec<Channel>) -> Arc<Self> {
-        Arc::new(Self { channels, current: AtomicUsize::new(0) })
+        let streams = channels.iter().map(|_| WriteStream::default()).collect();
+        Arc::new(Self { channels, streams, current: AtomicUsize::new(0) })
     }
 
     fn current(&self) -> (usize, Channel) {
@@ -195,8 +200,10 @@ impl Client {
         })
     }
 
-    fn kv(channel: Channel) -> KvClient<Channel> {
-        KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+    fn kv(channel: &Channel) -> KvClient<Channel> {
+        KvClient::new(channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Reads a node's copy: retries until a final answer or the deadline.
@@ -204,11 +211,16 @@ impl Client {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        self.call(&self.inner.copies, self.inner.env.clock.now(), |channel| call(Self::kv(channel))).await
+        self.call(&self.inner.copies, self.inner.env.clock.now(), |channel, _| call(Self::kv(channel))).await
     }
 
     /// Calls these nodes until one gives a final answer, or until the deadline, which counts from `started`.
-    async fn call<T, F>(&self, nodes: &Nodes, started: Instant, call: impl Fn(Channel) -> F) -> Result<T, ClientError>
+    async fn call<'a, T, F>(
+        &self,
+        nodes: &'a Nodes,
+        started: Instant,
+        call: impl Fn(&'a Channel, &'a WriteStream) -> F,
+    ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
@@ -218,9 +230,11 @@ impl Client {
         let mut last = Status::deadline_exceeded("no node answered");
         let mut is_answer = false;
         loop {
-            let (n, channel) = nodes.current();
+            let n = nodes.current.load(Ordering::Relaxed);
+            let (channel, stream) =
+                (&nodes.channels[n % nodes.channels.len()], &nodes.streams[n % nodes.channels.len()]);
             let left = self.inner.deadline.saturating_sub(clock.now().duration_since(started));
-            let attempt = tokio::time::timeout(left.min(ATTEMPT_MAX), call(channel));
+            let attempt = tokio::time::timeout(left.min(ATTEMPT_MAX), call(channel, stream));
             let status = match attempt.await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if !is_passing(&status) => return Err(ClientError::Refused(Box::new(status))),
@@ -273,9 +287,13 @@ impl Client {
         })?;
         (write.sequence, write.answered_below) = (place.sequence, place.answered_below);
         let request = proto::WriteRequest::from(write);
-        let result = self.call(&self.inner.voters, started, |channel| {
-            let request = request.clone();
-            async move { Self::kv(channel).write(request).await }
+        let request = &request;
+        let result = self.call(&self.inner.voters, started, |channel, stream| async move {
+            match stream.write(channel, self.inner.env.clock.now(), request.clone()).await {
+                Some(answer) => answer.map(tonic::Response::new),
+                // Boxed: most writes do not need the memory of a call.
+                None => Box::pin(Self::kv(channel).write(request.clone())).await,
+            }
         });
         let answer = result.await?;
         drop(place);
@@ -293,7 +311,7 @@ impl Client {
     /// [`ClientError`].
     pub async fn get(&self, request: GetRequest) -> Result<proto::GetResponse, ClientError> {
         let nodes = if request.linearizable { &self.inner.voters } else { &self.inner.copies };
-        self.call(nodes, self.inner.env.clock.now(), |channel| {
+        self.call(nodes, self.inner.env.clock.now(), |channel, _| {
             let request = request.clone();
             async move { Self::kv(channel).get(request).await }
         })
@@ -338,9 +356,9 @@ impl Client {
     /// [`ClientError`]; [`ClientError::Refused`] when it is of another store, or a higher number is known.
     pub async fn publish_history(&self, history: &SignedHistory) -> Result<u64, ClientError> {
         let history = Bytes::from(history.encode());
-        let published = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel| {
+        let published = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel, _| {
             let request = proto::PublishHistoryRequest { history: history.clone() };
-            async move { ClusterClient::new(channel).publish_history(request).await }
+            async move { ClusterClient::new(channel.clone()).publish_history(request).await }
         });
         Ok(published.await?.index)
     }
@@ -356,9 +374,9 @@ impl Client {
             issued_before_s: revocation.issued_before_ms.div_ceil(1_000),
             ..proto::RevokeRequest::default()
         };
-        let revoked = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel| {
+        let revoked = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel, _| {
             let request = request.clone();
-            async move { ClusterClient::new(channel).revoke(request).await }
+            async move { ClusterClient::new(channel.clone()).revoke(request).await }
         });
         revoked.await.map(drop)
     }

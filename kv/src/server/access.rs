@@ -9,6 +9,7 @@ use tonic::Status;
 pub use cinnabar_daemon::grpc::Rule;
 
 const READERS: &[Role] = &Role::MEMBERS;
+const WRITERS: &[Role] = &[Role::Authority, Role::Operator, Role::Service];
 const TAILERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Authority];
 /// Voters forward operators' calls to the leader, which accepts them only from members (`server/cluster.rs`).
 const OPERATORS: &[Role] = &[Role::Voter, Role::Operator];
@@ -20,7 +21,8 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.kv.v1.Kv/Scan", READERS, true),
     rule("/cinnabar.kv.v1.Kv/Watch", READERS, true),
     rule("/cinnabar.kv.v1.Kv/Status", READERS, true),
-    rule("/cinnabar.kv.v1.Kv/Write", &[Role::Authority, Role::Operator, Role::Service], false),
+    rule("/cinnabar.kv.v1.Kv/Write", WRITERS, false),
+    rule("/cinnabar.kv.v1.Writes/Stream", WRITERS, false),
     rule("/cinnabar.kv.v1.Replication/Tail", TAILERS, false),
     rule("/cinnabar.kv.v1.Replication/Snapshot", &[Role::Voter, Role::Replica, Role::Edge, Role::Operator], false),
     rule("/cinnabar.kv.v1.Replication/History", READERS, false),

@@ -48,7 +48,7 @@ struct Token {
 
 /// gRPC service for reads, writes, watches and status.
 pub struct KvService {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     started: u64,
     watches: Members,
     quotas: Quotas,
@@ -69,6 +69,36 @@ impl KvService {
     fn stamp(&self, local: &Local, applied_index: u64) -> Stamp {
         let behind_ms = behind_ms(&self.node, local);
         Stamp { applied_index, behind_ms, stale: local.is_stale() }
+    }
+
+    /// Checks and commits a caller's write.
+    pub(super) async fn write_for(
+        &self,
+        caller: &Identity,
+        request: proto::WriteRequest,
+    ) -> Result<proto::WriteResponse, Status> {
+        let started = self.node.env.clock.now();
+        let core = self.core()?;
+        let no_voter = || Status::failed_precondition("writes need a voter, this is a replica");
+        let voter = core.voter.as_ref().ok_or_else(no_voter)?;
+        let write = Write::try_from(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        check_keys(caller, &write)?;
+        if caller.role == Role::Service {
+            self.quotas.admit(caller, &write, &core.local, &self.node.env.clock).await?;
+        }
+        let result = write_as(&self.node, voter, caller, write).await;
+        let metrics = &self.node.metrics;
+        metrics.write_seconds.record(self.node.env.clock.now().duration_since(started).as_secs_f64());
+        match &result {
+            Ok(Outcome::Written { .. } | Outcome::Done { .. }) => metrics.written.increment(1),
+            Ok(Outcome::Unmet { .. }) => metrics.unmet.increment(1),
+            Ok(Outcome::Refused { .. }) => metrics.refused.increment(1),
+            Err(_) => {
+                metrics.write_failed.increment(1);
+                metrics.proposals_failed.increment(1);
+            }
+        }
+        outcome_answer(result?)
     }
 
     async fn wait(&self, local: &Local, at_least: u64, wait_ms: u32) -> Result<(), Status> {
@@ -298,30 +328,8 @@ impl Kv for KvService {
     }
 
     async fn write(&self, request: Request<proto::WriteRequest>) -> Result<Response<proto::WriteResponse>, Status> {
-        let started = self.node.env.clock.now();
         let caller = caller(&request)?.clone();
-        let core = self.core()?;
-        let no_voter = || Status::failed_precondition("writes need a voter, this is a replica");
-        let voter = core.voter.as_ref().ok_or_else(no_voter)?;
-        let write =
-            Write::try_from(request.into_inner()).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        check_keys(&caller, &write)?;
-        if caller.role == Role::Service {
-            self.quotas.admit(&caller, &write, &core.local, &self.node.env.clock).await?;
-        }
-        let result = write_as(&self.node, voter, &caller, write).await;
-        let metrics = &self.node.metrics;
-        metrics.write_seconds.record(self.node.env.clock.now().duration_since(started).as_secs_f64());
-        match &result {
-            Ok(Outcome::Written { .. } | Outcome::Done { .. }) => metrics.written.increment(1),
-            Ok(Outcome::Unmet { .. }) => metrics.unmet.increment(1),
-            Ok(Outcome::Refused { .. }) => metrics.refused.increment(1),
-            Err(_) => {
-                metrics.write_failed.increment(1);
-                metrics.proposals_failed.increment(1);
-            }
-        }
-        outcome_answer(result?).map(Response::new)
+        self.write_for(&caller, request.into_inner()).await.map(Response::new)
     }
 
     type WatchStream = WatchStream;

@@ -53,7 +53,9 @@ fn the_table_matches_the_specified_permissions() {
     use Role::{Authority, Edge, Operator, Replica, Service, Voter};
     let decided = |path: &str| -> (&[Role], bool) {
         match path.rsplit_once('/').expect("a path has a method") {
-            ("/cinnabar.kv.v1.Kv", "Write") => (&[Authority, Operator, Service], false),
+            ("/cinnabar.kv.v1.Kv", "Write") | ("/cinnabar.kv.v1.Writes", "Stream") => {
+                (&[Authority, Operator, Service], false)
+            }
             ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
