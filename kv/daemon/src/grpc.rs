@@ -22,6 +22,8 @@ pub const STREAMS_MAX: u32 = 1024;
 pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Bytes that one connection may have in flight.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Bytes of one HTTP/2 frame from a caller. With the default of 16 KiB, large messages need four times the system calls.
+pub const HTTP2_FRAME_BYTES_MAX: u32 = 128 * 1024;
 /// Silence after which a connection is probed, and the longest wait for the answer.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Streams that a peer reset and that are not cleaned up yet (CVE-2023-44487).
@@ -35,6 +37,7 @@ pub fn server() -> Server {
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES_MAX)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
