@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod data;
+mod disk;
 mod engines;
 mod etcd;
 mod fanout;
@@ -55,6 +56,9 @@ struct Args {
     /// Answer requests of another process of this benchmark.
     #[arg(long, hide = true)]
     helper: bool,
+    /// Value sizes of the part `puts`, in bytes, each with 64 clients; by default several sizes and numbers of clients.
+    #[arg(long, value_delimiter = ',')]
+    sizes: Vec<usize>,
     /// Argument that cargo passes to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
@@ -69,6 +73,7 @@ enum Part {
     Fanout,
     Restart,
     Disk,
+    Overwrites,
 }
 
 /// Sizes and durations of this run.
@@ -80,6 +85,8 @@ struct Plan {
     keys: u64,
     /// Number of times that all records are written again.
     overwrites: u64,
+    /// Value sizes of the part `puts`; empty for its own.
+    sizes: Vec<usize>,
     /// Path of etcd, if it is installed.
     etcd: Option<PathBuf>,
     /// Path of Redis, if it is installed.
@@ -111,6 +118,7 @@ fn run(args: &Args) -> Fallible<()> {
         length: Duration::from_secs(args.seconds.unwrap_or(if args.quick { 3 } else { 5 })),
         keys: args.keys.unwrap_or(if args.quick { 50_000 } else { 1_000_000 }).max(1000),
         overwrites: OVERWRITES,
+        sizes: args.sizes.clone(),
         etcd: installed("etcd"),
         redis: installed("redis-server"),
     };
@@ -155,7 +163,10 @@ async fn parts(
     if wanted(Part::Fanout) {
         done("fanout", fanout::run(plan, folder).await?)?;
     }
-    if ![Part::Reads, Part::Resp, Part::Restart, Part::Disk].into_iter().any(wanted) {
+    if wanted(Part::Disk) {
+        done("disk", disk::run(plan, folder).await?)?;
+    }
+    if ![Part::Reads, Part::Resp, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
         return Ok(());
     }
     let mut world = World::start(plan, folder).await?;
@@ -167,14 +178,14 @@ async fn parts(
     if wanted(Part::Restart) {
         restart = restart::run(plan, &mut world).await?;
     }
-    if wanted(Part::Disk) {
+    if wanted(Part::Overwrites) {
         disk = restart::overwrite(plan, &mut world).await?;
     }
     // The engines without our store come last, when nothing else runs.
     drop(world);
     let mut alone = Vec::new();
-    if [Part::Reads, Part::Restart, Part::Disk].into_iter().any(wanted) {
-        let overwrites = if wanted(Part::Restart) || wanted(Part::Disk) { plan.overwrites } else { 0 };
+    if [Part::Reads, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
+        let overwrites = if wanted(Part::Restart) || wanted(Part::Overwrites) { plan.overwrites } else { 0 };
         alone = reads::alone(plan, folder, overwrites).await?;
     }
     for rows in alone {
@@ -184,8 +195,9 @@ async fn parts(
             disk.push(overwritten);
         }
     }
+    reads::compare(&mut reads);
     for (part, name, rows) in
-        [(Part::Reads, "reads", reads), (Part::Restart, "restart", restart), (Part::Disk, "disk", disk)]
+        [(Part::Reads, "reads", reads), (Part::Restart, "restart", restart), (Part::Overwrites, "overwrites", disk)]
     {
         if wanted(part) {
             done(name, rows)?;

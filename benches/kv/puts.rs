@@ -11,7 +11,7 @@ use cinnabar_kit::closed_loop::{Load, closed_loop, random_key, value};
 use cinnabar_kit::cluster::Cluster;
 use cinnabar_kit::machine::{Usage, Used, cpus};
 use cinnabar_kit::ports::Folder;
-use cinnabar_kit::report::{median_of, number};
+use cinnabar_kit::report::{median_of, number, ratios, require, require_least};
 use cinnabar_kv_api::{Key, Op, WriteOutcome};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -20,6 +20,19 @@ use tokio::time::sleep;
 use crate::etcd::{self, Etcd};
 use crate::{Fallible, Plan};
 
+/// Number of clients for which there are requirements.
+const CLIENTS: usize = 64;
+/// Value sizes, and the numbers of clients for each.
+const POINTS: [(usize, &[usize]); 5] = [
+    (1024, &[CLIENTS, 1]),
+    (4096, &[CLIENTS]),
+    (20 * 1024, &[CLIENTS]),
+    (60 * 1024, &[CLIENTS, 1]),
+    (256, &[CLIENTS, 256]),
+];
+/// Least throughput over etcd's, by value size; and most processor time over etcd's.
+const THROUGHPUT_MIN: [(usize, f64); 4] = [(1024, 1.3), (4096, 1.3), (20 * 1024, 1.2), (60 * 1024, 1.2)];
+const CPU_MAX: f64 = 0.8;
 const CONNECTIONS: usize = 8;
 const KEYS: u64 = 50_000;
 const PREFIX: &str = "operator/bench/";
@@ -40,10 +53,13 @@ struct System {
 
 /// Returns one row for each system, value size and number of clients.
 pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let sizes: &[usize] = if plan.quick { &[1024, 20 * 1024] } else { &[1024, 256, 20 * 1024, 60 * 1024] };
-    let loads: &[usize] = if plan.quick { &[64] } else { &[64, 1, 256] };
+    let points: Vec<(usize, &[usize])> = match &plan.sizes[..] {
+        [] if plan.quick => vec![(1024, &[CLIENTS]), (20 * 1024, &[CLIENTS])],
+        [] => POINTS.to_vec(),
+        sizes => sizes.iter().map(|bytes| (*bytes, &[CLIENTS][..])).collect(),
+    };
     let mut rows = Vec::new();
-    for bytes in sizes {
+    for (bytes, loads) in points {
         let folder = folder.join(format!("puts-{bytes}"));
         std::fs::create_dir_all(&folder)?;
         let cluster = Cluster::measured(3, Folder::within(&folder));
@@ -52,12 +68,24 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
             None => None,
         };
         for clients in loads {
-            rows.extend(compare(plan, &cluster, etcd.as_ref(), *clients, *bytes).await?);
+            rows.extend(compare(plan, &cluster, etcd.as_ref(), *clients, bytes).await?);
         }
         drop((cluster, etcd));
         std::fs::remove_dir_all(&folder)?;
     }
     Ok(rows)
+}
+
+/// Our figures over etcd's, with their requirements.
+pub fn over_etcd(rows: &[Value]) -> Vec<Value> {
+    let mut ratios = ratios(rows, "etcd", &["value_bytes", "clients"]);
+    for row in ratios.iter_mut().filter(|row| row["clients"] == CLIENTS) {
+        if let Some((_, least)) = THROUGHPUT_MIN.iter().find(|(bytes, _)| row["value_bytes"] == *bytes) {
+            require_least(row, "per_second", *least);
+            require(row, "cpu_us_per_op", CPU_MAX);
+        }
+    }
+    ratios
 }
 
 /// Runs all repeats of one value size and number of clients, the systems in turn; returns their medians.

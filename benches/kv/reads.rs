@@ -11,7 +11,7 @@ use std::time::Duration;
 use cinnabar_kit::closed_loop::scatter;
 use cinnabar_kit::helper::Helper;
 use cinnabar_kit::machine::Usage;
-use cinnabar_kit::report::{number, require};
+use cinnabar_kit::report::{hundredths, number, require};
 use cinnabar_kv::limits::CACHE_BYTES_DEFAULT;
 use cinnabar_kv_api::Client;
 use serde_json::{Value, json};
@@ -26,6 +26,8 @@ const WRITES: u32 = 1000;
 /// Maximum median of a read, without and with concurrent writes, in microseconds.
 const P50_US_MAX: f64 = 1.3;
 const P99_US_MAX: f64 = 5.0;
+/// Maximum p99 with the small cache and concurrent writes, over that of sled without our store.
+const P99_OVER_SLED_MAX: f64 = 1.2;
 
 /// Returns a row for each cache size, without and with concurrent writes.
 pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
@@ -51,7 +53,7 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
                 if rate > 0 { under_writes(plan, world, &writers, reads, helper.id()).await? } else { reads.await? };
             if rate == 0 && bytes == CACHE_BYTES_DEFAULT {
                 require(&mut row, "p50_us", P50_US_MAX);
-            } else if rate > 0 {
+            } else if bytes == CACHE_BYTES_DEFAULT {
                 require(&mut row, "p99_us", P99_US_MAX);
             }
             plan.progress(&format!(
@@ -62,6 +64,18 @@ pub async fn run(plan: &Plan, world: &World) -> Fallible<Vec<Value>> {
         }
     }
     Ok(rows)
+}
+
+/// Compares our row for the small cache and concurrent writes with sled's.
+pub fn compare(rows: &mut [Value]) {
+    let default_mib = CACHE_BYTES_DEFAULT >> 20;
+    let is_of =
+        |row: &Value, system| row["system"] == system && row["cache_mib"] != default_mib && row["load"] != "none";
+    let sled = rows.iter().find(|row| is_of(row, Kind::Sled.name())).map(|row| number(&row["p99_us"]));
+    if let (Some(ours), Some(sled)) = (rows.iter_mut().find(|row| is_of(row, "cinnabar")), sled) {
+        ours["p99_over_sled"] = hundredths(number(&ours["p99_us"]) / sled).into();
+        require(ours, "p99_over_sled", P99_OVER_SLED_MAX);
+    }
 }
 
 /// Reads while the cluster receives writes.
@@ -84,7 +98,7 @@ async fn under_writes(
     let (written, row) = tokio::join!(paced(writers, WRITES, length, ops), late);
     let (written, mut row) = (written?, row?);
     row["writes_per_second"] = (written.times.len() as f64 / written.seconds).round().into();
-    row["reader_cpu_share"] = cinnabar_kit::report::hundredths(usage.end().servers[0] / written.seconds).into();
+    row["reader_cpu_share"] = hundredths(usage.end().servers[0] / written.seconds).into();
     Ok(row)
 }
 

@@ -4,8 +4,6 @@
 //! A restart ends when the process reports on its Unix socket that it has applied all entries and has no problem; a
 //! voter must also know a leader. The status is requested every 5 ms.
 
-use std::time::Duration;
-
 use cinnabar_kit::closed_loop::histogram;
 use cinnabar_kit::cluster::Cluster;
 use cinnabar_kit::machine::{Usage, disk_mib, process_seconds, rss_mib};
@@ -14,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::data::{LOADERS, VALUE_BYTES, live_bytes, load};
+use crate::disk::REST;
 use crate::world::{FOLLOW_MAX, World};
 use crate::{Fallible, Plan, resp};
 
@@ -21,8 +20,6 @@ use crate::{Fallible, Plan, resp};
 const RESTART_SECONDS_MAX: f64 = 3.0;
 /// Maximum size of a node's whole folder, as a multiple of the size of its live records.
 const DISK_OVER_LIVE_MAX: f64 = 3.0;
-/// Pause after writing, in which the state is flushed and the log is purged; each happens once per second.
-const REST: Duration = Duration::from_secs(5);
 
 /// Measures the part `restart`.
 pub async fn run(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
@@ -84,7 +81,7 @@ async fn again(
     Ok(row)
 }
 
-/// Measures the part `disk`: writes all records again, several times.
+/// Measures the part `overwrites`: writes all records again, several times.
 pub async fn overwrite(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
     world.replica("disk").await;
     let usage = Usage::begin(&world.cluster.pids());
@@ -93,7 +90,11 @@ pub async fn overwrite(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
         let written = load(&world.cluster, world.keys, generation).await?;
         times.add(&written.times)?;
         index = written.index;
-        plan.progress(&format!("disk: {} records written again in {} s", world.keys, hundredths(written.seconds)));
+        plan.progress(&format!(
+            "overwrites: {} records written again in {} s",
+            world.keys,
+            hundredths(written.seconds)
+        ));
     }
     let servers: f64 = usage.end().servers.iter().sum();
     let leader = world.cluster.await_leader(None);
@@ -118,7 +119,7 @@ pub async fn overwrite(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
         });
         let mut row = row(&what, &times, &more);
         require(&mut row, "disk_over_live", DISK_OVER_LIVE_MAX);
-        plan.progress(&format!("disk, {role}: {} MiB for {} MiB", row["disk_mib"], row["live_mib"]));
+        plan.progress(&format!("overwrites, {role}: {} MiB for {} MiB", row["disk_mib"], row["live_mib"]));
         rows.push(row);
     }
     Ok(rows)

@@ -1,6 +1,6 @@
 //! Titles and columns of each part's table; a row shows `met` or `MISSED` if one of its numbers has a limit.
 
-use cinnabar_kit::report::{ratios, table};
+use cinnabar_kit::report::table;
 use serde_json::Value;
 
 use crate::Plan;
@@ -27,6 +27,7 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
                 ("cache_mib", "cache MiB"),
                 ("load", "load"),
                 ("hit_ratio", "hits"),
+                ("p99_over_sled", "p99/sled's"),
                 ("rss_mib", "RSS MiB"),
             ],
         ),
@@ -62,7 +63,7 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
             &[("system", "system"), ("what", "what"), ("keys", "keys"), ("seconds", "seconds"), ("rss_mib", "RSS MiB")],
         ),
         _ => (
-            "Disk".to_owned(),
+            if name == "disk" { "Disk".to_owned() } else { format!("Disk with values of {VALUE_BYTES} B") },
             &[
                 ("system", "system"),
                 ("what", "what"),
@@ -71,6 +72,7 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
                 ("log_mib", "log MiB"),
                 ("disk_mib", "disk MiB"),
                 ("disk_over_live", "disk/live"),
+                ("peak_over_live", "during the writes"),
             ],
         ),
     };
@@ -112,8 +114,10 @@ fn puts(plan: &Plan, report: &Value, rows: &[Value]) -> String {
         ("p50_us", "p50"),
         ("p99_us", "p99"),
         ("cpu_us_per_op", "server CPU"),
+        VERDICT[0],
+        VERDICT[1],
     ];
-    let ratios = ratios(rows, "etcd", &["value_bytes", "clients"]);
+    let ratios = crate::puts::over_etcd(rows);
     if !ratios.is_empty() {
         out.push_str(&table("Ours over etcd's", &ratios, &columns));
     }

@@ -23,7 +23,15 @@ pub fn hundredths(number: f64) -> f64 {
 
 /// Adds a requirement for one of a row's fields, and whether it is met, to the row's earlier requirements.
 pub fn require(row: &mut Value, field: &str, most: f64) {
-    let (text, met) = (format!("{field} <= {most}"), number(&row[field]) <= most);
+    add_requirement(row, format!("{field} <= {most}"), number(&row[field]) <= most);
+}
+
+/// As [`require`], for a lower limit.
+pub fn require_least(row: &mut Value, field: &str, least: f64) {
+    add_requirement(row, format!("{field} >= {least}"), number(&row[field]) >= least);
+}
+
+fn add_requirement(row: &mut Value, text: String, met: bool) {
     row["required"] = match row["required"].as_str() {
         Some(before) => format!("{before}, {text}").into(),
         None => text.into(),
