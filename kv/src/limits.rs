@@ -159,7 +159,7 @@ pub const RESTORE_SILENT_MS_MAX: u64 = 30_000;
 pub const SNAPSHOT_BUFFER_BYTES: usize = 256 * 1024;
 /// Bytes of one engine batch while a snapshot is imported.
 pub const IMPORT_BATCH_BYTES: usize = 128 * 1024;
-/// Bytes of such batches after which an import waits for the disk: data that the engine has not written yet stays in memory.
+/// Bytes of such batches after which an import waits for the disk: the engine keeps unwritten data in memory.
 pub const IMPORT_SYNC_BYTES: usize = 1024 * 1024;
 /// Bytes of pages that the engine keeps in memory while a snapshot is imported: records come in key order, and none is
 /// read again. The engine is reopened for serving.

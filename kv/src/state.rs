@@ -308,8 +308,8 @@ impl State {
         }
     }
 
-    /// Updates the cache after a write. A long value enters it only when it is read: most nodes never read most records,
-    /// and a rotation would push out those that they do.
+    /// Updates the cache after a write. A long value enters it only when it is read: most nodes never read most
+    /// records, and a rotation would push out those that they do.
     fn refresh(&self, key: Key, slot: Slot) {
         if slot.as_ref().is_none_or(|cached| cached.record.value.len() <= CACHED_UNREAD_BYTES_MAX) {
             self.cache.insert(key, slot);

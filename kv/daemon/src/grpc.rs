@@ -22,7 +22,7 @@ pub const STREAMS_MAX: u32 = 1024;
 pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Bytes that one connection may have in flight.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Bytes of one HTTP/2 frame from a caller. With the default of 16 KiB, large messages need four times the system calls.
+/// Bytes of one HTTP/2 frame from a caller. With the default of 16 KiB, large messages need more system calls.
 pub const HTTP2_FRAME_BYTES_MAX: u32 = 128 * 1024;
 /// Silence after which a connection is probed, and the longest wait for the answer.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);

@@ -16,8 +16,8 @@ use crate::store::{Engine, StoreError};
 
 /// The engine's key of this record.
 pub const META_KEY: &[u8] = b"m";
-/// Format of this record and of everything else in the engine and its folder. It is read first, so that an older version
-/// does not read the rest. The formats before this one have no value files (`state/migrate.rs`).
+/// Format of this record and of everything else in the engine and its folder. It is read first, so that an older
+/// version does not read the rest. The formats before this one have no value files (`state/migrate.rs`).
 const META_FORMAT: u8 = 3;
 const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX + 12 * VALUE_FILES_MAX;
 /// Largest membership, in bytes: five voters and as many learners need a tenth.

@@ -1,7 +1,7 @@
 //! A client's writes to one voter, over one stream. Writes that are ready together share packets and wake-ups, which a
 //! call for each write cannot.
 //!
-//! A voter that refuses the stream gets single calls: it is of an older version, or the call's error says what is wrong.
+//! A voter that refuses the stream gets single calls: it is older, or the call's error gives the reason.
 //! Invariant: the end of a stream is never a final refusal of a write, because the write may have been applied.
 
 use std::collections::BTreeMap;
