@@ -137,7 +137,10 @@ fn migrated(options: &LocalOptions, name: String, wrong: bool) -> Result<(String
     if wrong {
         return Err(damaged("state hash mismatch".to_owned()));
     }
-    Disk::new(dir.clone()).check_room(meta.record_bytes * INSTALL_BYTES_PER_SNAPSHOT).map_err(|error| {
+    // The copy of an interrupted migration may use the room that this one needs.
+    remove_others(dir, &name)?;
+    let needed = meta.record_bytes.saturating_mul(INSTALL_BYTES_PER_SNAPSHOT);
+    Disk::new(dir.clone()).check_room(needed).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot migrate the state in {}: {error}", dir.display()))
     })?;
     tracing::info!(records = meta.records, bytes = meta.record_bytes, "migrating the state to a newer format");

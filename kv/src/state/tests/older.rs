@@ -6,6 +6,11 @@ use crate::local::{Local, LocalOptions};
 
 const FIRST: &str = "state-00000000000000000000";
 
+/// Converts a stored description to format 2: another format byte and checksum, and no empty table of value files.
+fn old_meta(stored: &[u8]) -> Vec<u8> {
+    with_checksum(&[&[2], &stored[1..stored.len() - 12]].concat())
+}
+
 /// Writes a state in the layout of format 2 (docs/formats.md); returns its records and its point.
 fn old_folder(dir: &Path) -> (BTreeMap<Bytes, Record>, Arc<Point>, Tape) {
     let source = memory();
@@ -18,8 +23,7 @@ fn old_folder(dir: &Path) -> (BTreeMap<Bytes, Record>, Arc<Point>, Tape) {
     let mut batch = Batch::new();
     for (key, stored) in source.range(b"", b"", usize::MAX).unwrap() {
         if key == META_KEY {
-            // Without the format, the empty table of value files, and the checksum.
-            batch.push((key.to_vec(), Some(with_checksum(&[&[2], &stored[1..stored.len() - 12]].concat()))));
+            batch.push((key.to_vec(), Some(old_meta(&stored))));
         } else if stored.len() <= 44 + 4096 {
             batch.push((key.to_vec(), Some(stored.to_vec())));
         } else {
@@ -60,6 +64,21 @@ fn an_older_state_is_migrated_with_the_same_records_and_hash() {
     let retry = Command::SessionWrite { session: client(9), write: write_of(1, vec![put("a", "1")]) };
     let outcomes = opened(dir.path()).unwrap().apply(&[tape.entry(command(&retry))]).unwrap();
     assert_eq!(outcomes, [Outcome::Written { index: 2 }], "the session was migrated, too");
+}
+
+#[test]
+fn a_migration_without_room_is_refused_only_after_an_interrupted_copy_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    old_folder(dir.path());
+    let old = sled(&dir.path().join(FIRST));
+    let huge = Meta { record_bytes: u64::MAX, ..Meta::load_older(&*old).unwrap().unwrap() };
+    old.commit(vec![(META_KEY.to_vec(), Some(old_meta(&huge.encode())))]).unwrap();
+    old.make_durable().unwrap();
+    drop(old);
+    std::fs::create_dir(dir.path().join("state-00000000000000000002")).unwrap();
+    let error = opened(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("cannot migrate the state") && error.contains("no room"), "{error}");
+    assert_eq!(names(dir.path()), ["CURRENT", FIRST]);
 }
 
 #[test]
