@@ -112,6 +112,8 @@ pub const DOWNSTREAMS_AT_ONCE: u64 = 8;
 /// Number of further downstreams that lengthen this time by a millisecond. Each downstream gets its own copy of a
 /// frame, so a node sends about this many thousand frames a second.
 pub const DOWNSTREAMS_PER_GAP_MS: u64 = 2;
+/// Frames that a replica joins into one. Genuine ones reach the limit in bytes first.
+pub const JOINED_FRAMES_MAX: usize = 256;
 /// Bytes of log between two milestones.
 pub const MILESTONE_BYTES: u64 = 64 * 1024;
 

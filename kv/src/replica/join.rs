@@ -13,21 +13,22 @@ use futures::stream::Peekable;
 use futures::{FutureExt, Stream};
 use tonic::Status;
 
-/// A frame, and those after it that have arrived, up to [`FRAME_BYTES_TARGET`] in all. Never waits.
+use crate::limits::JOINED_FRAMES_MAX;
+
+/// A frame, and those after it that have arrived, up to [`FRAME_BYTES_TARGET`] and [`JOINED_FRAMES_MAX`]. Never waits.
 pub fn waiting<S>(first: Bytes, stream: &mut Peekable<S>) -> Vec<Bytes>
 where
     S: Stream<Item = Result<TailResponse, Status>> + Unpin,
 {
     let (mut bytes, mut frames) = (first.len(), vec![first]);
-    loop {
-        // An empty message is no frame, and would not count towards the limit.
-        let fits = |next: &S::Item| {
-            next.as_ref().is_ok_and(|next| !next.frame.is_empty() && bytes + next.frame.len() <= FRAME_BYTES_TARGET)
-        };
-        let Some(Some(Ok(next))) = Pin::new(&mut *stream).next_if(fits).now_or_never() else { return frames };
+    while frames.len() < JOINED_FRAMES_MAX {
+        let fits = |next: &S::Item| next.as_ref().is_ok_and(|next| bytes + next.frame.len() <= FRAME_BYTES_TARGET);
+        let Some(Some(Ok(next))) = Pin::new(&mut *stream).next_if(fits).now_or_never() else { break };
         bytes += next.frame.len();
-        frames.push(next.frame);
+        // A copy, because a slice keeps its whole message in memory, and an upstream can pad messages.
+        frames.push(Bytes::copy_from_slice(&next.frame));
     }
+    frames
 }
 
 /// One frame with the entries of several; none unless they all decode, and each begins where the one before ends.
@@ -75,5 +76,14 @@ mod tests {
         assert_eq!(waiting(Bytes::new(), &mut stream).len(), 2);
         assert!(matches!(stream.next().now_or_never(), Some(Some(Err(_)))));
         assert_eq!(waiting(third, &mut stream).len(), 1);
+    }
+
+    #[test]
+    fn tiny_frames_in_padded_messages_keep_no_memory_and_do_not_hold_the_thread() {
+        let padded = Bytes::from(vec![1; FRAME_BYTES_TARGET]);
+        let endless = futures::stream::repeat_with(|| Ok(TailResponse { frame: padded.slice(..1), path: Vec::new() }));
+        let frames = waiting(Bytes::new(), &mut endless.peekable());
+        assert_eq!(frames.len(), JOINED_FRAMES_MAX);
+        assert!(padded.is_unique(), "a frame keeps its message");
     }
 }
