@@ -177,6 +177,8 @@ pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 256 * 1024;
 pub const WRITE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The same limit for the writes of one caller, whichever voter received them.
 pub const CALLER_WRITE_BYTES_MAX: usize = WRITE_BYTES_MAX / 4;
+/// Streams of writes to one voter. Each may keep about 1 MiB of unread answers. Further clients use single calls.
+pub const WRITE_STREAMS: MemberLimits = MemberLimits { others_max: 128, core_max: 64, per_caller_max: 16 };
 /// Bytes that a write in flight counts in addition to its own: the memory that a voter needs for it until it is
 /// answered.
 pub const WRITE_OVERHEAD_BYTES: usize = 4 * 1024;

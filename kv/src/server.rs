@@ -37,6 +37,7 @@ use crate::raft::proto::raft_server::RaftServer;
 use crate::revocations;
 use access::ACCESS;
 pub use kv::behind_ms;
+use replication::ReplicationService;
 
 /// Counts the calls that the access table refuses.
 fn refuse(metrics: Metrics) -> impl Fn(&'static str, String) -> Status + Clone {
@@ -47,8 +48,8 @@ fn refuse(metrics: Metrics) -> impl Fn(&'static str, String) -> Status + Clone {
 }
 
 macro_rules! bounded {
-    ($server:ident, $service:expr, $bytes:expr) => {
-        $server::from_arc($service).max_decoding_message_size($bytes).max_encoding_message_size($bytes)
+    ($server:expr, $bytes:expr) => {
+        $server.max_decoding_message_size($bytes).max_encoding_message_size($bytes)
     };
 }
 
@@ -68,15 +69,11 @@ pub async fn serve_tcp(
     let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
-        .add_service(bounded!(WritesServer, Arc::new(writes::WritesService(kv.clone())), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(KvServer, kv, MESSAGE_BYTES_MAX))
-        .add_service(bounded!(
-            ReplicationServer,
-            Arc::new(replication::ReplicationService::new(node.clone())),
-            MESSAGE_BYTES_MAX
-        ))
-        .add_service(bounded!(ClusterServer, Arc::new(cluster::ClusterService::new(node.clone())), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(RaftServer, Arc::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
+        .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(ReplicationServer::new(ReplicationService::new(node.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(ClusterServer::new(cluster::ClusterService::new(node.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(RaftServer::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await
 }
@@ -94,7 +91,7 @@ pub async fn serve_unix(
     let incoming = local::connections(listener, move |user| open.try_admit(user));
     grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
-        .add_service(bounded!(KvServer, Arc::new(kv::KvService::new(node)), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(KvServer::new(kv::KvService::new(node)), MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await
 }

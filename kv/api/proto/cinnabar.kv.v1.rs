@@ -2010,6 +2010,7 @@ pub mod writes_client {
         }
         /// Kv.Write for many writes of one client id, at less cost. Up to 256 are in progress; answers come in any order.
         /// A write without an answer when the stream ends may have been applied: send it again with the same sequence.
+        /// FAILED_PRECONDITION: the caller or the voter has too many streams; use Kv/Write.
         pub async fn stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::WriteRequest>,
@@ -2057,6 +2058,7 @@ pub mod writes_server {
             + 'static;
         /// Kv.Write for many writes of one client id, at less cost. Up to 256 are in progress; answers come in any order.
         /// A write without an answer when the stream ends may have been applied: send it again with the same sequence.
+        /// FAILED_PRECONDITION: the caller or the voter has too many streams; use Kv/Write.
         async fn stream(
             &self,
             request: tonic::Request<tonic::Streaming<super::WriteRequest>>,

@@ -1,10 +1,11 @@
 //! Many writes of one client over one stream. Each is checked, counted and answered like a single call.
 //!
 //! Invariant: a client that reads no answers holds nothing that others need. Its proposals finish by themselves, and
-//! its further requests are not read.
+//! its further requests are not read. Its unread answers stay in memory, so each caller may have only a few streams.
 
 use std::sync::Arc;
 
+use cinnabar_daemon::{Caller, Members};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_server::Writes;
 use cinnabar_kv_api::proto::{WriteAnswer, WriteRequest};
@@ -14,18 +15,32 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::kv::KvService;
+use crate::limits::WRITE_STREAMS;
 
 /// gRPC service for streams of writes.
-pub struct WritesService(pub Arc<KvService>);
+pub struct WritesService {
+    kv: Arc<KvService>,
+    streams: Members,
+}
+
+impl WritesService {
+    /// Creates the service; `kv` does the writes.
+    pub fn new(kv: Arc<KvService>) -> Self {
+        Self { kv, streams: Members::new(WRITE_STREAMS) }
+    }
+}
 
 #[tonic::async_trait]
 impl Writes for WritesService {
     type StreamStream = BoxStream<'static, Result<WriteAnswer, Status>>;
 
     async fn stream(&self, request: Request<Streaming<WriteRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-        let shared = Arc::new((self.0.clone(), caller(&request)?.clone()));
+        // Not `RESOURCE_EXHAUSTED`: a client would wait and ask again, although single calls work.
+        let refused = |full| Status::failed_precondition(format!("streams of writes: {full}; use Kv/Write"));
+        let permit = self.streams.try_admit(Caller::of(&request)).map_err(refused)?;
+        let shared = Arc::new((self.kv.clone(), caller(&request)?.clone(), permit));
         // A stream that stayed open would prevent this server from ending.
-        let stop = self.0.node.shutdown.clone();
+        let stop = self.kv.node.shutdown.clone();
         let requests = request.into_inner().take_until(async move { stop.wait().await });
         let answers = requests.map_ok(move |request| {
             let (shared, sequence) = (shared.clone(), request.sequence);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cinnabar_daemon::Role;
-use cinnabar_kv::limits::{CALLER_WRITE_BYTES_MAX, WRITE_OVERHEAD_BYTES};
+use cinnabar_kv::limits::{CALLER_WRITE_BYTES_MAX, WRITE_OVERHEAD_BYTES, WRITE_STREAMS};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_client::WritesClient;
 use cinnabar_kv_api::proto::{WriteAnswer, WriteRequest};
@@ -53,6 +53,21 @@ async fn a_client_that_reads_no_answers_holds_nothing_that_others_need() {
     let tls = pki.tls(Role::Operator, "caller-operator");
     let whole_share = || node.node.writes.try_hold(tls.identity(), CALLER_WRITE_BYTES_MAX - WRITE_OVERHEAD_BYTES);
     until("its share is free", || whole_share().is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_caller_with_too_many_streams_writes_by_single_calls_and_others_still_get_streams() {
+    let pki = Pki::new();
+    let node = voter(&pki, "v1").await;
+    let silent = futures::stream::pending::<WriteRequest>;
+    let mut greedy = WritesClient::new(pki.channel(Role::Operator, &node.address));
+    let mut open = Vec::new();
+    for _ in 0..WRITE_STREAMS.per_caller_max {
+        open.push(greedy.stream(silent()).await.unwrap());
+    }
+    assert_eq!(greedy.stream(silent()).await.unwrap_err().code(), Code::FailedPrecondition);
+    write(&pki.client(Role::Operator, &node.address), "operator/a", "value").await;
+    WritesClient::new(pki.channel(Role::Authority, &node.address)).stream(silent()).await.unwrap();
 }
 
 #[tokio::test]

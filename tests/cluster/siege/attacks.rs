@@ -11,6 +11,9 @@ use cinnabar_daemon::{Env, Role, Tls, TlsFiles};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use cinnabar_kv_api::VOTER_ROLES;
+use cinnabar_kv_api::proto::WriteRequest;
+use cinnabar_kv_api::proto::writes_client::WritesClient;
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -33,6 +36,8 @@ const PEERS: usize = 300;
 const HALVES: usize = 256;
 /// Connections to a local socket.
 const LOCAL: usize = 2_100;
+/// Streams of writes that are requested from each voter.
+const STREAMS: usize = 500;
 /// Number of names that are requested at once, and the pause of each client.
 const NAMES: (usize, Duration) = (8, Duration::from_millis(20));
 /// Number of policies for which one zone requests keys.
@@ -59,7 +64,7 @@ const fn costly(name: &'static str, run: fn(&mut Siege, Deadline)) -> Attack {
 }
 
 /// All attacks in order; the first one shows the difference between two quiet periods.
-pub const ATTACKS: [Attack; 13] = [
+pub const ATTACKS: [Attack; 14] = [
     free("nobody", |_, until| thread::sleep(until.left())),
     free("silent visitors, one address", |siege, until| silent_visitors(siege, From::One, until)),
     free("silent visitors, many addresses", |siege, until| silent_visitors(siege, From::Many, until)),
@@ -71,6 +76,7 @@ pub const ATTACKS: [Attack; 13] = [
         half_bodies(siege, Some(token), until);
     }),
     free("local sockets", local_sockets),
+    free("silent streams of writes", silent_streams),
     costly("a zone minting policies", policies),
     costly("random server names", random_names),
     costly("a peer asking without end", greedy_peer),
@@ -136,6 +142,30 @@ fn local_sockets(siege: &mut Siege, until: Deadline) {
     });
 }
 
+/// A service that opens streams of writes to every voter, and sends nothing.
+fn silent_streams(siege: &mut Siege, until: Deadline) {
+    let (env, voters) = (Env::system(), siege.rig.rig.cluster.voter_addresses());
+    let tls = tls_of(siege, "service", "silent", &env);
+    attack(async move {
+        let mut open = Vec::new();
+        for voter in voters {
+            let mut client = WritesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
+            for _ in 0..STREAMS {
+                let stream = timeout(until.left(), client.stream(futures::stream::pending::<WriteRequest>())).await;
+                open.extend(stream.ok().map(|opened| opened.map_err(|refusal| refusal.code())));
+            }
+        }
+        assert!(open.is_empty() || open.iter().any(Result::is_ok), "no stream was opened: {:?}", open[0]);
+        sleep(until.left()).await;
+    });
+}
+
+/// A valid identity for an attacker.
+fn tls_of(siege: &Siege, role: &str, name: &str, env: &Env) -> Arc<Tls> {
+    let Credentials { ca, cert, key } = siege.rig.rig.cluster.credentials(role, name);
+    Tls::load(&TlsFiles { ca, cert, key }, &CLUSTER.parse().unwrap(), env.clock.clone()).unwrap()
+}
+
 /// Uploads with a new policy each time: each one excludes another set of countries.
 fn policies(siege: &mut Siege, until: Deadline) {
     const OTHERS: [&str; 8] = ["US", "JP", "BR", "IN", "ZA", "AU", "CA", "MX"];
@@ -176,9 +206,8 @@ fn random_names(siege: &mut Siege, until: Deadline) {
 /// A machine that requests signatures from another machine as fast as it gets them, with its own certificate.
 fn greedy_peer(siege: &mut Siege, until: Deadline) {
     let (peer, asked) = (siege.rig.edge("cdg"), siege.rig.edge("fra"));
-    let Credentials { ca, cert, key } = siege.rig.rig.cluster.credentials("edge", "cdg-1");
-    let (env, cluster) = (Env::system(), CLUSTER.parse().unwrap());
-    let tls = Tls::load(&TlsFiles { ca, cert, key }, &cluster, env.clock.clone()).unwrap();
+    let env = Env::system();
+    let tls = tls_of(siege, "edge", "cdg-1", &env);
     let (local, address) = (peer.socket(), asked.signer.to_string());
     attack(async move {
         let found = EdgeClient::new(&local).certificates(HOST).await.unwrap().remove(0);
