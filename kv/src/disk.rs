@@ -3,6 +3,8 @@
 //! Invariant: [`DISK_RESERVE_BYTES`] stay free, whatever clients and joining nodes ask for. Free space is measured once
 //! a second. The bytes of entries accepted since then are subtracted, so that a burst of large writes does not use up
 //! the reserve between two measurements. Writes have priority: snapshots leave [`SNAPSHOT_RESERVE_BYTES`] for them.
+//! In a large store, the room that cleaning needs does not count as free: otherwise writes could use it up, and the
+//! replaced values could never be removed.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +12,10 @@ use std::path::PathBuf;
 use cinnabar_daemon::fs;
 use parking_lot::Mutex;
 
-use crate::limits::{DISK_BYTES_PER_WRITTEN, DISK_RESERVE_BYTES, SNAPSHOT_RESERVE_BYTES};
+use crate::limits::{
+    CLEANING_RESERVE_BYTES, DISK_BYTES_PER_WRITTEN, DISK_RESERVE_BYTES, SNAPSHOT_RESERVE_BYTES, VALUE_FILE_BYTES_MAX,
+    VALUE_FILE_PART, WASTE_PERCENT_MAX,
+};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -43,6 +48,12 @@ impl Measurement {
     }
 }
 
+/// Bytes that the cleaning of one value file may need beyond the reserve, in a store with this many live bytes.
+fn cleaning_bytes(live_bytes: u64) -> u64 {
+    let file = (live_bytes / VALUE_FILE_PART / 100 * (100 + WASTE_PERCENT_MAX)).min(VALUE_FILE_BYTES_MAX.into());
+    (file + CLEANING_RESERVE_BYTES).saturating_sub(DISK_RESERVE_BYTES)
+}
+
 /// The disk of one node's folder.
 #[derive(derive_more::Debug)]
 #[debug("Disk({:?})", self.seen.lock())]
@@ -62,12 +73,12 @@ impl Disk {
         Self { measure: Box::new(measure), seen: Mutex::default() }
     }
 
-    /// Measures the free space; returns whether writes must be refused.
+    /// Measures the free space for a store with this many live bytes; returns whether writes must be refused.
     ///
     /// # Errors
     /// I/O errors.
-    pub fn look(&self) -> io::Result<bool> {
-        let free = (self.measure)()?;
+    pub fn look(&self, live_bytes: u64) -> io::Result<bool> {
+        let free = (self.measure)()?.saturating_sub(cleaning_bytes(live_bytes));
         let mut seen = self.seen.lock();
         // After a full disk, a little more free space is needed; otherwise the result would alternate between full and
         // not full.
@@ -149,27 +160,27 @@ mod tests {
     fn large_writes_between_two_checks_leave_the_reserve() {
         let room = 100 * MIB;
         let (disk, free) = disk(DISK_RESERVE_BYTES + room);
-        assert!(!disk.look().unwrap());
+        assert!(!disk.look(0).unwrap());
         let mut accepted = 0;
         while disk.accept(MIB).is_ok() {
             accepted += MIB;
         }
         assert!(accepted > 0 && accepted * DISK_BYTES_PER_WRITTEN <= room, "{accepted}");
         // Possibly none of these bytes has reached the disk by the next measurement: they still count.
-        assert!(!disk.look().unwrap());
+        assert!(!disk.look(0).unwrap());
         assert_eq!(disk.accept(2 * MIB), Err(DiskFull));
         // By the measurement after that, they have.
         free.fetch_sub(accepted * DISK_BYTES_PER_WRITTEN, Ordering::Relaxed);
-        assert!(disk.look().unwrap(), "what is left is too little for the write that was refused");
+        assert!(disk.look(0).unwrap(), "what is left is too little for the write that was refused");
         free.store(DISK_RESERVE_BYTES + room, Ordering::Relaxed);
-        assert!(!disk.look().unwrap());
+        assert!(!disk.look(0).unwrap());
         assert_eq!(disk.accept(MIB), Ok(()));
     }
 
     #[test]
     fn a_leader_with_a_larger_disk_leaves_half_of_the_reserve() {
         let (disk, free) = disk(DISK_RESERVE_BYTES);
-        assert!(!disk.look().unwrap());
+        assert!(!disk.look(0).unwrap());
         assert_eq!(disk.accept(MIB), Err(DiskFull));
         let mut sent = 0;
         while disk.accept_sent(MIB).is_ok() {
@@ -178,12 +189,22 @@ mod tests {
         assert!(sent > 0 && sent * DISK_BYTES_PER_WRITTEN <= DISK_RESERVE_BYTES / 2, "{sent}");
         free.store(DISK_RESERVE_BYTES / 2, Ordering::Relaxed);
         for _ in 0..2 {
-            assert!(disk.look().unwrap());
+            assert!(disk.look(0).unwrap());
             assert_eq!(disk.accept_sent(MIB), Err(DiskFull));
         }
         free.store(DISK_RESERVE_BYTES, Ordering::Relaxed);
-        assert!(disk.look().unwrap(), "clients wait for more room");
+        assert!(disk.look(0).unwrap(), "clients wait for more room");
         assert_eq!(disk.accept_sent(MIB), Ok(()));
+    }
+
+    #[test]
+    fn writes_to_a_large_store_stop_while_a_value_file_can_still_be_cleaned() {
+        let live = 50 * 1024 * MIB;
+        let (disk, free) = disk(live / VALUE_FILE_PART + CLEANING_RESERVE_BYTES);
+        assert!(!disk.look(2 * 1024 * MIB).unwrap());
+        assert!(disk.look(live).unwrap());
+        free.store(live / 50, Ordering::Relaxed);
+        assert!(!disk.look(live).unwrap());
     }
 
     #[test]

@@ -190,6 +190,8 @@ pub const WRITE_WAIT_MS_MAX: u64 = 10_000;
 /// Free bytes on the log's disk below which writes are refused. Below half of this, entries from a leader are refused,
 /// too.
 pub const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
+/// Free bytes that the cleaning of value files leaves.
+pub const CLEANING_RESERVE_BYTES: u64 = DISK_RESERVE_BYTES / 2;
 /// Approximate bytes on disk for each byte of an entry: one in the log, the others in the engine.
 pub const DISK_BYTES_PER_WRITTEN: u64 = 3;
 /// Free bytes that snapshots must leave, both made and fetched ones, so that writes continue. Below this, no log is

@@ -237,7 +237,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
 }
 
 fn watch_disk(node: &Node, core: &Core) {
-    match node.disk.look() {
+    match node.disk.look(core.local.point().record_bytes) {
         Ok(full) => node.set_disk_full(full),
         Err(error) => tracing::warn!(%error, "cannot read free disk space"),
     }

@@ -14,7 +14,7 @@ use super::hash::{Digest, Space};
 use super::meta::{META_KEY, Meta};
 use super::record::{Body, Head, Record, Records, head_key};
 use super::values::{Appender, Item, Location, ValueFiles, item_bytes};
-use crate::limits::{BATCH_RECORDS, CLEAN_STEP_BYTES, DISK_RESERVE_BYTES, INLINE_BYTES_MAX};
+use crate::limits::{BATCH_RECORDS, CLEAN_STEP_BYTES, CLEANING_RESERVE_BYTES, INLINE_BYTES_MAX};
 use crate::store::{Batch, Engine, StoreError};
 
 /// A live value that was appended again, and whose head is not changed yet.
@@ -135,7 +135,7 @@ impl RecordWriter {
         let begin =
             || Some(Location { file: appender.most_wasteful(|file| !self.damaged.contains(&file))?, offset: 0 });
         let at = self.cleaning.filter(|at| appender.usage(at.file).is_some()).or_else(begin)?;
-        let needed = u64::from(appender.usage(at.file)?.live) + DISK_RESERVE_BYTES / 2;
+        let needed = u64::from(appender.usage(at.file)?.live) + CLEANING_RESERVE_BYTES;
         // An error: the state was replaced, and its folder removed.
         fs::free_bytes(self.records.engine.dir()?).is_ok_and(|free| free >= needed).then_some(at)
     }
