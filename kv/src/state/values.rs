@@ -89,6 +89,8 @@ pub struct ValueFiles {
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     /// Files that the engine's newest state does not use; its state on disk may still use them.
     unused: Mutex<Vec<u32>>,
+    /// Has a sync of the engine failed? Locked during each: the kernel reports an error to only one of two syncs.
+    has_failed: Mutex<bool>,
 }
 
 impl ValueFiles {
@@ -97,7 +99,8 @@ impl ValueFiles {
     /// # Errors
     /// I/O errors; [`StoreError::Damaged`] if a file is missing or too short. Nothing is removed then.
     pub fn open(dir: &Path, table: &Table) -> Result<Self, StoreError> {
-        let files = Self { dir: dir.to_owned(), open: RwLock::default(), unused: Mutex::default() };
+        let files =
+            Self { dir: dir.to_owned(), open: RwLock::default(), unused: Mutex::default(), has_failed: false.into() };
         for (number, usage) in table {
             let path = files.path(*number);
             let file = File::open_as(&path, Mode::Edit).map_err(|error| match error.kind() {
@@ -140,10 +143,15 @@ impl ValueFiles {
     /// Runs `sync`, which writes the engine to the disk, and then removes the files that were unused before it.
     ///
     /// # Errors
-    /// The error of `sync`; I/O errors.
+    /// The error of `sync`, or of an earlier one; I/O errors.
     pub fn remove_unused(&self, sync: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
+        let mut has_failed = self.has_failed.lock();
+        if *has_failed {
+            return Err(io::Error::other("an earlier sync of the state failed").into());
+        }
         let unused = std::mem::take(&mut *self.unused.lock());
-        sync()?;
+        sync().inspect_err(|_| *has_failed = true)?;
+        drop(has_failed);
         Ok(self.remove(unused)?)
     }
 

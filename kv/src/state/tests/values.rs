@@ -127,6 +127,19 @@ fn a_file_stays_until_the_engine_without_it_is_on_disk() {
 }
 
 #[test]
+fn no_sync_succeeds_and_no_file_is_removed_after_a_failed_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut scene = Scene::open(sled(dir.path()));
+    scene.commit((0..20).map(|n| (n, Some(5_000))));
+    let (before, records) = (files(dir.path()), scene.writer.records().clone());
+    let failed = || Err(std::io::Error::other("lost pages").into());
+    records.files.as_ref().unwrap().remove_unused(failed).unwrap_err();
+    scene.commit((0..20).map(|n| (n, None)));
+    records.make_durable().unwrap_err();
+    assert_eq!(files(dir.path()), before);
+}
+
+#[test]
 fn values_that_the_engine_never_got_are_removed_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let mut scene = Scene::open(sled(dir.path()));
