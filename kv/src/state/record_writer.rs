@@ -161,7 +161,10 @@ impl RecordWriter {
         self.cleaning = None;
         match appender.usage(from.file) {
             // Frees the file's space before the next file needs some.
-            None => self.records.make_durable()?,
+            None => {
+                self.records.make_durable()?;
+                tracing::debug!(file = from.file, "value file cleaned");
+            }
             Some(usage) if usage.live == 0 => self.commit_keeping(u32::MAX)?,
             Some(usage) if next != from && next.offset < usage.bytes => self.cleaning = Some(next),
             Some(_) => {
