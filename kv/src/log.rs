@@ -35,7 +35,7 @@ pub use record::LogPoint;
 use record::{RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, newer_format, read_segment_header, segment_header};
 use segment::{Extent, Segment};
 pub use writer::{Done, OnSync};
-use writer::{Job, Pending, Writer};
+use writer::{Job, Writer};
 
 use crate::files::{create_dir, read_if_there, with_checksum, without_checksum};
 use crate::limits::{LOG_CACHE_BYTES, LOG_HELD_BYTES_MAX, LOG_JOBS_MAX, SEGMENT_BYTES, SIMULATED_LOG_BYTES};
@@ -110,7 +110,7 @@ impl LogError {
     }
 }
 
-/// An entry read back.
+/// An entry with its chain head.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     /// Position in the log.
@@ -397,27 +397,48 @@ impl Log {
     /// If an entry does not follow the last one. This is a bug in the caller; nothing is appended.
     pub fn append(&self, entries: impl IntoIterator<Item = (u64, u64, Bytes)>, done: Done) -> io::Result<()> {
         let _order = self.shared.order.lock();
+        let mut head = self.last().head;
+        let chain = |(index, term, payload): (u64, u64, Bytes)| {
+            head = head.next(index, term, &payload);
+            LogEntry { point: LogPoint { index, term, head }, payload }
+        };
+        self.push(entries.into_iter().map(chain).collect(), done)
+    }
+
+    /// As [`Log::append`], for entries that the caller has chained to `after`. They are not hashed again.
+    ///
+    /// # Errors
+    /// As [`Log::append`]; also if `after` is not the last entry.
+    pub fn append_chained(&self, after: &LogPoint, entries: Vec<LogEntry>, done: Done) -> io::Result<()> {
+        let _order = self.shared.order.lock();
+        if self.last().head != after.head {
+            return Err(io::Error::other(format!("the log does not end with entry {} of this chain", after.index)));
+        }
+        self.push(entries, done)
+    }
+
+    /// Makes chained entries readable and sends them to the thread. The caller has locked the order.
+    fn push(&self, entries: Vec<LogEntry>, done: Done) -> io::Result<()> {
         let mut last = self.last();
-        let mut pending = Vec::new();
-        for (at, term, payload) in entries {
+        for LogEntry { point, payload } in &entries {
+            let at = point.index;
             if at != last.index + 1 {
                 return Err(io::Error::other(format!("entry {at} appended after entry {}", last.index)));
             }
             if payload.is_empty() || payload.len() > PAYLOAD_BYTES_MAX {
                 return Err(io::Error::other(format!("entry {at} has a payload of {} bytes", payload.len())));
             }
-            last = LogPoint { index: at, term, head: last.head.next(at, term, &payload) };
-            pending.push(Pending { point: last, payload });
+            last = *point;
         }
         {
             let mut index = self.shared.index.write();
-            for entry in &pending {
+            for entry in &entries {
                 index.cache_bytes += entry.payload.len() + RECORD_HEADER_BYTES;
-                index.cache.push_back(LogEntry { point: entry.point, payload: entry.payload.clone() });
+                index.cache.push_back(entry.clone());
             }
             index.last = last;
         }
-        self.send(Job::Append(pending, done));
+        self.send(Job::Append(entries, done));
         Ok(())
     }
 

@@ -599,8 +599,7 @@ impl Replica {
             return Err(TailEnd::WrongState(checkpoint.index));
         }
         let size: usize = entries.iter().map(|entry| entry.payload.len() + 64).sum();
-        let entries = entries.into_iter().map(|entry| (entry.point.index, entry.point.term, entry.payload));
-        self.log.append(entries, Box::new(|_| {})).map_err(own)?;
+        self.log.append_chained(&point.applied, entries, Box::new(|_| {})).map_err(own)?;
         let encoded = Bytes::from(frame.checkpoint.encode());
         self.milestones.push(checkpoint.index, size as u64, encoded).map_err(own)?;
         self.accept(&checkpoint, frame.checkpoint, false)?;

@@ -496,3 +496,15 @@ fn writes_queued_for_a_slow_disk_are_counted() {
     answer.recv().unwrap().unwrap();
     assert_eq!(log.unwritten_bytes(), 0);
 }
+
+#[test]
+fn chained_entries_are_appended_only_to_their_own_chain() {
+    let dir = TempDir::new().unwrap();
+    let (log, start, payload) = (open(dir.path()), LogPoint::default(), Bytes::from_static(b"\x01a"));
+    let entry = LogEntry { point: LogPoint { index: 1, term: 1, head: start.head.next(1, 1, &payload) }, payload };
+    let other = LogPoint { head: ChainHead([1; 32]), ..start };
+    assert!(log.append_chained(&other, vec![entry.clone()], Box::new(|_| {})).is_err());
+    log.append_chained(&start, vec![entry.clone()], Box::new(|_| {})).unwrap();
+    drop(log);
+    assert_eq!(open(dir.path()).read(1, 2, usize::MAX).unwrap(), [entry]);
+}

@@ -10,14 +10,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
-use bytes::Bytes;
 use cinnabar_daemon::fs::{self, File, Mode, sync_dir};
 use cinnabar_daemon::threads::Turn;
 use parking_lot::RwLock;
 
 use super::record::{LogPoint, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_header, sync_mark, write_record};
 use super::segment::{Segment, file_name};
-use super::{Index, LogError};
+use super::{Index, LogEntry, LogError};
 use crate::files::replace_file;
 
 /// Bytes of records that are collected before they are written and synced.
@@ -33,19 +32,10 @@ pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// Runs each sync that it gets, once, to measure it.
 pub type OnSync = Box<dyn FnMut(&mut dyn FnMut() -> io::Result<()>) -> io::Result<()> + Send>;
 
-/// An entry that is not written yet.
-#[derive(Debug, Clone)]
-pub struct Pending {
-    /// Position in the log.
-    pub point: LogPoint,
-    /// `kind (1) | body`.
-    pub payload: Bytes,
-}
-
 /// Jobs of the thread, done in order.
 pub enum Job {
     /// Write entries.
-    Append(Vec<Pending>, Done),
+    Append(Vec<LogEntry>, Done),
     /// Remove every entry after this one.
     Truncate(LogPoint, Done),
     /// Remove every entry up to this one; if it is after the last entry, restart after it.
@@ -187,7 +177,7 @@ impl Writer {
         Ok((file, bytes))
     }
 
-    fn append(&mut self, mut entries: &[Pending]) -> io::Result<()> {
+    fn append(&mut self, mut entries: &[LogEntry]) -> io::Result<()> {
         if entries.is_empty() {
             return Ok(());
         }
