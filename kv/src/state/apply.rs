@@ -187,6 +187,8 @@ impl StateWriter {
             let mut seen = Vec::new();
             outcomes.push(self.apply(entry, &mut touched, &mut seen)?);
             if !seen.is_empty() {
+                // The ring for watches keeps this list, and does not count its unused capacity.
+                seen.shrink_to_fit();
                 changes.push(Changes { index: entry.point.index, changes: seen });
             }
             self.tip.applied = entry.point;
