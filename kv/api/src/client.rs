@@ -135,21 +135,25 @@ struct Inner {
 
 /// The nodes of a target, connected only to those that have an accepted role.
 struct Nodes {
-    channels: Vec<Channel>,
-    /// One for each channel.
-    streams: Vec<WriteStream>,
+    links: Vec<Link>,
     current: AtomicUsize,
+}
+
+/// The connection to one node, and the stream of writes on it.
+struct Link {
+    channel: Channel,
+    writes: WriteStream,
 }
 
 impl Nodes {
     fn new(channels: Vec<Channel>) -> Arc<Self> {
-        let streams = channels.iter().map(|_| WriteStream::default()).collect();
-        Arc::new(Self { channels, streams, current: AtomicUsize::new(0) })
+        let links = channels.into_iter().map(|channel| Link { channel, writes: WriteStream::default() }).collect();
+        Arc::new(Self { links, current: AtomicUsize::new(0) })
     }
 
-    fn current(&self) -> (usize, Channel) {
+    fn current(&self) -> (usize, &Link) {
         let n = self.current.load(Ordering::Relaxed);
-        (n, self.channels[n % self.channels.len()].clone())
+        (n, &self.links[n % self.links.len()])
     }
 
     /// Switches to the next node, unless another call has already done so.
@@ -211,7 +215,7 @@ impl Client {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        self.call(&self.inner.copies, self.inner.env.clock.now(), |channel, _| call(Self::kv(channel))).await
+        self.call(&self.inner.copies, self.inner.env.clock.now(), |link| call(Self::kv(&link.channel))).await
     }
 
     /// Calls these nodes until one gives a final answer, or until the deadline, which counts from `started`.
@@ -219,7 +223,7 @@ impl Client {
         &self,
         nodes: &'a Nodes,
         started: Instant,
-        call: impl Fn(&'a Channel, &'a WriteStream) -> F,
+        call: impl Fn(&'a Link) -> F,
     ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -230,11 +234,9 @@ impl Client {
         let mut last = Status::deadline_exceeded("no node answered");
         let mut is_answer = false;
         loop {
-            let n = nodes.current.load(Ordering::Relaxed);
-            let (channel, stream) =
-                (&nodes.channels[n % nodes.channels.len()], &nodes.streams[n % nodes.channels.len()]);
+            let (n, link) = nodes.current();
             let left = self.inner.deadline.saturating_sub(clock.now().duration_since(started));
-            let attempt = tokio::time::timeout(left.min(ATTEMPT_MAX), call(channel, stream));
+            let attempt = tokio::time::timeout(left.min(ATTEMPT_MAX), call(link));
             let status = match attempt.await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if !is_passing(&status) => return Err(ClientError::Refused(Box::new(status))),
@@ -250,8 +252,8 @@ impl Client {
             // A single node may be hostile, behind, or of another role: the others are asked, too, and at once.
             let mut is_new = false;
             if let Some(refusal) = certificate_refusal(&status) {
-                is_new = refused.insert(n % nodes.channels.len());
-                if refused.len() >= nodes.channels.len() {
+                is_new = refused.insert(n % nodes.links.len());
+                if refused.len() >= nodes.links.len() {
                     return Err(if refusal == REVOKED {
                         ClientError::Revoked
                     } else {
@@ -288,8 +290,8 @@ impl Client {
         (write.sequence, write.answered_below) = (place.sequence, place.answered_below);
         let request = proto::WriteRequest::from(write);
         let request = &request;
-        let result = self.call(&self.inner.voters, started, |channel, stream| async move {
-            match stream.write(channel, self.inner.env.clock.now(), request.clone()).await {
+        let result = self.call(&self.inner.voters, started, |Link { channel, writes }| async move {
+            match writes.write(channel, self.inner.env.clock.now(), request.clone()).await {
                 Some(answer) => answer.map(tonic::Response::new),
                 // Boxed: most writes do not need the memory of a call.
                 None => Box::pin(Self::kv(channel).write(request.clone())).await,
@@ -311,7 +313,7 @@ impl Client {
     /// [`ClientError`].
     pub async fn get(&self, request: GetRequest) -> Result<proto::GetResponse, ClientError> {
         let nodes = if request.linearizable { &self.inner.voters } else { &self.inner.copies };
-        self.call(nodes, self.inner.env.clock.now(), |channel, _| {
+        self.call(nodes, self.inner.env.clock.now(), |Link { channel, .. }| {
             let request = request.clone();
             async move { Self::kv(channel).get(request).await }
         })
@@ -356,7 +358,7 @@ impl Client {
     /// [`ClientError`]; [`ClientError::Refused`] when it is of another store, or a higher number is known.
     pub async fn publish_history(&self, history: &SignedHistory) -> Result<u64, ClientError> {
         let history = Bytes::from(history.encode());
-        let published = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel, _| {
+        let published = self.call(&self.inner.voters, self.inner.env.clock.now(), |Link { channel, .. }| {
             let request = proto::PublishHistoryRequest { history: history.clone() };
             async move { ClusterClient::new(channel.clone()).publish_history(request).await }
         });
@@ -374,7 +376,7 @@ impl Client {
             issued_before_s: revocation.issued_before_ms.div_ceil(1_000),
             ..proto::RevokeRequest::default()
         };
-        let revoked = self.call(&self.inner.voters, self.inner.env.clock.now(), |channel, _| {
+        let revoked = self.call(&self.inner.voters, self.inner.env.clock.now(), |Link { channel, .. }| {
             let request = request.clone();
             async move { ClusterClient::new(channel.clone()).revoke(request).await }
         });
@@ -383,7 +385,7 @@ impl Client {
 
     /// The connection to a node with one of the target's roles that is used now, for services other than [`KvClient`].
     pub fn current_channel(&self) -> Channel {
-        self.inner.copies.current().1
+        self.inner.copies.current().1.channel.clone()
     }
 
     /// Switches to the next node, if there is one: the current one no longer follows the cluster.
