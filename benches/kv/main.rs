@@ -22,12 +22,17 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cinnabar_daemon::Allocator;
 use cinnabar_kit::process::installed;
 use cinnabar_kit::{Fallible, machine};
 use clap::Parser;
 use serde_json::{Value, json};
 
 use crate::world::World;
+
+/// The replicas in this program's helper processes must use the allocator of a real node.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// Number of times that all records are written again before the disk usage is measured.
 const OVERWRITES: u64 = 5;
