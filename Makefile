@@ -156,12 +156,9 @@ sim: sim-world ## sim-world, then production code under simulated faults: make s
 	$(SIM) faults --seed $(or $(SEED),1) $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $(HISTORIES))
 	$(SIM) faults --seed $(or $(SEED),1) --with-authority $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $$(($(HISTORIES) / 12)))
 
-# Random histories seldom reach old-snapshot: a voter must ask within the second after a purge. So it has its own.
 sim-planted: ## plant defects under the simulator and see that it finds each again, within 5 minutes
 	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
-	$(SIM) faults --planted old-snapshot --input sim/kept/a-voter-needs-a-second-snapshot.json
-	defects=$$($(SIM) faults --help | sed -n '/--planted </,/^ *--/s/^ *- \([a-z-]*\):.*/\1/p' | grep -vx old-snapshot); \
-	for defect in $$defects; do $(SIM) faults --planted $$defect --seconds 300; done
+	$(SIM) faults --every-defect --seconds 300
 
 siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent (a quiet machine)
 	$(CARGO) test --workspace --locked --no-run

@@ -124,7 +124,8 @@ fn search(args: &FaultsArgs, planted: Option<Defect>) -> anyhow::Result<()> {
         Some(end) => uptime_s().is_ok_and(|now| now < end),
         None => *n < args.iterations,
     };
-    let inputs = (0..).take_while(goes_on).map(|n| args.history(args.seed.wrapping_add(n), planted));
+    let random = (0..).take_while(goes_on).map(|n| args.history(args.seed.wrapping_add(n), planted));
+    let inputs = planted.and_then(Defect::written_history).into_iter().chain(random);
     let (sum, failed) = run_all(inputs, options, |_| true, true)?;
     println!("{sum}\n{}", sum.details());
     match (failed, planted) {

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 
 use super::disk::Forgetful;
+use super::input::Input;
 
 /// A defect. Those of the disk exist in every build, the others in builds with debug assertions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -49,6 +50,16 @@ impl Defect {
     /// Does the defect need an authority and edge nodes?
     pub fn is_of_services(self) -> bool {
         matches!(self, Self::LowerGeneration | Self::SecondHop | Self::NewerConditions | Self::AndShare)
+    }
+
+    /// A history that shows a defect which random ones seldom reach.
+    pub fn written_history(self) -> Option<Input> {
+        let text = match self {
+            // A voter must ask for a snapshot within the second after a purge.
+            Self::OldSnapshot => include_str!("../../kept/a-voter-needs-a-second-snapshot.json"),
+            _ => return None,
+        };
+        Some(serde_json::from_str(text).expect("the tests run every kept history"))
     }
 
     /// Activates a defect whose code does not check which defect is planted.
