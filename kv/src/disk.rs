@@ -31,6 +31,8 @@ pub struct DiskFull;
 struct Measurement {
     /// Free bytes at the last measurement; none before the first.
     free: Option<u64>,
+    /// Bytes that were then left for cleaning, and not counted as free.
+    cleaning: u64,
     /// Bytes of entries accepted since then.
     accepted: u64,
     /// Bytes accepted between the two measurements before: some may not have reached the disk by the last one.
@@ -78,13 +80,15 @@ impl Disk {
     /// # Errors
     /// I/O errors.
     pub fn look(&self, live_bytes: u64) -> io::Result<bool> {
-        let free = (self.measure)()?.saturating_sub(cleaning_bytes(live_bytes));
+        let cleaning = cleaning_bytes(live_bytes);
+        let free = (self.measure)()?.saturating_sub(cleaning);
         let mut seen = self.seen.lock();
         // After a full disk, a little more free space is needed; otherwise the result would alternate between full and
         // not full.
         let again = if seen.full || seen.refused { DISK_RESERVE_BYTES / 4 } else { 0 };
         let full = free < DISK_RESERVE_BYTES + again;
-        *seen = Measurement { free: Some(free), accepted: 0, accepted_before: seen.accepted, refused: false, full };
+        let accepted_before = seen.accepted;
+        *seen = Measurement { free: Some(free), cleaning, accepted: 0, accepted_before, refused: false, full };
         Ok(full)
     }
 
@@ -129,10 +133,11 @@ impl Disk {
     /// measurement.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         let free = (self.measure)()?;
-        if free.saturating_sub(bytes) >= SNAPSHOT_RESERVE_BYTES {
+        let reserve = SNAPSHOT_RESERVE_BYTES + self.seen.lock().cleaning;
+        if free.saturating_sub(bytes) >= reserve {
             return Ok(());
         }
-        let (needed, free, left) = (bytes.div_ceil(MIB), free / MIB, SNAPSHOT_RESERVE_BYTES / MIB);
+        let (needed, free, left) = (bytes.div_ceil(MIB), free / MIB, reserve / MIB);
         let problem = format!("no room for a snapshot: it needs {needed} MiB, {free} are free, {left} must stay free");
         Err(io::Error::new(io::ErrorKind::StorageFull, problem))
     }
@@ -205,6 +210,7 @@ mod tests {
         assert!(disk.look(live).unwrap());
         free.store(live / 50, Ordering::Relaxed);
         assert!(!disk.look(live).unwrap());
+        assert!(disk.check_room(live / 50 - SNAPSHOT_RESERVE_BYTES).is_err(), "a snapshot would stop the writes");
     }
 
     #[test]
