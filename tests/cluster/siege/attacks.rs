@@ -38,6 +38,8 @@ const HALVES: usize = 256;
 const LOCAL: usize = 2_100;
 /// Streams of writes that are requested from each voter.
 const STREAMS: usize = 500;
+/// Maximum time until a voter accepts the first of them.
+const FIRST_STREAM_MAX: Duration = Duration::from_secs(60);
 /// Number of names that are requested at once, and the pause of each client.
 const NAMES: (usize, Duration) = (8, Duration::from_millis(20));
 /// Number of policies for which one zone requests keys.
@@ -150,12 +152,19 @@ fn silent_streams(siege: &mut Siege, until: Deadline) {
         let mut open = Vec::new();
         for voter in voters {
             let mut client = WritesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
-            for _ in 0..STREAMS {
-                let stream = timeout(until.left(), client.stream(futures::stream::pending::<WriteRequest>())).await;
-                open.extend(stream.ok().map(|opened| opened.map_err(|refusal| refusal.code())));
+            let mut ask = async |until: Deadline| {
+                timeout(until.left(), client.stream(futures::stream::pending::<WriteRequest>())).await.ok()?.ok()
+            };
+            // Without a stream nothing is attacked, and the voter may still count those of the round before.
+            let (before, first) = (open.len(), Deadline::after(FIRST_STREAM_MAX));
+            while open.len() == before {
+                assert!(!first.passed(), "{voter} accepted no stream");
+                open.extend(ask(first).await);
+            }
+            for _ in 1..STREAMS {
+                open.extend(ask(until).await);
             }
         }
-        assert!(open.is_empty() || open.iter().any(Result::is_ok), "no stream was opened: {:?}", open[0]);
         sleep(until.left()).await;
     });
 }
