@@ -40,6 +40,8 @@ const LOCAL: usize = 2_100;
 const STREAMS: usize = 500;
 /// Maximum time until a voter accepts the first of them.
 const FIRST_STREAM_MAX: Duration = Duration::from_secs(60);
+/// Pause before the first one is requested again.
+const FIRST_STREAM_PAUSE: Duration = Duration::from_millis(50);
 /// Number of names that are requested at once, and the pause of each client.
 const NAMES: (usize, Duration) = (8, Duration::from_millis(20));
 /// Number of policies for which one zone requests keys.
@@ -152,17 +154,18 @@ fn silent_streams(siege: &mut Siege, until: Deadline) {
         let mut open = Vec::new();
         for voter in voters {
             let mut client = WritesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
-            let mut ask = async |until: Deadline| {
-                timeout(until.left(), client.stream(futures::stream::pending::<WriteRequest>())).await.ok()?.ok()
-            };
+            let silence = futures::stream::pending::<WriteRequest>;
             // Without a stream nothing is attacked, and the voter may still count those of the round before.
-            let (before, first) = (open.len(), Deadline::after(FIRST_STREAM_MAX));
-            while open.len() == before {
-                assert!(!first.passed(), "{voter} accepted no stream");
-                open.extend(ask(first).await);
-            }
+            let first = Deadline::after(FIRST_STREAM_MAX);
+            open.push(loop {
+                match timeout(first.left(), client.stream(silence())).await {
+                    Ok(Ok(stream)) => break stream,
+                    refusal => assert!(!first.passed(), "{voter} accepted no stream: {refusal:?}"),
+                }
+                sleep(FIRST_STREAM_PAUSE).await;
+            });
             for _ in 1..STREAMS {
-                open.extend(ask(until).await);
+                open.extend(timeout(until.left(), client.stream(silence())).await.ok().and_then(Result::ok));
             }
         }
         sleep(until.left()).await;
