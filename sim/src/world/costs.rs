@@ -1,13 +1,13 @@
-//! Cost of each operation: measured on one machine, and taken from docs/performance.md, which describes the method.
+//! Measured cost of each operation, from docs/performance.md, which names the method and the machines.
 
 /// A signature with P-256: processor time of the edge node.
 pub const SIGN_P256_S: f64 = 16.8e-6;
 /// A put until its answer, with a quorum nearby.
-pub const PUT_S: f64 = 1.77e-3;
+pub const PUT_S: f64 = 2.26e-3;
 /// A frame for one downstream: processor time of the node that ships it.
-pub const SHIP_S: f64 = 80e-6;
+pub const SHIP_S: f64 = 124e-6;
 /// A frame with one entry: processor time of the replica that verifies and applies it.
-pub const APPLY_S: f64 = 414e-6;
+pub const APPLY_S: f64 = 595e-6;
 /// A policy key's private half encrypted under a usual policy.
 pub const ENCRYPT_S: f64 = 7.789e-3;
 /// A machine's attribute key made.
@@ -15,7 +15,7 @@ pub const MACHINE_KEY_S: f64 = 8.977e-3;
 /// A policy key opened with an attribute key.
 pub const OPEN_S: f64 = 2.503e-3;
 /// Writes of 1 KiB that the store takes in a second from many clients.
-pub const WRITES_PER_S: f64 = 8_711.0;
+pub const WRITES_PER_S: f64 = 5_679.0;
 
 #[cfg(test)]
 pub mod tests {
