@@ -31,11 +31,11 @@ STORM = $(if $(SEED),SEED=$(SEED)) KILLS=$(KILLS) LEADER_KILLS=$(LEADER_KILLS) O
 # One after the other, so that each has the machine for itself.
 STORM_ARGS = --nocapture --test-threads 1
 # Always the whole workspace, as in `make test`: with fewer packages cargo picks other features and builds all again.
-CLUSTER = $(CARGO) test --workspace --locked --test cluster --
+CLUSTER = $(CARGO) test --workspace --locked --test system --
 
 # At a terminal, cargo shows a progress bar.
 BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
-    --package cinnabar-kit --bin cinnabar --bin cinnabar-authority --bin cinnabar-demo
+    --package cinnabar-harness --bin cinnabar --bin cinnabar-authority --bin cinnabar-demo
 
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
@@ -79,7 +79,7 @@ test-packages: ## install, run, upgrade and remove the packages in a chroot (nee
 
 test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
 	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
-	@python3 -B tests/docs/examples $(or $(BIN),target/debug/cinnabar)
+	@python3 -B tests/examples $(or $(BIN),target/debug/cinnabar)
 
 .PHONY: test-console
 test-console: ## test the web console in Chromium, against a demonstration; BIN=FILE as for demo

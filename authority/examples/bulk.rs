@@ -24,8 +24,8 @@ use cinnabar_authority_api::records::{
     PolicyRecord, PolicyRef, Signer, Sni, SniCert, State, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{DataCenterId, Generation, Hostname, PolicyKeyVersion, Schema, SchemaVersion, ZoneId};
-use cinnabar_daemon::random::generator;
-use cinnabar_daemon::{ClusterId, Env, Tls, TlsFiles};
+use cinnabar_runtime::random::generator;
+use cinnabar_runtime::{ClusterId, Env, Tls, TlsFiles};
 use cinnabar_kv_api::{Client, ClientConfig, Key, Op, Target, VOTER_ROLES, WriteOutcome};
 use clap::Parser;
 use futures::{StreamExt, TryStreamExt};

@@ -11,14 +11,14 @@ use cinnabar_authority::config::AuthorityConfig;
 use cinnabar_authority::custody::passphrase::Source;
 use cinnabar_authority::process;
 use cinnabar_authority_api::records::FORMAT;
-use cinnabar_daemon::config::{ENV_PREFIX, load};
-use cinnabar_daemon::{Env, ProcessError};
+use cinnabar_runtime::config::{ENV_PREFIX, load};
+use cinnabar_runtime::{Env, ProcessError};
 
 fn serve(config: &Path, passphrase: &Path) -> Result<(), ProcessError> {
-    let conf: AuthorityConfig = load(Some(config), ENV_PREFIX, &[]).map_err(cinnabar_daemon::process::config)?;
-    let secret = Source::File(passphrase.to_owned()).read("").map_err(cinnabar_daemon::process::failed)?;
+    let conf: AuthorityConfig = load(Some(config), ENV_PREFIX, &[]).map_err(cinnabar_runtime::process::config)?;
+    let secret = Source::File(passphrase.to_owned()).read("").map_err(cinnabar_runtime::process::failed)?;
     let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(cinnabar_daemon::process::failed)?;
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(cinnabar_runtime::process::failed)?;
     runtime.block_on(process::serve(Env::system(), conf, secret, Build { version: "newer", record_format: FORMAT + 1 }))
 }
 

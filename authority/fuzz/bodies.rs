@@ -16,7 +16,7 @@ use cinnabar_authority_api::limits::{ATTRIBUTES_MAX, POLICY_TEXT_BYTES_MAX};
 use cinnabar_authority_api::records::{Content, DOMAIN, SignError, Signer};
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{DataCenterId, RecordKey, Schema, Verifier};
-use cinnabar_daemon::{ClusterId, codec};
+use cinnabar_runtime::{ClusterId, codec};
 
 /// The cluster of the golden records.
 pub const CLUSTER: &str = "acme";

@@ -11,7 +11,7 @@ use cinnabar_authority::issuer::calls::{CaAct, Call, VERSION};
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::records::{FORMAT, PolicyIdField, PolicyRef, TokenScope};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
-use cinnabar_daemon::{Env, codec};
+use cinnabar_runtime::{Env, codec};
 
 use crate::bodies;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::Challenge;
 use cinnabar_authority_api::{CertId, ZoneId};
-use cinnabar_daemon::{Admission, Env};
+use cinnabar_runtime::{Admission, Env};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

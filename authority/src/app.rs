@@ -8,8 +8,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{Mode, SchemaRecord, State, System};
 use cinnabar_authority_api::{Generation, Schema, SchemaVersion};
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::{Env, ProcessError, Tls};
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::{Env, ProcessError, Tls};
 
 use crate::audit::Audit;
 use crate::config::AuthorityConfig;

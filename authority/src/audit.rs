@@ -27,8 +27,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use cinnabar_daemon::file::PRIVATE;
-use cinnabar_daemon::{Clock, ClusterId};
+use cinnabar_runtime::file::PRIVATE;
+use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_abe::seal::OperatorPublicKey;
 use cinnabar_authority_api::records::Mode;
-use cinnabar_daemon::file::{PRIVATE, PUBLIC};
-use cinnabar_daemon::pki::Issued;
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::{Env, NodeName, ProcessError, Role, file};
+use cinnabar_runtime::file::{PRIVATE, PUBLIC};
+use cinnabar_runtime::pki::Issued;
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::{Env, NodeName, ProcessError, Role, file};
 use clap::Args;
 use serde_json::{Value, json};
 

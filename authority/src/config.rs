@@ -6,9 +6,9 @@ pub mod hours;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cinnabar_daemon::config::DurationMs;
-use cinnabar_daemon::telemetry::LogConfig;
-use cinnabar_daemon::{AcceptorLimits, ClusterId, TlsFiles, users};
+use cinnabar_runtime::config::DurationMs;
+use cinnabar_runtime::telemetry::LogConfig;
+use cinnabar_runtime::{AcceptorLimits, ClusterId, TlsFiles, users};
 use serde::{Deserialize, Serialize};
 
 use crate::config::hours::Hours;

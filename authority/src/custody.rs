@@ -36,16 +36,16 @@ use cinnabar_abe::signature::{RecordSigningKey, RecordVerifyingKey};
 use cinnabar_abe::{Policy, PublicKey, SecretBytes, SystemSecretKey, setup};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::Mode;
-use cinnabar_daemon::env::RngError;
-use cinnabar_daemon::pki::{CertificateAuthority, PkiError, Validity};
-use cinnabar_daemon::{Clock, ClusterId, Rng};
+use cinnabar_runtime::env::RngError;
+use cinnabar_runtime::pki::{CertificateAuthority, PkiError, Validity};
+use cinnabar_runtime::{Clock, ClusterId, Rng};
 use parking_lot::Mutex;
 
 pub use self::ca::NextCa;
 use self::files::{Folder, Public};
 pub use self::window::Status;
 use self::window::{OpenKey, Window};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::random::generator;
 
 /// Largest number of generations whose secret keys are in one folder: two in use, a few prepared or about to be
 /// destroyed.

@@ -6,7 +6,7 @@
 //! In a release build, a step only does its work.
 
 #[cfg(debug_assertions)]
-use cinnabar_daemon::simulation;
+use cinnabar_runtime::simulation;
 
 /// The environment variable that names the point. It does not begin with `CINNABAR_`, the prefix for keys of the
 /// configuration.

@@ -26,7 +26,7 @@ use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::{PublicKey, SecretBytes};
 use cinnabar_authority_api::records::{Content, PolicyCiphertext, PolicyRef, State};
 use cinnabar_authority_api::{Checked, Generation, MachineId, RecordKey};
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use tokio::sync::Semaphore;
 
 use self::calls::PublicKeyDigest;

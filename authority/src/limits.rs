@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
-use cinnabar_daemon::AcceptorLimits;
+use cinnabar_runtime::AcceptorLimits;
 
 // === Names ===
 
@@ -125,7 +125,7 @@ pub const STRANGERS_ROOM: RequestRoom = RequestRoom {
 pub const BODIES_BYTES_MAX: usize = 176 * 1024 * 1024;
 const _: () = assert!(OPERATORS_ROOM.bytes() + CUSTOMERS_ROOM.bytes() + STRANGERS_ROOM.bytes() <= BODIES_BYTES_MAX);
 // A signing request as PEM, with escaped line ends.
-const _: () = assert!(cinnabar_daemon::pki::REQUEST_BYTES_MAX / 3 * 4 + 2 * 1024 < ENROLMENT_BYTES_MAX);
+const _: () = assert!(cinnabar_runtime::pki::REQUEST_BYTES_MAX / 3 * 4 + 2 * 1024 < ENROLMENT_BYTES_MAX);
 
 /// Largest part of a refused body that is received and dropped, in bytes, so that the client reads the refusal. For a
 /// longer body, the connection is closed.

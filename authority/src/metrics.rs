@@ -3,7 +3,7 @@
 use cinnabar_authority_api::{Generation, Kind, RecordError};
 use metrics::{Counter, counter, gauge};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     pub fn describe_system_keys;
     UNSEALED = "cinnabar_authority_system_keys_unsealed",
         describe_gauge("1 while the system secret keys are in memory");
@@ -13,7 +13,7 @@ cinnabar_daemon::metric_names! {
         describe_gauge("1 while the audit log cannot be written, and so nothing can be changed");
 }
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe_names;
     SYSTEM_KEYS_MISSING = "cinnabar_authority_system_keys_missing",
         describe_gauge("Generations in use whose secret key this process does not have");

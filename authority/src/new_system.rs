@@ -5,8 +5,8 @@ use std::path::Path;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{OperatorPublicKey, PassphraseCost, Recipient};
 use cinnabar_authority_api::records::Mode;
-use cinnabar_daemon::pki::Validity;
-use cinnabar_daemon::{ClusterId, Env};
+use cinnabar_runtime::pki::Validity;
+use cinnabar_runtime::{ClusterId, Env};
 
 use crate::custody::{CaSource, Custody, CustodyError, NewCustody, NewSystem, folders};
 use crate::issuer::approvals::Approvals;

@@ -14,12 +14,12 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
-use cinnabar_daemon::env::BoxListener;
-use cinnabar_daemon::health::{self, Health};
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::shutdown::Drained;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::health::{self, Health};
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::shutdown::Drained;
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{
     Acceptor, Admin, Env, Hangup, ProcessError, Role, Shutdown, Tls, descriptors, memory, scrape, systemd, telemetry,
 };
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};

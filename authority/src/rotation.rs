@@ -25,7 +25,7 @@ use arc_swap::ArcSwap;
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, Rotation, State, System};
 use cinnabar_authority_api::{Generation, MachineId};
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use parking_lot::Mutex;
 
 use self::others::{PeerTallies, Tally};

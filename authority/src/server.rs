@@ -48,7 +48,7 @@ use axum::http::{HeaderMap, Method, header};
 use axum::response::Response;
 use axum::{Router, extract};
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::{Admission, Env, PeerInfo, Shutdown};
+use cinnabar_runtime::{Admission, Env, PeerInfo, Shutdown};
 use tokio::sync::oneshot;
 use tracing::{Instrument, Span, field};
 use zeroize::Zeroizing;

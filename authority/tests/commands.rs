@@ -10,8 +10,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use cinnabar_daemon::Env;
-use cinnabar_daemon::pki::CertificateAuthority;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::pki::CertificateAuthority;
 
 fn run(folder: &Path, args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_cinnabar-authority")).args(args).current_dir(folder).output().unwrap()

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cinnabar_daemon::config::{DurationMs, Invalid};
+use cinnabar_runtime::config::{DurationMs, Invalid};
 use cinnabar_kv::config::ReplicaConfig;
 use serde::{Deserialize, Serialize};
 

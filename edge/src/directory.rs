@@ -45,7 +45,7 @@ use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, Hostname, MachineId, RecordError, RecordKey, Schema, SchemaVersion,
     SecretName, Verifier, ZoneId,
 };
-use cinnabar_daemon::{Clock, ClusterId};
+use cinnabar_runtime::{Clock, ClusterId};
 use cinnabar_edge_api::refusal::{Refusal, RefusalCode};
 use cinnabar_kv::local::Local;
 use cinnabar_kv::state::{Record, State as StoreState};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::DataCenterId;
-use cinnabar_daemon::env::{BoxIo, BoxListener};
-use cinnabar_daemon::{Clock, Net, file};
+use cinnabar_runtime::env::{BoxIo, BoxListener};
+use cinnabar_runtime::{Clock, Net, file};
 use cinnabar_edge_api::limits::DISTANCE_MAX;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -240,7 +240,7 @@ async fn deliver(mut arriving: mpsc::Receiver<Piece>, mut to: impl AsyncWrite + 
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::env::{SystemClock, SystemNet};
+    use cinnabar_runtime::env::{SystemClock, SystemNet};
 
     use super::*;
 

@@ -16,7 +16,7 @@ use cinnabar_authority_api::records::{
     PolicyRecord, PolicyRef, Revoked, Signer, Sni, SniCert, State, System,
 };
 use cinnabar_authority_api::{Generation, Hostname, PolicyKeyVersion, RecordKey, SchemaVersion, Verifier};
-use cinnabar_daemon::{Clock, ClusterId, random};
+use cinnabar_runtime::{Clock, ClusterId, random};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::replica::Reader;
@@ -45,7 +45,7 @@ impl Clock for TestClock {
 
 /// The system's randomness for the schemes.
 pub fn rng() -> impl rand_core::CryptoRng {
-    random::generator(&cinnabar_daemon::env::SystemRng).unwrap()
+    random::generator(&cinnabar_runtime::env::SystemRng).unwrap()
 }
 
 pub fn generation(number: u32) -> Generation {

@@ -24,8 +24,8 @@ use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, SecretBytes};
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{CertId, Generation, SecretName, ZoneId};
-use cinnabar_daemon::Shutdown;
-use cinnabar_daemon::threads::{self, blocking};
+use cinnabar_runtime::Shutdown;
+use cinnabar_runtime::threads::{self, blocking};
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
@@ -422,7 +422,7 @@ fn rejected(error: impl std::fmt::Display) -> KeyUnavailable {
 /// Unwraps a customer's key and compares it with its certificate.
 fn unwrap(
     cert: &CertRef,
-    cluster: &cinnabar_daemon::ClusterId,
+    cluster: &cinnabar_runtime::ClusterId,
     secret: &PolicySecretKey,
 ) -> Result<Arc<SigningKey>, KeyUnavailable> {
     let record = &cert.cert;

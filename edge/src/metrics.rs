@@ -3,7 +3,7 @@
 use cinnabar_authority_api::{Kind, RecordError};
 use metrics::{Counter, counter, gauge};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe_names;
     REJECTED = "cinnabar_record_rejected_total", describe_counter("Records of the store that are not used");
     POLICIES_OPENED = "cinnabar_policies_opened_total",

@@ -11,7 +11,7 @@ use cinnabar_authority_api::client::{ClientError, MachineClient};
 use cinnabar_authority_api::records::FORMAT;
 use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX};
 use cinnabar_authority_api::{DataCenterId, proto};
-use cinnabar_daemon::{Clock, NodeName, Shutdown};
+use cinnabar_runtime::{Clock, NodeName, Shutdown};
 
 use crate::canary::history::History;
 use crate::directory::Directory;
@@ -127,7 +127,7 @@ fn news(told: &mut Option<String>, sent: Result<(), ClientError>) -> Option<Stri
 mod tests {
     use cinnabar_authority_api::records::Mode;
     use cinnabar_authority_api::report::Report;
-    use cinnabar_daemon::{Env, mtls};
+    use cinnabar_runtime::{Env, mtls};
 
     use super::*;
     use crate::fixture::World;

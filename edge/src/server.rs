@@ -12,10 +12,10 @@ pub mod tickets;
 
 use std::sync::Arc;
 
-use cinnabar_daemon::env::BoxListener;
-use cinnabar_daemon::grpc::{self, AccessLayer};
-use cinnabar_daemon::local::LocalListener;
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Shutdown, Tls};
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::grpc::{self, AccessLayer};
+use cinnabar_runtime::local::LocalListener;
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Shutdown, Tls};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_server::PeerServer;
@@ -107,7 +107,7 @@ pub async fn serve_local(
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
     let open = Open::new(listed);
-    let incoming = cinnabar_daemon::local::connections(listener, move |user| open.try_admit(user));
+    let incoming = cinnabar_runtime::local::connections(listener, move |user| open.try_admit(user));
     grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(metrics)))
         .add_routes(routes)

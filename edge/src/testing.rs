@@ -21,9 +21,9 @@ use cinnabar_authority_api::records::{
 use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, MachineId, PolicyKeyVersion, Verifier, ZoneId,
 };
-use cinnabar_daemon::env::{SystemClock, SystemRng};
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{Clock, Env, Net, Role, Shutdown, Tls, TlsFiles};
+use cinnabar_runtime::env::{SystemClock, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Clock, Env, Net, Role, Shutdown, Tls, TlsFiles};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;

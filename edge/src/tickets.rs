@@ -14,7 +14,7 @@ mod tests;
 use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
-use cinnabar_daemon::{Backoff, Env, Role, Shutdown, Tls};
+use cinnabar_runtime::{Backoff, Env, Role, Shutdown, Tls};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, proto};

@@ -8,7 +8,7 @@ use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::config::{ENV_PREFIX, load_with};
+use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 use cinnabar_kv::config::{ReplicaConfig, VoterConfig};
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::server::resp::Parser;

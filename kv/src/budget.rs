@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cinnabar_daemon::Identity;
-use cinnabar_daemon::admission::Full;
+use cinnabar_runtime::Identity;
+use cinnabar_runtime::admission::Full;
 use parking_lot::Mutex;
 
 use crate::limits::WRITE_OVERHEAD_BYTES;

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use cinnabar_daemon::simulation;
+use cinnabar_runtime::simulation;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 

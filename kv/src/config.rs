@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-pub use cinnabar_daemon::config::Invalid;
-use cinnabar_daemon::config::{Bytes, DurationMs};
-use cinnabar_daemon::{ClusterId, LogFormat, NodeName, TlsFiles};
+pub use cinnabar_runtime::config::Invalid;
+use cinnabar_runtime::config::{Bytes, DurationMs};
+use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles};
 use cinnabar_kv_api::StoreId;
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use cinnabar_daemon::fs;
+use cinnabar_runtime::fs;
 use parking_lot::Mutex;
 
 use crate::limits::{

@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use cinnabar_daemon::fs::{self, File, sync_dir};
+use cinnabar_runtime::fs::{self, File, sync_dir};
 
 /// Creates a folder and its missing parents, and syncs the names of all that it created.
 ///

@@ -10,7 +10,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cinnabar_daemon::{Identity, Role, fs};
+use cinnabar_runtime::{Identity, Role, fs};
 
 use crate::files::{read_if_there, replace_file};
 use crate::local::{CHECKPOINT_FILE, CURRENT_FILE};

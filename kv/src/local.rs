@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cinnabar_daemon::mtls::certificate_validity_s;
-use cinnabar_daemon::{Tls, VerifyError, fs};
+use cinnabar_runtime::mtls::certificate_validity_s;
+use cinnabar_runtime::{Tls, VerifyError, fs};
 use cinnabar_kv_api::limits::KEY_BYTES_MAX;
 use cinnabar_kv_api::{SignedCheckpoint, StateHash};
 use parking_lot::Mutex;
@@ -531,8 +531,8 @@ impl CheckpointFile {
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-    use cinnabar_daemon::{Env, TlsFiles};
+    use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+    use cinnabar_runtime::{Env, TlsFiles};
     use cinnabar_kv_api::{ChainHead, Checkpoint, StoreId};
 
     use super::*;

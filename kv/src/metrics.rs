@@ -1,7 +1,7 @@
 //! Metrics of the store. Invariant: labels come from fixed sets, every value starts at zero, and none contains a key or
 //! a customer's name. docs/metrics.md lists the metrics, and a test checks that list.
 
-use cinnabar_daemon::telemetry::{MetricSpec, register};
+use cinnabar_runtime::telemetry::{MetricSpec, register};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// Every metric of the store.
@@ -45,7 +45,7 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_replica_alarm", &[], "1 from a frame or state that did not verify until a verified snapshot"),
 ];
 
-cinnabar_daemon::metric_handles! {
+cinnabar_runtime::metric_handles! {
     METRICS.iter().for_each(register);
     is_leader: Gauge = gauge!("cinnabar_raft_is_leader"),
     has_leader: Gauge = gauge!("cinnabar_raft_has_leader"),

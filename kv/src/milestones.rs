@@ -11,7 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cinnabar_daemon::fs::{self, File, Mode};
+use cinnabar_runtime::fs::{self, File, Mode};
 use parking_lot::Mutex;
 
 use crate::files::read_if_there;

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::env::BoxListener;
-use cinnabar_daemon::health::{self, Health};
-use cinnabar_daemon::local::{self, LocalListener, bind_unix};
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::shutdown::Drained;
-use cinnabar_daemon::threads::{blocking, exit};
-use cinnabar_daemon::{
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::health::{self, Health};
+use cinnabar_runtime::local::{self, LocalListener, bind_unix};
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::shutdown::Drained;
+use cinnabar_runtime::threads::{blocking, exit};
+use cinnabar_runtime::{
     AcceptorLimits, Admin, AuthoritiesCheck, Env, Hangup, Identity, NodeName, ProcessError, Role, Shutdown, Tls,
     descriptors, fs, scrape, systemd, telemetry,
 };

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Env, NodeName, Tls};
+use cinnabar_runtime::{Env, NodeName, Tls};
 use cinnabar_kv_api::{NodeId, StoreId};
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver as _;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::Revocation;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::Revocation;
+use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::{StateHash, revocations};
 
 use crate::local::Local;

@@ -16,10 +16,10 @@ mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::env::BoxListener;
-use cinnabar_daemon::grpc::{self, AccessLayer};
-use cinnabar_daemon::local::{self, LocalListener};
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Admission, Shutdown};
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::grpc::{self, AccessLayer};
+use cinnabar_runtime::local::{self, LocalListener};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Admission, Shutdown};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_server::ClusterServer;
 use cinnabar_kv_api::proto::kv_server::KvServer;

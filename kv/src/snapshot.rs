@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::fs::{self, File, sync_dir};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::fs::{self, File, sync_dir};
+use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, SignedCheckpoint, StateHash, StoreId, codec};
 use serde::{Deserialize, Serialize};

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use cinnabar_daemon::fs::{self, File, Mode};
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Caller, Clock, Identity, Members, Permit, Role, simulation};
+use cinnabar_runtime::fs::{self, File, Mode};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Caller, Clock, Identity, Members, Permit, Role, simulation};
 use cinnabar_kv_api::limits::SNAPSHOT_CHUNK_BYTES;
 use cinnabar_kv_api::proto::SnapshotChunk;
 use cinnabar_kv_api::{SignedCheckpoint, StoreId};

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::{StateHash, StoreId};
 use parking_lot::{Mutex, RwLock};

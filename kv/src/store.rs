@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::simulation;
+use cinnabar_runtime::simulation;
 
 use self::journal::JournalEngine;
 pub use self::memory::MemoryEngine;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 use tokio::time::Instant;
 
 /// A clock that stands still until a test moves it.

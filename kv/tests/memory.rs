@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use cinnabar_daemon::Allocator;
+use cinnabar_runtime::Allocator;
 use cinnabar_kv::limits::INSTALL_MEMORY_BYTES_MAX;
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};

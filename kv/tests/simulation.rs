@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cinnabar_daemon::config::load_with;
-use cinnabar_daemon::env::{BoxIo, BoxListener, Listener, SystemRng};
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{Clock, Env, Net, Role, Tls, TlsFiles, simulation};
+use cinnabar_runtime::config::load_with;
+use cinnabar_runtime::env::{BoxIo, BoxListener, Listener, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Clock, Env, Net, Role, Tls, TlsFiles, simulation};
 use cinnabar_kv::process::run_voter;
 use cinnabar_kv_api::proto::InitRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;

@@ -15,9 +15,9 @@ use cinnabar_abe::signature::{RecordSigningKey, SIGNATURE_BYTES};
 use cinnabar_abe::{Policy, PolicyId, setup};
 use cinnabar_authority_api::records::*;
 use cinnabar_authority_api::{CertId, Generation, PolicyKeyVersion, RecordKey, Schema, SchemaVersion};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::id::ClusterId;
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::id::ClusterId;
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use getrandom::SysRng;
 use getrandom::rand_core::UnwrapErr;
 

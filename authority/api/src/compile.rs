@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use cinnabar_abe::limits::{CIPHERTEXT_BYTES_MAX, Limits};
 use cinnabar_abe::{Attributes, Part, Policy, PolicyError, PolicyId, Span, Spans, caret};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 
 use crate::limits::RESTRICTION_BYTES_MAX;
 use crate::names::DataCenterId;

@@ -10,8 +10,8 @@
 
 use base64ct::{Base64UrlUnpadded, Encoding};
 use cinnabar_abe::signature::RecordVerifyingKey;
-use cinnabar_daemon::codec;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::codec;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 

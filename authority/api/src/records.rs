@@ -24,8 +24,8 @@ use bytes::Bytes;
 use cinnabar_abe::limits::Limits;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{Policy, PolicyError, PolicyId};
-use cinnabar_daemon::codec::{self, CodecError};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::codec::{self, CodecError};
+use cinnabar_runtime::id::ClusterId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

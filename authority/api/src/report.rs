@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use cinnabar_daemon::NodeName;
-use cinnabar_daemon::codec::CodecError;
+use cinnabar_runtime::NodeName;
+use cinnabar_runtime::codec::CodecError;
 
 use crate::canary::{self, Windows};
 use crate::limits::ADDRESS_BYTES_MAX;

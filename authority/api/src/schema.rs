@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{ATTRIBUTES_MAX, SCHEMA_LABELS_MAX, SCHEMA_MEMBERS_MAX, WORD_BYTES_MAX};

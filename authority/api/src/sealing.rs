@@ -7,8 +7,8 @@
 
 use cinnabar_abe::PolicyId;
 use cinnabar_abe::envelope::{Context, Kind, PolicyPublicKey, WrappedSecret, wrap};
-use cinnabar_daemon::Rng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::random::generator;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +51,7 @@ pub enum OfferError {
     Envelope(#[from] cinnabar_abe::Error),
     /// The random source failed.
     #[error(transparent)]
-    Random(#[from] cinnabar_daemon::env::RngError),
+    Random(#[from] cinnabar_runtime::env::RngError),
 }
 
 impl Offer {

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use base64ct::{Base64, Encoding};
 use cinnabar_abe::signature::{KEY_BYTES, RecordVerifyingKey};
-use cinnabar_daemon::mtls::renewal::trust_at;
-use cinnabar_daemon::pki::is_issued_by;
-use cinnabar_daemon::proto::TrustResponse;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Env, Role, Shutdown, Tls, file};
+use cinnabar_runtime::mtls::renewal::trust_at;
+use cinnabar_runtime::pki::is_issued_by;
+use cinnabar_runtime::proto::TrustResponse;
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Env, Role, Shutdown, Tls, file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;

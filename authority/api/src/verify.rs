@@ -8,8 +8,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use cinnabar_abe::signature::{RecordVerifyingKey, SIGNATURE_BYTES};
-use cinnabar_daemon::codec::{self, CodecError};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::codec::{self, CodecError};
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::keyspace::{KeyError, Kind, RecordKey};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::records::Challenge;
-use cinnabar_daemon::Env;
-use cinnabar_daemon::config::DurationMs;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::config::DurationMs;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Error, Identifier, NewAccount, NewOrder, Order, OrderStatus,
 };

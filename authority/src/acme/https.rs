@@ -7,7 +7,7 @@ use std::error::Error as StdError;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{HOST, RETRY_AFTER};

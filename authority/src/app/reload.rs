@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cinnabar_authority_api::Schema;
-use cinnabar_daemon::process::config;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{ClusterId, ProcessError, file};
+use cinnabar_runtime::process::config;
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{ClusterId, ProcessError, file};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

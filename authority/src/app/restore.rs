@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::{Client as KeylessClient, History, TokenScope};
 use cinnabar_authority_api::{CertId, MachineId, RecordKey};
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
@@ -248,7 +248,7 @@ impl Restore {
         let there = revocations::scan(client).await.map_err(PublishError::from)?;
         let mut done = Vec::new();
         for lost in self.app.publisher.guard().revoked() {
-            let is_same = |one: &&cinnabar_daemon::Revocation| one.role == lost.role && one.name == lost.name;
+            let is_same = |one: &&cinnabar_runtime::Revocation| one.role == lost.role && one.name == lost.name;
             if there.iter().find(is_same).is_some_and(|one| one.issued_before_ms >= lost.issued_before_ms) {
                 continue;
             }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 
 use crate::audit::{Audit, Entry};
 use crate::metrics;

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use cinnabar_daemon::ClusterId;
-use cinnabar_daemon::file::{PRIVATE, write_synced};
+use cinnabar_runtime::ClusterId;
+use cinnabar_runtime::file::{PRIVATE, write_synced};
 
 use super::{AuditError, AuditHead, BEGIN, LINE_BYTES_MAX, LINE_START, Line};
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cinnabar_daemon::env::SystemClock;
+use cinnabar_runtime::env::SystemClock;
 
 use super::*;
 

@@ -5,9 +5,9 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use cinnabar_daemon::Role;
-use cinnabar_daemon::file::{PASSABLE, PRIVATE, PUBLIC, write_new};
-use cinnabar_daemon::pki::Issued;
+use cinnabar_runtime::Role;
+use cinnabar_runtime::file::{PASSABLE, PRIVATE, PUBLIC, write_new};
+use cinnabar_runtime::pki::Issued;
 use toml::Value;
 
 use super::plan::{Folder, Host, HostRole, MACHINES, Plan, Port};

@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::{DataCenterId, Schema};
-use cinnabar_daemon::file::read_bounded;
-use cinnabar_daemon::{ClusterId, NodeName};
+use cinnabar_runtime::file::read_bounded;
+use cinnabar_runtime::{ClusterId, NodeName};
 use serde::Deserialize;
 use toml::Spanned;
 

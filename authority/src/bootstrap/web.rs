@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use cinnabar_daemon::Env;
-use cinnabar_daemon::file::read_bounded;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::file::read_bounded;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };

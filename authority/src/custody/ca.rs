@@ -15,10 +15,10 @@ use std::path::PathBuf;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{FileKey, SEALED_FILE_BYTES_MAX, SealedFile};
-use cinnabar_daemon::Rng;
-use cinnabar_daemon::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
-use cinnabar_daemon::pki::{CertificateAuthority, PEM_BYTES_MAX, Validity};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
+use cinnabar_runtime::pki::{CertificateAuthority, PEM_BYTES_MAX, Validity};
+use cinnabar_runtime::random::generator;
 
 use super::{Custody, CustodyError, Opener, Secret};
 

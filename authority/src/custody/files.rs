@@ -11,9 +11,9 @@ use cinnabar_abe::signature::{RecordSigningKey, RecordVerifyingKey, SIGNATURE_BY
 use cinnabar_abe::{PUBLIC_KEY_BYTES, PublicKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::{Mode, Signers};
-use cinnabar_daemon::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
-use cinnabar_daemon::pki::PEM_BYTES_MAX;
-use cinnabar_daemon::{ClusterId, codec};
+use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
+use cinnabar_runtime::pki::PEM_BYTES_MAX;
+use cinnabar_runtime::{ClusterId, codec};
 use serde::{Deserialize, Serialize};
 
 use super::{CustodyError, GENERATIONS_MAX, Secret};

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-use cinnabar_daemon::file::{PUBLIC, read_bounded, write_synced};
+use cinnabar_runtime::file::{PUBLIC, read_bounded, write_synced};
 
 use super::files::{FOLDER_MODE, PUBLIC_JSON};
 use super::{CustodyError, Secret};

@@ -1,7 +1,7 @@
 //! Certificates for the cluster's processes, except edge machines, which enrol.
 
-use cinnabar_daemon::pki::{CertificateAuthority, Issued, San, Validity};
-use cinnabar_daemon::{Env, Identity, NodeName, Role};
+use cinnabar_runtime::pki::{CertificateAuthority, Issued, San, Validity};
+use cinnabar_runtime::{Env, Identity, NodeName, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{Audit, Entry};

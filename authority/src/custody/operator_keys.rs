@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
-use cinnabar_daemon::Rng;
-use cinnabar_daemon::file::{PRIVATE, PUBLIC, with_ending, write_synced};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::file::{PRIVATE, PUBLIC, with_ending, write_synced};
+use cinnabar_runtime::random::generator;
 
 /// Number of shares that are needed for a key, and number of all its shares: `3/5`.
 #[derive(Debug, Clone, Copy)]

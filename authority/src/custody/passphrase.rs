@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::PASSPHRASE_BYTES_MAX;
 use cinnabar_abe::seal::check_passphrase;
-use cinnabar_daemon::file::{open_private, read_secret};
+use cinnabar_runtime::file::{open_private, read_secret};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;

@@ -13,9 +13,9 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{FileKey, SEALED_FILE_BYTES_MAX, SealedFile};
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::records::Signers;
-use cinnabar_daemon::Rng;
-use cinnabar_daemon::file::{PRIVATE, read_bounded, write_synced};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
+use cinnabar_runtime::random::generator;
 
 use super::files::Public;
 use super::{Custody, CustodyError, Opener, Secret};

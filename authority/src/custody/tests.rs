@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cinnabar_abe::Attributes;
 use cinnabar_abe::seal::PassphraseCost;
-use cinnabar_daemon::env::{SystemClock, SystemRng};
+use cinnabar_runtime::env::{SystemClock, SystemRng};
 
 use super::*;
 

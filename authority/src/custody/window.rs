@@ -10,7 +10,7 @@ use std::time::Duration;
 use cinnabar_abe::SystemSecretKey;
 use cinnabar_abe::seal::{PassphraseKey, Recipient, RecipientInfo};
 use cinnabar_authority_api::Generation;
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::time::Instant;

@@ -19,11 +19,11 @@ use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{Maker, Token, TokenScope};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey, ZoneId};
-use cinnabar_daemon::env::RngError;
-use cinnabar_daemon::id::{ClusterId, NodeName, Role, named_data_center};
-use cinnabar_daemon::mtls::issued_ms;
-use cinnabar_daemon::timestamp::rfc3339;
-use cinnabar_daemon::{PeerInfo, Rng};
+use cinnabar_runtime::env::RngError;
+use cinnabar_runtime::id::{ClusterId, NodeName, Role, named_data_center};
+use cinnabar_runtime::mtls::issued_ms;
+use cinnabar_runtime::timestamp::rfc3339;
+use cinnabar_runtime::{PeerInfo, Rng};
 use x509_parser::asn1_rs::FromDer as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -314,7 +314,7 @@ mod tests {
     use cinnabar_abe::signature::RecordSigningKey;
     use cinnabar_authority_api::Verifier;
     use cinnabar_authority_api::records::{Content, Signer};
-    use cinnabar_daemon::env::SystemRng;
+    use cinnabar_runtime::env::SystemRng;
     use proptest::prelude::*;
 
     use super::*;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
 use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits, overlap};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId, canary};
-use cinnabar_daemon::{Env, NodeName};
+use cinnabar_runtime::{Env, NodeName};
 use schemars::JsonSchema;
 use serde::Serialize;
 

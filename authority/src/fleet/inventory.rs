@@ -11,7 +11,7 @@ use cinnabar_authority_api::Coordinates;
 use cinnabar_authority_api::names::{DataCenterId, MachineId};
 use cinnabar_authority_api::report::is_address;
 use cinnabar_authority_api::schema::{CLUSTER, COUNTRY, DATA_CENTER, Facts, Label, Schema};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 use time::Date;
 use time::macros::format_description;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -376,7 +376,7 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use cinnabar_authority_api::proto;
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::env::SystemClock;
 
     use super::*;
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use cinnabar_abe::seal::{Fingerprint, RecipientInfo};
 use cinnabar_authority_api::Generation;
-use cinnabar_daemon::Clock;
-use cinnabar_daemon::file::{PRIVATE, read_bounded, write_synced};
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
 use cinnabar_kv_api::StoreId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -11,7 +11,7 @@ use cinnabar_authority_api::client::MESSAGE_BYTES_MAX;
 use cinnabar_authority_api::limits::RECORD_BYTES_MAX;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
-use cinnabar_daemon::codec;
+use cinnabar_runtime::codec;
 use cinnabar_kv_api::StoreId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

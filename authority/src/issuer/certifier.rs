@@ -9,9 +9,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::client::Certificate;
-use cinnabar_daemon::pki::{CertificateAuthority, CertificateRequest, PkiError, Validity};
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{ClusterId, Env, Identity, Role};
+use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, PkiError, Validity};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{ClusterId, Env, Identity, Role};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::Generation;
-use cinnabar_daemon::env::BoxIo;
-use cinnabar_daemon::local::{LocalListener, bind, dial};
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Clock, Env, Shutdown};
+use cinnabar_runtime::env::BoxIo;
+use cinnabar_runtime::local::{LocalListener, bind, dial};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Clock, Env, Shutdown};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -370,9 +370,9 @@ mod tests {
     use base64ct::{Base64, Encoding};
     use cinnabar_abe::seal::Recipient;
     use cinnabar_authority_api::records::Mode;
-    use cinnabar_daemon::env::SystemRng;
-    use cinnabar_daemon::pki::Validity;
-    use cinnabar_daemon::random::generator;
+    use cinnabar_runtime::env::SystemRng;
+    use cinnabar_runtime::pki::Validity;
+    use cinnabar_runtime::random::generator;
 
     use cinnabar_abe::seal::OperatorSecretKey;
 
@@ -381,7 +381,7 @@ mod tests {
 
     /// The allocator of the binary: the content of freed memory depends on it.
     #[global_allocator]
-    static ALLOCATOR: cinnabar_daemon::Allocator = cinnabar_daemon::Allocator;
+    static ALLOCATOR: cinnabar_runtime::Allocator = cinnabar_runtime::Allocator;
 
     /// Is a text on any page of this process's writable memory? Its bytes are given inverted, so that the search does
     /// not find its own argument.

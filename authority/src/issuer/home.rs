@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use cinnabar_daemon::file::{PRIVATE, read_bounded};
+use cinnabar_runtime::file::{PRIVATE, read_bounded};
 
 use crate::custody::folders::HOME_FILE;
 use crate::digest::sha256;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cinnabar_daemon::Env;
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::threads::blocking;
 use tokio::sync::Mutex;
 
 use super::calls::CaAct;

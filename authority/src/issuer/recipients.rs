@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use cinnabar_abe::seal::{OperatorPublicKey, PassphraseCost, Recipient};
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AUDIT_FILE, Audit, Entry};

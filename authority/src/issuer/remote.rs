@@ -11,7 +11,7 @@ use cinnabar_abe::{PublicKey, SecretBytes};
 use cinnabar_authority_api::client::Certificate;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
-use cinnabar_daemon::local::{LocalPeer, dial};
+use cinnabar_runtime::local::{LocalPeer, dial};
 use cinnabar_kv_api::StoreId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::{Env, ProcessError, threads};
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::{Env, ProcessError, threads};
 use tokio::sync::Semaphore;
 
 use crate::audit::{AUDIT_FILE, Audit};

@@ -19,7 +19,7 @@ use cinnabar_authority_api::records::{
     SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{CertId, Checked, Kind, MachineId, RecordKey, ZoneId};
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 use cinnabar_kv_api::ClientError;
 
 use crate::audit::Audit;

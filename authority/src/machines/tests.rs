@@ -15,8 +15,8 @@ use cinnabar_authority_api::records::{
     Secret, Signer, State, System, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, Schema, SchemaVersion, Verifier, ZoneId};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 use proptest::prelude::*;
 
 use super::*;
@@ -588,7 +588,7 @@ fn a_list_has_every_machine_once_and_in_order() {
     fixture.put(Revoked { id: id("led-1"), at_ms: NOW, reason: "lost".to_owned() });
     let more = "id = \"ams-1\"\ndata_center = \"ams\"\n[[machine]]\nid = \"new-1\"\ndata_center = \"ams\"\n";
     fixture.change_inventory("id = \"ams-1\"\ndata_center = \"ams\"\n", more);
-    let reports = Reports::new(Arc::new(cinnabar_daemon::env::SystemClock), Arc::default());
+    let reports = Reports::new(Arc::new(cinnabar_runtime::env::SystemClock), Arc::default());
     let mut seen: Vec<MachineView> = Vec::new();
     loop {
         let page = view::page(fixture.world(), &reports, seen.last().map(|view| &view.id), 5);

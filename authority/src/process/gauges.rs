@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::metrics::gauge;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 

@@ -15,12 +15,12 @@ use std::time::Duration;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{Fingerprint, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
-use cinnabar_daemon::env::BoxIo;
-use cinnabar_daemon::health::{self, Health};
-use cinnabar_daemon::local::{self, LocalListener, LocalPeer};
-use cinnabar_daemon::pki::CertificateAuthority;
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::{Admin, Admission, Clock, Env, ProcessError, Shutdown, memory, systemd, telemetry};
+use cinnabar_runtime::env::BoxIo;
+use cinnabar_runtime::health::{self, Health};
+use cinnabar_runtime::local::{self, LocalListener, LocalPeer};
+use cinnabar_runtime::pki::CertificateAuthority;
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::{Admin, Admission, Clock, Env, ProcessError, Shutdown, memory, systemd, telemetry};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -29,7 +29,7 @@ use cinnabar_authority_api::{
     CertId, Checked, Fingerprint, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey,
     Schema, SchemaVersion, SecretName, Verifier, ZoneId, canary,
 };
-use cinnabar_daemon::Revocations;
+use cinnabar_runtime::Revocations;
 use cinnabar_kv_api::StoreId;
 use tokio::sync::Notify;
 

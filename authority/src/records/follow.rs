@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::{Kind, RecordKey};
-use cinnabar_daemon::{Backoff, Env, Tls};
+use cinnabar_runtime::{Backoff, Env, Tls};
 use cinnabar_kv_api::limits::{CHECKPOINT_AHEAD_MS_MAX, MESSAGE_BYTES_MAX};
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::{GetRequest, ScanRequest, TailRequest};

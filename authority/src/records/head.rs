@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::records::Head;
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use tokio::sync::watch;
 
 use crate::records::follow::Progress;

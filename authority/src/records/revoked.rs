@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::Revocations;
+use cinnabar_runtime::Revocations;
 use cinnabar_kv_api::{Client, ClientError, revocations};
 
 use crate::records::store_guard::StoreGuard;

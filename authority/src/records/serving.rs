@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::{Cert, Sni, SniCert};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey};
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 
 use crate::records::directory::Directory;
 use crate::records::directory::names::{Candidate, listed};

@@ -13,9 +13,9 @@ use std::time::Duration;
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::limits::SIGNERS_MAX;
 use cinnabar_authority_api::records::{End, Signers as Record};
-use cinnabar_daemon::Env;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::codec;
+use cinnabar_runtime::codec;
 use cinnabar_kv_api::proto::ScanRequest;
 use cinnabar_kv_api::{Client, ClientError, Key, Op, WriteOutcome};
 use parking_lot::Mutex;

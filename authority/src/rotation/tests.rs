@@ -13,9 +13,9 @@ use cinnabar_authority_api::records::{
     PolicyRef, Revoked, Signer,
 };
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SchemaVersion, Verifier};
-use cinnabar_daemon::ClusterId;
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::ClusterId;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 use proptest::prelude::*;
 
 use super::work::plan_next;

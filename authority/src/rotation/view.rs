@@ -2,7 +2,7 @@
 
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::records::{Because, Restriction, Rotation};
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

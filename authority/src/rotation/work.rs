@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cinnabar_abe::PublicKey;
 use cinnabar_authority_api::records::{Content, PolicyCiphertext, PolicyRef, Rotation, State, System};
 use cinnabar_authority_api::{Generation, RecordKey};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::random::generator;
 use futures::StreamExt as _;
 
 use super::Rotations;

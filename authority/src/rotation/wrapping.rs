@@ -23,7 +23,7 @@ use cinnabar_abe::PolicyId;
 use cinnabar_abe::envelope::{PolicyPublicKey, PolicySecretKey};
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::{Content, PolicyRecord, PolicyRef};
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::random::generator;
 use cinnabar_kv_api::Client;
 use cinnabar_kv_api::proto::GetRequest;
 use futures::{StreamExt, TryStreamExt, stream};

@@ -4,8 +4,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use cinnabar_daemon::grpc::{AccessLayer, Rule, rule};
-use cinnabar_daemon::{PeerInfo, Role};
+use cinnabar_runtime::grpc::{AccessLayer, Rule, rule};
+use cinnabar_runtime::{PeerInfo, Role};
 use tonic::Status;
 use tonic::codegen::http::{Request, Response};
 use tower::layer::util::Stack;
@@ -127,7 +127,7 @@ pub fn machine<T>(request: &tonic::Request<T>) -> Result<MachineCaller, Status> 
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::grpc::allowed;
+    use cinnabar_runtime::grpc::allowed;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use cinnabar_daemon::{Admission, Permit};
+use cinnabar_runtime::{Admission, Permit};
 use serde::Serialize;
 
 use super::callers::Client;

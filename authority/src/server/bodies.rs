@@ -15,7 +15,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Version, header};
 use bytes::Bytes;
-use cinnabar_daemon::{Admission, Clock, Permit};
+use cinnabar_runtime::{Admission, Clock, Permit};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -245,7 +245,7 @@ fn wipe(piece: Bytes) {
 #[cfg(test)]
 mod tests {
     use axum::extract::Request;
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::env::SystemClock;
     use futures::FutureExt;
     use futures::future::join_all;
 

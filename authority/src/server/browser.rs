@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use cinnabar_daemon::PeerInfo;
+use cinnabar_runtime::PeerInfo;
 
 use super::callers;
 use crate::problem::{Code, Problem};

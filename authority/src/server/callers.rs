@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use axum::http::{HeaderMap, header};
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::{NodeName, PeerInfo, Source};
+use cinnabar_runtime::{NodeName, PeerInfo, Source};
 
 use crate::customers::tokens::{Provisioner, TokenMaker};
 use crate::customers::zones::{Holder, TokenOwner, Zones};

@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use cinnabar_daemon::{Admission, Permit, Source};
+use cinnabar_runtime::{Admission, Permit, Source};
 use tokio::sync::watch;
 
 use super::callers::Client;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::http::header;
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -7,7 +7,7 @@
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::records::BundleMethod;
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

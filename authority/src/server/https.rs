@@ -2,7 +2,7 @@
 //! router.
 //!
 //! Flow: [`serve_customers`] accepts connections, does the TLS handshake and reads requests over HTTP/2 or HTTP/1.1, as
-//! agreed in the handshake. [`serve_members`] serves the connections of [`cinnabar_daemon::Acceptor`], over HTTP/2
+//! agreed in the handshake. [`serve_members`] serves the connections of [`cinnabar_runtime::Acceptor`], over HTTP/2
 //! only. Each request carries the connection's [`PeerInfo`]. Invariant: a new connection never waits for an old one
 //! ([`Connections`]). Handshakes, headers, and the number and age of connections are limited. A shutdown lets requests
 //! in progress finish, for a limited time.
@@ -18,10 +18,10 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::{Extension, Router};
-use cinnabar_daemon::env::{BoxIo, BoxListener};
-use cinnabar_daemon::mtls::is_of_the_peer;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Clock, PeerInfo, Shutdown, file};
+use cinnabar_runtime::env::{BoxIo, BoxListener};
+use cinnabar_runtime::mtls::is_of_the_peer;
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Clock, PeerInfo, Shutdown, file};
 use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -289,7 +289,7 @@ async fn converse(
 /// Serves operators and machines, over connections with the cluster's mutual TLS, until shutdown. A connection takes no
 /// new requests after `life`: the next one shows the certificate that its owner has by then.
 pub async fn serve_members(
-    mut incoming: cinnabar_daemon::Acceptor,
+    mut incoming: cinnabar_runtime::Acceptor,
     router: Router,
     life: Duration,
     shutdown: Shutdown,

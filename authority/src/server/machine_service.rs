@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cinnabar_authority_api::client::{CODE_METADATA, MESSAGE_BYTES_MAX};
 use cinnabar_authority_api::proto;
 use cinnabar_authority_api::proto::machine_server::{Machine, MachineServer};
-use cinnabar_daemon::pki::REQUEST_BYTES_MAX;
+use cinnabar_runtime::pki::REQUEST_BYTES_MAX;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -79,7 +79,7 @@ impl Machine for MachineService {
         let caller = machine(&request)?;
         let report = request.into_inner().try_into();
         let report =
-            report.map_err(|error: cinnabar_daemon::codec::CodecError| Status::invalid_argument(error.to_string()))?;
+            report.map_err(|error: cinnabar_runtime::codec::CodecError| Status::invalid_argument(error.to_string()))?;
         self.machines.report(&caller, report).await.map_err(|problem| status(&problem))?;
         Ok(Response::new(proto::ReportResponse {}))
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_authority_api::schema::Label;
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, Schema};
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::metrics::{counter, gauge, histogram};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe_names;
     /// Requests by `route` (the address in the table, or `none`), `method` (or `other`) and `status` class.
     REQUESTS = "cinnabar_authority_requests_total",

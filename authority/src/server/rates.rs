@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::rates::LimiterClock;
-use cinnabar_daemon::{NodeName, Source};
+use cinnabar_runtime::rates::LimiterClock;
+use cinnabar_runtime::{NodeName, Source};
 use governor::clock::Clock as _;
 use governor::middleware::NoOpMiddleware;
 use governor::nanos::Nanos;
@@ -82,7 +82,7 @@ pub struct Rates {
 
 impl Rates {
     /// Counts with this clock.
-    pub fn new(clock: Arc<dyn cinnabar_daemon::Clock>) -> Self {
+    pub fn new(clock: Arc<dyn cinnabar_runtime::Clock>) -> Self {
         let seam = LimiterClock::new(clock);
         let quota = Quota::per_minute(NonZeroU32::new(FAILURES_PER_MINUTE).expect("a constant above 0"));
         let failures = RateLimiter::new(quota, HashMapStateStore::default(), seam.clone());
@@ -163,7 +163,7 @@ fn refused(limit: &'static str, detail: &str, wait: Duration) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::env::SystemClock;
 
     use super::*;
 

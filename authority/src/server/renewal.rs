@@ -14,13 +14,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cinnabar_daemon::mtls::certificate_validity_s;
-use cinnabar_daemon::mtls::renewal::RenewalError;
-use cinnabar_daemon::pki::{RENEWED_DAYS, REQUEST_BYTES_MAX};
-use cinnabar_daemon::proto::renewal_server::{Renewal, RenewalServer};
-use cinnabar_daemon::proto::{RenewCertificateRequest, RenewCertificateResponse, TrustRequest, TrustResponse};
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Env, Identity, PeerInfo, Role, Tls, VerifyError};
+use cinnabar_runtime::mtls::certificate_validity_s;
+use cinnabar_runtime::mtls::renewal::RenewalError;
+use cinnabar_runtime::pki::{RENEWED_DAYS, REQUEST_BYTES_MAX};
+use cinnabar_runtime::proto::renewal_server::{Renewal, RenewalServer};
+use cinnabar_runtime::proto::{RenewCertificateRequest, RenewCertificateResponse, TrustRequest, TrustResponse};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Env, Identity, PeerInfo, Role, Tls, VerifyError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -36,7 +36,7 @@ use crate::server::machine_service::status;
 
 /// Largest accepted message in bytes: a request and a certificate, with room.
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
-const _: () = assert!(REQUEST_BYTES_MAX + cinnabar_daemon::mtls::CERTIFICATE_BYTES_MAX < MESSAGE_BYTES_MAX);
+const _: () = assert!(REQUEST_BYTES_MAX + cinnabar_runtime::mtls::CERTIFICATE_BYTES_MAX < MESSAGE_BYTES_MAX);
 
 const DAY_S: u64 = 24 * 3600;
 

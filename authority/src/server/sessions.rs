@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use cinnabar_daemon::{Admission, PeerInfo, Permit};
+use cinnabar_runtime::{Admission, PeerInfo, Permit};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;

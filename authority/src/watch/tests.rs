@@ -3,8 +3,8 @@
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_authority_api::records::{PolicyCiphertext, PolicyIdField, Revoked, State};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 
 use super::*;
 use crate::machines::changes::changes;

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::timestamp::rfc3339;
-use cinnabar_daemon::{Backoff, ClusterId, Env, file};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::timestamp::rfc3339;
+use cinnabar_runtime::{Backoff, ClusterId, Env, file};
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::{Request, Uri};

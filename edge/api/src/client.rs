@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::mtls::uds_channel;
+use cinnabar_runtime::mtls::uds_channel;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};

@@ -200,7 +200,7 @@ mod tests {
             let (opening, rest) = message.split_at_mut(OPENING_BYTES);
             for word in opening.chunks_mut(8).chain(rest[4..].chunks_mut(8)) {
                 state += 1;
-                word.copy_from_slice(&cinnabar_daemon::random::split_mix(state).to_le_bytes());
+                word.copy_from_slice(&cinnabar_runtime::random::split_mix(state).to_le_bytes());
             }
             assert_eq!(check(ECDSA, &message), Ok(Version::Tls12), "{message:?}");
         }

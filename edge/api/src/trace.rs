@@ -15,8 +15,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cinnabar_daemon::Env;
-use cinnabar_daemon::admission::Admission;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::admission::Admission;
 use tokio::sync::mpsc;
 
 use self::otlp::{Exporter, SpanData, count};

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::canary::{COUNTED_MAX, HOURS_KEPT, PROBES_PER_HOUR_MAX, WINDOW_HOURS};
 use cinnabar_authority_api::proto::{CanaryCounts, ProbeCount};
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Shutdown, codec};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Shutdown, codec};
 use cinnabar_kv::files;
 use parking_lot::Mutex;
 

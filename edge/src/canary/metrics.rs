@@ -10,7 +10,7 @@ use metrics::{counter, histogram};
 
 use crate::signer::metrics::SIGNED;
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe;
     PROBES = "cinnabar_canary_probes_total", describe_counter(Count, "Probes of canaries by profile and result");
     SECONDS = "cinnabar_canary_duration_seconds", describe_histogram(Seconds, "Latency of successful probes");

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cinnabar_daemon::config::Invalid;
+use cinnabar_runtime::config::Invalid;
 use serde::{Deserialize, Serialize};
 
 /// `[keyless]`. The door is closed unless `listen` or `socket` is set.

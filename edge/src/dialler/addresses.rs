@@ -10,8 +10,8 @@ use std::str::FromStr;
 use std::sync::{Arc, LazyLock};
 
 use cinnabar_authority_api::ZoneId;
-use cinnabar_daemon::env::BoxIo;
-use cinnabar_daemon::{Admission, Env};
+use cinnabar_runtime::env::BoxIo;
+use cinnabar_runtime::{Admission, Env};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cinnabar_abe::envelope;
 use cinnabar_authority_api::records::{Cert, Content, KeyServer, Mode};
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use cinnabar_edge_api::Input;
 use cinnabar_edge_api::keyless::{self, Limits};
 use futures::FutureExt;

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::{Fingerprint, Verifier};
-use cinnabar_daemon::codec::{self, CodecError};
+use cinnabar_runtime::codec::{self, CodecError};
 use cinnabar_kv::files;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ impl Kept {
 /// # Errors
 /// An I/O error.
 pub(crate) fn forget_signers(dir: &Path) -> io::Result<()> {
-    cinnabar_daemon::file::remove_if_there(&dir.join(SIGNERS_FILE))
+    cinnabar_runtime::file::remove_if_there(&dir.join(SIGNERS_FILE))
 }
 
 /// The file; without a folder, nothing is stored.

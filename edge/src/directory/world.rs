@@ -15,7 +15,7 @@ use cinnabar_authority_api::records::{
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{CertId, Checked, Generation, Kind, MachineId, RecordKey, Schema, SchemaVersion};
-use cinnabar_daemon::simulation;
+use cinnabar_runtime::simulation;
 
 use super::{Holder, Holders};
 

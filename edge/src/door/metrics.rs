@@ -5,7 +5,7 @@ use metrics::counter;
 
 use crate::signer::metrics::SIGNED;
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe_names;
     CONNECTIONS = "cinnabar_keyless_door_connections_total", describe_counter("Connections of Keyless clients");
     REQUESTS = "cinnabar_keyless_door_requests_total", describe_counter("Requests of Keyless clients, without pings");

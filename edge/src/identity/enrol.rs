@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
-use cinnabar_daemon::pki::{CertificateRequest, NewKey};
-use cinnabar_daemon::{Clock, Env, Role, Tls, TlsFiles, file};
+use cinnabar_runtime::pki::{CertificateRequest, NewKey};
+use cinnabar_runtime::{Clock, Env, Role, Tls, TlsFiles, file};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};

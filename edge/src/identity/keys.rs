@@ -17,7 +17,7 @@ use cinnabar_abe::AttributeKey;
 use cinnabar_authority_api::client::MachineKey;
 use cinnabar_authority_api::limits::LIVE_GENERATIONS_MAX;
 use cinnabar_authority_api::{Generation, SchemaVersion};
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 use tokio::time::Instant;
 
 use super::Identity;

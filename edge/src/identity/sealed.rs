@@ -20,7 +20,7 @@ use cinnabar_abe::seal::{OperatorSecretKey, Recipient, SealedFile, seal};
 use cinnabar_abe::{AttributeKey, SecretBytes};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::client::MachineKey;
-use cinnabar_daemon::{ClusterId, Rng, codec, file, random};
+use cinnabar_runtime::{ClusterId, Rng, codec, file, random};
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 

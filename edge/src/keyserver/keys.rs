@@ -11,9 +11,9 @@ use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
 };
 use bytes::Bytes;
-use cinnabar_daemon::pki::PEM_BYTES_MAX;
-use cinnabar_daemon::process::config;
-use cinnabar_daemon::{ProcessError, file};
+use cinnabar_runtime::pki::PEM_BYTES_MAX;
+use cinnabar_runtime::process::config;
+use cinnabar_runtime::{ProcessError, file};
 use cinnabar_edge_api::keyless::{ErrorCode, KeyKind, Operation, Ski};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;

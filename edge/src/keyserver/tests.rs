@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use cinnabar_edge_api::keyless::{Client, Header, Message, Operation, Ski, opcode};
 use cinnabar_edge_api::{Input, Scheme};
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};

@@ -94,8 +94,8 @@ impl Breaker {
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::Clock;
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::Clock;
+    use cinnabar_runtime::env::SystemClock;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use metrics::{Counter, Gauge, counter, gauge};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe;
     HEDGES = "cinnabar_forward_hedges_total", describe_counter(Count, "Hedged requests by result");
     RELAYS = "cinnabar_forward_relays_total", describe_counter(Count, "Requests to owners in this machine's pod by result");

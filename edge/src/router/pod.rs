@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_daemon::random::{SPLIT_MIX_STEP, split_mix};
+use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
 
 use crate::directory::{Holder, Holders};
 use crate::limits::{OWNERS_PER_DATA_CENTER, POD_MACHINES_MAX, PODS_FROM_DATA_CENTERS};

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_daemon::{Net, Role, Tls};
+use cinnabar_runtime::{Net, Role, Tls};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
@@ -185,7 +185,7 @@ impl Target {
         &self,
         request: SignRequest,
         patience: AttemptLimit,
-        clock: &dyn cinnabar_daemon::Clock,
+        clock: &dyn cinnabar_runtime::Clock,
     ) -> Attempted {
         let start = clock.now();
         *self.asked.lock() = Some(start);
@@ -229,7 +229,7 @@ impl Target {
     /// Measures every connection that is open or needed, and opens its stream. Returns the shortest round trip.
     /// `expected` is the known round trip: a much longer time is measured again, since it may include the handshake of
     /// a new connection.
-    pub async fn probe(&self, expected: Option<Duration>, clock: &dyn cinnabar_daemon::Clock) -> Probed {
+    pub async fn probe(&self, expected: Option<Duration>, clock: &dyn cinnabar_runtime::Clock) -> Probed {
         if self.probing.swap(true, Ordering::AcqRel) {
             return Probed::UnderWay;
         }
@@ -285,7 +285,7 @@ impl Connection {
     async fn fastest(
         connections: &[&Self],
         expected: Option<Duration>,
-        clock: &dyn cinnabar_daemon::Clock,
+        clock: &dyn cinnabar_runtime::Clock,
     ) -> Option<(Duration, ProbeResponse)> {
         let probes: Vec<_> = connections.iter().map(|connection| connection.probe(expected, clock)).collect();
         futures::future::join_all(probes).await.into_iter().flatten().min_by_key(|(took, _)| *took)
@@ -294,7 +294,7 @@ impl Connection {
     async fn probe(
         &self,
         expected: Option<Duration>,
-        clock: &dyn cinnabar_daemon::Clock,
+        clock: &dyn cinnabar_runtime::Clock,
     ) -> Option<(Duration, ProbeResponse)> {
         let (first, answer) = self.once(clock).await?;
         // The stream is opened here, if it is new or broken, so that the next request does not have to wait for it.
@@ -308,7 +308,7 @@ impl Connection {
         Some((took, answer))
     }
 
-    async fn once(&self, clock: &dyn cinnabar_daemon::Clock) -> Option<(Duration, ProbeResponse)> {
+    async fn once(&self, clock: &dyn cinnabar_runtime::Clock) -> Option<(Duration, ProbeResponse)> {
         let mut client = PeerClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = clock.now();
         let answer = tokio::time::timeout(PROBE_TIMEOUT, client.probe(ProbeRequest {})).await;
@@ -385,7 +385,7 @@ impl Pool {
     }
 
     /// The round trip to a machine, over a temporary connection.
-    pub async fn measure(&self, holder: &Holder, clock: &dyn cinnabar_daemon::Clock) -> Option<Duration> {
+    pub async fn measure(&self, holder: &Holder, clock: &dyn cinnabar_runtime::Clock) -> Option<Duration> {
         let connection = self.connection(holder)?;
         // The first time includes the handshakes.
         connection.once(clock).await?;

@@ -56,8 +56,8 @@ impl RetryBudget {
 mod tests {
     use std::time::Duration;
 
-    use cinnabar_daemon::Clock;
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::Clock;
+    use cinnabar_runtime::env::SystemClock;
 
     use super::*;
 

@@ -5,8 +5,8 @@ mod pods;
 
 use std::time::Duration;
 
-use cinnabar_daemon::Clock;
-use cinnabar_daemon::env::{SystemClock, SystemNet};
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::env::{SystemClock, SystemNet};
 use cinnabar_edge_api::Scheme;
 use futures::future::join_all;
 
@@ -224,11 +224,11 @@ struct Stalling {
     stalled: tokio::sync::watch::Sender<bool>,
 }
 
-impl cinnabar_daemon::Net for Stalling {
+impl cinnabar_runtime::Net for Stalling {
     fn dial<'a>(
         &'a self,
         address: &'a str,
-    ) -> futures::future::BoxFuture<'a, std::io::Result<cinnabar_daemon::env::BoxIo>> {
+    ) -> futures::future::BoxFuture<'a, std::io::Result<cinnabar_runtime::env::BoxIo>> {
         Box::pin(async move {
             let mut stream = SystemNet.dial(address).await?;
             if self.dialled.fetch_add(1, Ordering::SeqCst) > 0 {
@@ -246,11 +246,11 @@ impl cinnabar_daemon::Net for Stalling {
                 // Both ends stay open, but no data is transmitted.
                 std::future::pending::<()>().await;
             });
-            Ok(Box::new(near) as cinnabar_daemon::env::BoxIo)
+            Ok(Box::new(near) as cinnabar_runtime::env::BoxIo)
         })
     }
 
-    fn listen(&self, address: std::net::SocketAddr) -> std::io::Result<cinnabar_daemon::env::BoxListener> {
+    fn listen(&self, address: std::net::SocketAddr) -> std::io::Result<cinnabar_runtime::env::BoxListener> {
         SystemNet.listen(address)
     }
 }

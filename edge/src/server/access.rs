@@ -1,7 +1,7 @@
 //! Access table: the callers that may make each call. All other calls are refused.
 
-use cinnabar_daemon::Role;
-use cinnabar_daemon::grpc::{Rule, rule};
+use cinnabar_runtime::Role;
+use cinnabar_runtime::grpc::{Rule, rule};
 
 const EDGES: &[Role] = &[Role::Edge];
 const NOBODY: &[Role] = &[];
@@ -23,7 +23,7 @@ pub const ACCESS: &[Rule] = &[
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::grpc;
+    use cinnabar_runtime::grpc;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::{KeyKind, TlsVersion};
 use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
-use cinnabar_daemon::Shutdown;
+use cinnabar_runtime::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};

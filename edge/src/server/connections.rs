@@ -9,8 +9,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use cinnabar_daemon::admission::{Admission, Permit};
-use cinnabar_daemon::{Acceptor, PeerInfo, TlsIo};
+use cinnabar_runtime::admission::{Admission, Permit};
+use cinnabar_runtime::{Acceptor, PeerInfo, TlsIo};
 use futures::{Stream, StreamExt};
 use metrics::Counter;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -90,4 +90,4 @@ impl AsyncRead for PeerConnection {
     }
 }
 
-cinnabar_daemon::forward_async_write!(PeerConnection, io);
+cinnabar_runtime::forward_async_write!(PeerConnection, io);

@@ -4,8 +4,8 @@
 //! so connections are counted for each user. Those of users that the configuration does not list are also counted
 //! together. Above a limit, the newest connection is closed.
 
-use cinnabar_daemon::admission::{Admission, Full, Permit};
-use cinnabar_daemon::local::LocalPeer;
+use cinnabar_runtime::admission::{Admission, Full, Permit};
+use cinnabar_runtime::local::LocalPeer;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
 use tonic::Request;

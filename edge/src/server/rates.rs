@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_daemon::rates::LimiterClock;
+use cinnabar_runtime::rates::LimiterClock;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
 use governor::middleware::NoOpMiddleware;
@@ -100,7 +100,7 @@ pub struct Rates {
 
 impl Rates {
     /// Starts all counts; `clock` measures the time.
-    pub fn new(rates: SignRates, clock: Arc<dyn cinnabar_daemon::Clock>) -> Self {
+    pub fn new(rates: SignRates, clock: Arc<dyn cinnabar_runtime::Clock>) -> Self {
         let seam = LimiterClock::new(clock);
         Self {
             peers: Counts::new("peer", rates.peer_per_second, &seam),
@@ -192,7 +192,7 @@ impl Rates {
 mod tests {
     use std::time::Duration;
 
-    use cinnabar_daemon::env::SystemClock;
+    use cinnabar_runtime::env::SystemClock;
 
     use super::*;
 

@@ -26,8 +26,8 @@ use std::sync::{Arc, Weak};
 
 use cinnabar_authority_api::records::{Client, KeyType, TlsVersion};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
-use cinnabar_daemon::admission::{Admission, Full, Permit};
-use cinnabar_daemon::{Clock, PeerInfo, Role, Shutdown, simulation};
+use cinnabar_runtime::admission::{Admission, Full, Permit};
+use cinnabar_runtime::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;

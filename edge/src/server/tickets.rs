@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
-use cinnabar_daemon::{Admission, PeerInfo, Role, Shutdown};
+use cinnabar_runtime::{Admission, PeerInfo, Role, Shutdown};
 use cinnabar_edge_api::limits::{MESSAGE_BYTES_MAX, TICKET_KEYS_EVERY};
 use cinnabar_edge_api::proto::tickets_server::{Tickets as TicketsRpc, TicketsServer};
 use cinnabar_edge_api::refusal::RefusalCode;

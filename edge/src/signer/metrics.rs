@@ -6,7 +6,7 @@ use cinnabar_edge_api::refusal::{CODES, RefusalCode, word};
 use cinnabar_edge_api::trace::Tracer;
 use metrics::{Counter, Histogram, counter, histogram};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe;
     SIGN = "cinnabar_sign_total", describe_counter(Count, "Signature requests by signer, scheme and result");
     SIGN_SECONDS = "cinnabar_sign_duration_seconds",

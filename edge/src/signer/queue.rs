@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use cinnabar_daemon::Clock;
-use cinnabar_daemon::threads::{Turn, Worker};
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::threads::{Turn, Worker};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme};
 use metrics::Histogram;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use cinnabar_daemon::Rng;
-use cinnabar_daemon::env::RngError;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::env::RngError;
 use cinnabar_edge_api::limits::{TICKET_KEY_BYTES, TICKET_KEYS_MAX};
 use cinnabar_edge_api::proto;
 use zeroize::Zeroizing;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_daemon::{Revocations, Role};
+use cinnabar_runtime::{Revocations, Role};
 
 use crate::directory::Directory;
 

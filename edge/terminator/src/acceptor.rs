@@ -12,7 +12,7 @@ use std::io;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::trace::{Service, Tracer};

@@ -7,11 +7,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use cinnabar_daemon::env::listen_shared;
-use cinnabar_daemon::health::{self, Health};
-use cinnabar_daemon::process::{config, failed};
-use cinnabar_daemon::shutdown::Drained;
-use cinnabar_daemon::{Admin, Env, ProcessError, Shutdown, descriptors, memory, systemd, telemetry};
+use cinnabar_runtime::env::listen_shared;
+use cinnabar_runtime::health::{self, Health};
+use cinnabar_runtime::process::{config, failed};
+use cinnabar_runtime::shutdown::Drained;
+use cinnabar_runtime::{Admin, Env, ProcessError, Shutdown, descriptors, memory, systemd, telemetry};
 use cinnabar_edge_api::client::EdgeClient;
 use tokio::net::TcpListener;
 

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-pub use cinnabar_daemon::config::Invalid;
-use cinnabar_daemon::config::{Bytes, DurationMs};
-pub use cinnabar_daemon::telemetry::LogConfig;
+pub use cinnabar_runtime::config::Invalid;
+use cinnabar_runtime::config::{Bytes, DurationMs};
+pub use cinnabar_runtime::telemetry::LogConfig;
 use cinnabar_edge_api::limits::BUDGET_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 

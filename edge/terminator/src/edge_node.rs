@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cinnabar_daemon::ProcessError;
-use cinnabar_daemon::process::config;
+use cinnabar_runtime::ProcessError;
+use cinnabar_runtime::process::config;
 use cinnabar_edge_api::client::{CALL_MAX, EdgeClient};
 use cinnabar_edge_api::proto::{StatusRequest, StatusResponse};
 use tokio::sync::watch;

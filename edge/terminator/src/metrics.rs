@@ -1,7 +1,7 @@
 //! Metrics of a terminator. Invariant: labels have fixed sets of values, every value starts at zero, and no label
 //! contains a name. A test checks that docs/metrics.md lists all of them.
 
-use cinnabar_daemon::telemetry::{MetricSpec, register};
+use cinnabar_runtime::telemetry::{MetricSpec, register};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 const HANDSHAKES: &str = "cinnabar_terminator_handshakes_total";
@@ -53,7 +53,7 @@ fn register_all() {
     }
 }
 
-cinnabar_daemon::metric_handles! {
+cinnabar_runtime::metric_handles! {
     register_all();
     handshake_seconds: Histogram = histogram!("cinnabar_terminator_handshake_duration_seconds"),
     handshakes_open: Gauge = gauge!("cinnabar_terminator_handshakes_open"),

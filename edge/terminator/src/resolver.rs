@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::WatchCertificatesRequest;
 use quick_cache::Weighter;

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
-use cinnabar_daemon::Env;
-use cinnabar_daemon::env::RngError;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::env::RngError;
 use parking_lot::RwLock;
 use rustls::server::ProducesTickets;
 use zeroize::Zeroizing;

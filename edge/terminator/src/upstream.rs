@@ -11,9 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::admission::{Permit, Source};
-use cinnabar_daemon::env::{BoxIo, DIAL_TIMEOUT};
-use cinnabar_daemon::{Clock, Env, Shutdown};
+use cinnabar_runtime::admission::{Permit, Source};
+use cinnabar_runtime::env::{BoxIo, DIAL_TIMEOUT};
+use cinnabar_runtime::{Clock, Env, Shutdown};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -222,7 +222,7 @@ pub async fn relay(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use cinnabar_daemon::admission::Admission;
+    use cinnabar_runtime::admission::Admission;
     use tokio::io::duplex;
 
     use super::*;

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use cinnabar_daemon::file::read_bounded;
+use cinnabar_runtime::file::read_bounded;
 use rustix::process::{geteuid, getuid};
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid, set_thread_uid};
 

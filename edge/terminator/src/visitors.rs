@@ -11,10 +11,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::admission::{Admission, Permit, Source};
-use cinnabar_daemon::env::LISTEN_BACKLOG;
-use cinnabar_daemon::mtls::is_of_the_peer;
-use cinnabar_daemon::{Env, Shutdown};
+use cinnabar_runtime::admission::{Admission, Permit, Source};
+use cinnabar_runtime::env::LISTEN_BACKLOG;
+use cinnabar_runtime::mtls::is_of_the_peer;
+use cinnabar_runtime::{Env, Shutdown};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::mtls::{REVOKED, certificate_refusal, uds_channel};
-use cinnabar_daemon::{Backoff, Env, Revocation, Role, Tls};
+use cinnabar_runtime::mtls::{REVOKED, certificate_refusal, uds_channel};
+use cinnabar_runtime::{Backoff, Env, Revocation, Role, Tls};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -1,7 +1,7 @@
-//! Encoding and decoding of values, as in `cinnabar_daemon::codec`, with this crate's error.
+//! Encoding and decoding of values, as in `cinnabar_runtime::codec`, with this crate's error.
 
-use cinnabar_daemon::codec::{self, CodecError};
-pub use cinnabar_daemon::codec::{encode, encode_into};
+use cinnabar_runtime::codec::{self, CodecError};
+pub use cinnabar_runtime::codec::{encode, encode_into};
 use serde::de::DeserializeOwned;
 
 use crate::Error;

@@ -4,8 +4,8 @@
 //! head. A relay may join frames: entries keep their bytes, the last checkpoint covers them all.
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
-use cinnabar_daemon::{Role, Tls, VerifyError};
+use cinnabar_runtime::id::ClusterId;
+use cinnabar_runtime::{Role, Tls, VerifyError};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, bounded};

@@ -6,9 +6,9 @@
 //! Invariant: numbers only rise, so that nothing older moves a node back.
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
-use cinnabar_daemon::mtls::TlsError;
-use cinnabar_daemon::{Role, Tls, VerifyError};
+use cinnabar_runtime::id::ClusterId;
+use cinnabar_runtime::mtls::TlsError;
+use cinnabar_runtime::{Role, Tls, VerifyError};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, bounded};

@@ -1,7 +1,7 @@
 //! Content of one log entry: conditions and operations of a client, or a command of the cluster itself.
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Entry;

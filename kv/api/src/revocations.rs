@@ -2,11 +2,11 @@
 //!
 //! Flow: the leader writes a record when an operator asks for it (`Cluster/Revoke`). Nodes of the store read the
 //! prefix from their copies; a process without a copy asks for them ([`scan_committed`]). Both fill the
-//! [`Revocations`](cinnabar_daemon::Revocations) of their process.
+//! [`Revocations`](cinnabar_runtime::Revocations) of their process.
 //! Invariant: a record that cannot be read revokes every certificate of its identity, never none.
 
 use bytes::Bytes;
-use cinnabar_daemon::{Identity, Revocation};
+use cinnabar_runtime::{Identity, Revocation};
 
 use crate::limits::{KEY_BYTES_MAX, REVOCATION_BYTES_MAX};
 use crate::proto::{GetRequest, ScanRequest};
@@ -87,7 +87,7 @@ async fn scan_from(client: &Client, at_least: u64) -> Result<Vec<Revocation>, Cl
     }
 }
 
-const _: () = assert!(PREFIX.len() + cinnabar_daemon::id::IDENTITY_BYTES_MAX < KEY_BYTES_MAX);
+const _: () = assert!(PREFIX.len() + cinnabar_runtime::id::IDENTITY_BYTES_MAX < KEY_BYTES_MAX);
 
 #[cfg(test)]
 mod tests {

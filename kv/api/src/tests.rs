@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use proptest::prelude::*;
 
 use crate::limits::{

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::Clock;
+use cinnabar_runtime::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use cinnabar_daemon::fs::{self, File, Mode};
+use cinnabar_runtime::fs::{self, File, Mode};
 
 use super::LogError;
 use super::record::{

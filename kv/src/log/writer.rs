@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
-use cinnabar_daemon::fs::{self, File, Mode, sync_dir};
-use cinnabar_daemon::threads::Turn;
+use cinnabar_runtime::fs::{self, File, Mode, sync_dir};
+use cinnabar_runtime::threads::Turn;
 use parking_lot::RwLock;
 
 use super::record::{LogPoint, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_header, sync_mark, write_record};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::{Clock, Env, NodeName, Role, Tls};
+use cinnabar_runtime::{Clock, Env, NodeName, Role, Tls};
 use cinnabar_kv_api::{NodeId, StoreId, VOTER_ROLES, codec};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

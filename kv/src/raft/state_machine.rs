@@ -7,8 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cinnabar_daemon::fs;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::fs;
+use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::limits::FRAME_BYTES_TARGET;
 use futures::StreamExt;
 use openraft::alias::SnapshotOf;

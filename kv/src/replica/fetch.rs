@@ -1,7 +1,7 @@
 //! Snapshots: fetched from an upstream, verified, and served in place of the old state.
 
-use cinnabar_daemon::fs;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::fs;
+use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::Checkpoint;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use tonic::transport::Channel;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cinnabar_daemon::{Env, NodeName};
+use cinnabar_runtime::{Env, NodeName};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use parking_lot::Mutex;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_daemon::{Clock, Tls, VerifyError, simulation};
+use cinnabar_runtime::{Clock, Tls, VerifyError, simulation};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Frame, History, SignedCheckpoint, StoreId};
 use parking_lot::Mutex;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use cinnabar_daemon::NodeName;
+use cinnabar_runtime::NodeName;
 
 use super::Replica;
 use crate::limits::{VOTERS_AFTER_MS, VOTERS_LEARNT_MAX};

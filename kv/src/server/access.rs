@@ -1,12 +1,12 @@
 //! Access control: one table of calls and roles. Calls that are not in it are refused.
 
-use cinnabar_daemon::grpc::{self, rule};
-use cinnabar_daemon::{Identity, PeerInfo, Role};
+use cinnabar_runtime::grpc::{self, rule};
+use cinnabar_runtime::{Identity, PeerInfo, Role};
 use cinnabar_kv_api::limits::{CLUSTER_PREFIX, KEY_BYTES_MAX, OPERATOR_PREFIX, SERVICE_PREFIX};
 use cinnabar_kv_api::{Op, Write};
 use tonic::Status;
 
-pub use cinnabar_daemon::grpc::Rule;
+pub use cinnabar_runtime::grpc::Rule;
 
 const READERS: &[Role] = &Role::MEMBERS;
 const WRITERS: &[Role] = &[Role::Authority, Role::Operator, Role::Service];

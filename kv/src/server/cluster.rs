@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::{ClusterId, Identity, Role};
+use cinnabar_runtime::{ClusterId, Identity, Role};
 use cinnabar_kv_api::limits::{ADDRESS_BYTES_MAX, VOTERS_MAX};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::Identity;
+use cinnabar_runtime::Identity;
 use cinnabar_kv_api::{Condition, Op, SignedHistory, history};
 use tonic::Status;
 

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::threads::blocking;
-use cinnabar_daemon::{Caller, Identity, Members, Permit, Role};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
 use cinnabar_kv_api::limits::{
     AT_LEAST_WAIT_MS_DEFAULT, AT_LEAST_WAIT_MS_MAX, KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX,
 };

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Caller, Role};
+use cinnabar_runtime::{Caller, Role};
 use cinnabar_kv_api::proto::replication_server::Replication;
 use cinnabar_kv_api::proto::{
     HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,

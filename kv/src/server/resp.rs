@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Clock, Shutdown};
+use cinnabar_runtime::{Clock, Shutdown};
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};

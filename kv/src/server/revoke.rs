@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_daemon::pki::BACKDATE_S;
-use cinnabar_daemon::{ClusterId, Identity, PeerInfo, Revocation, Role};
+use cinnabar_runtime::pki::BACKDATE_S;
+use cinnabar_runtime::{ClusterId, Identity, PeerInfo, Revocation, Role};
 use cinnabar_kv_api::limits::REVOCATIONS_MAX;
 use cinnabar_kv_api::{ClientId, Condition, Op, Write, proto, revocations};
 use futures::future::join_all;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_daemon::{Caller, Members};
+use cinnabar_runtime::{Caller, Members};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_server::Writes;
 use cinnabar_kv_api::proto::{WriteAnswer, WriteRequest};

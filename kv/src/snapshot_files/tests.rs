@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use cinnabar_daemon::{Identity, Role};
+use cinnabar_runtime::{Identity, Role};
 use cinnabar_kv_api::Entry;
 use tempfile::TempDir;
 

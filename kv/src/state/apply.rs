@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{ClientId, Command, Entry, Op, StateHash, StoreId, Write};
 use serde::{Deserialize, Serialize};
 

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::threads::{Turn, Worker};
+use cinnabar_runtime::threads::{Turn, Worker};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::Pending;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::allocator::give_back;
+use cinnabar_runtime::allocator::give_back;
 use cinnabar_kv_api::ClientId;
 
 use super::hash::{Space, Sum, digest};

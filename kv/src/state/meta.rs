@@ -4,7 +4,7 @@
 //! bit in the sum, and so in the hash that a voter signs.
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{StoreId, codec};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cinnabar_daemon::fs;
+use cinnabar_runtime::fs;
 
 use super::hash::{Digest, Space};
 use super::meta::{META_KEY, Meta};

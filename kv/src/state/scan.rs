@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cinnabar_daemon::admission::Full;
-use cinnabar_daemon::{Caller, Members, Permit, threads};
+use cinnabar_runtime::admission::Full;
+use cinnabar_runtime::{Caller, Members, Permit, threads};
 
 use super::hash::Space;
 use super::record::{self, Record};

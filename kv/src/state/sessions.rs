@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use cinnabar_daemon::Identity;
+use cinnabar_runtime::Identity;
 use cinnabar_kv_api::limits::{SESSION_ANSWERS_MAX, SESSIONS_MAX};
 use cinnabar_kv_api::{ClientId, Error, codec};
 use serde::{Deserialize, Serialize};

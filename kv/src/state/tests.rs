@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{ClientId, Command, Condition, Entry, Key, Op, StateHash, StoreId, Write};
 
 use super::hash::{Space, Sum, digest};

@@ -10,8 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cinnabar_daemon::fs::{self, File, Mode, sync_dir};
-use cinnabar_daemon::simulation;
+use cinnabar_runtime::fs::{self, File, Mode, sync_dir};
+use cinnabar_runtime::simulation;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 

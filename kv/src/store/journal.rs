@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cinnabar_daemon::fs::{self, File, Mode};
+use cinnabar_runtime::fs::{self, File, Mode};
 use parking_lot::Mutex;
 
 use super::{Batch, Engine, MemoryEngine, StoreError};

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::fs::sync_dir;
+use cinnabar_runtime::fs::sync_dir;
 
 use super::{Batch, Engine, StoreError};
 use crate::files::create_dir;

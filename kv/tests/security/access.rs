@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::server::access::{ACCESS, Rule, allowed};
 use cinnabar_kv_api::proto::WriteRequest;
 use cinnabar_kv_api::{Condition, Key, Op};

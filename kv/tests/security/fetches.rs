@@ -125,7 +125,7 @@ async fn an_upstream_that_gives_the_same_snapshot_for_ever_is_left() {
     let fetched = Arc::<AtomicUsize>::default();
     let counted = fetched.clone();
     // The voter continues: the offered snapshot is genuine and not older than the newest seen, but is not new enough.
-    let client = scene.pki.client(cinnabar_daemon::Role::Authority, &scene.node.address);
+    let client = scene.pki.client(cinnabar_runtime::Role::Authority, &scene.node.address);
     crate::fixture::write(&client, "after", "it").await;
     let (victim, _dir) = meets(&scene, "the same snapshot again", move |_| {
         counted.fetch_add(1, Ordering::Relaxed);

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
 use cinnabar_kv::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
-use cinnabar_daemon::mtls::CONTEXT;
+use cinnabar_runtime::Role;
+use cinnabar_runtime::mtls::CONTEXT;
 use cinnabar_kv::limits::SNAPSHOT_HEADER_BYTES_MAX;
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::snapshot::Header;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::Frame;

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Role, Shutdown, Tls};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Role, Shutdown, Tls};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_server::{Replication, ReplicationServer};
 use cinnabar_kv_api::proto::{

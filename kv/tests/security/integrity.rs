@@ -2,7 +2,7 @@
 //! recovers from another upstream.
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::local::ReadError;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv::replica::TailEnd;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::raft::proto::InstallSnapshotRequest;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
 use cinnabar_kv::raft::{Voter, addressed, encode};

@@ -1,7 +1,7 @@
 //! Callers that ask for too much: every limit of the contract accepts what it allows, and refuses one more.
 
 use bytes::Bytes;
-use cinnabar_daemon::{Caller, Role};
+use cinnabar_runtime::{Caller, Role};
 use cinnabar_kv::limits::{DOWNSTREAMS, RAFT_MESSAGE_BYTES_MAX, WATCHES};
 use cinnabar_kv::raft::proto::Body;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
@@ -270,7 +270,7 @@ async fn the_path_that_an_upstream_names_is_bounded_and_made_of_names() {
         until("the path is taken", || !replica.replica.path().is_empty()).await;
         let path = replica.replica.path();
         assert_eq!(path.len(), expected, "{what}");
-        assert!(path.iter().all(|name| name.parse::<cinnabar_daemon::NodeName>().is_ok()), "{what}");
+        assert!(path.iter().all(|name| name.parse::<cinnabar_runtime::NodeName>().is_ok()), "{what}");
         // The data that it passes on fits into a message, whatever it received.
         let served = replica.serve(&pki).await;
         let mut below = pki.replication(&served.address).tail(TailRequest::default()).await.unwrap().into_inner();

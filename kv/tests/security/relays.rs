@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::{TailRequest, TailResponse};

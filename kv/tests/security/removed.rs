@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::env::{BoxIo, BoxListener};
-use cinnabar_daemon::{Clock, Env, Net, Role};
+use cinnabar_runtime::env::{BoxIo, BoxListener};
+use cinnabar_runtime::{Clock, Env, Net, Role};
 use cinnabar_kv::limits::VOTERS_AFTER_MS;
 use cinnabar_kv::raft::addressed;
 use cinnabar_kv::raft::proto::Body;

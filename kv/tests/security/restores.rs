@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Role, Tls};
+use cinnabar_runtime::{Role, Tls};
 use cinnabar_kv::restore;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{AddVoterRequest, BackupPoint, RestoreRequest, RestoreResponse};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_daemon::{Revocation, Role, Tls};
+use cinnabar_runtime::{Revocation, Role, Tls};
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::{Frame, SignedCheckpoint};

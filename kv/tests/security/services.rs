@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv_api::limits::{SERVICE_BYTES_MAX, SERVICE_RECORD_OVERHEAD_BYTES};
 use cinnabar_kv_api::proto::{GetRequest, ScanRequest, WatchRequest, WriteRequest};
 use cinnabar_kv_api::{Client, ClientError, ClientId, Command, Condition, Key, Op, Write};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::{Env, Role};
+use cinnabar_runtime::{Env, Role};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::state::Outcome;

@@ -1,7 +1,7 @@
 //! Clients that do not read: no data accumulates for them, nothing waits for them, and they learn what they missed.
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::limits::{CHANGES_BYTES_MAX, FEED_BYTES_MAX};
 use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use cinnabar_kv_api::proto::kv_client::KvClient;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::{Identity, Revocation, Role};
+use cinnabar_runtime::{Identity, Revocation, Role};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv_api::{ChainHead, Frame, StateHash, StoreId};
 use futures::{StreamExt, stream};

@@ -1,7 +1,7 @@
 //! Streams of writes: a bad write ends no stream, and a client that reads no answers delays nobody else.
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::limits::{CALLER_WRITE_BYTES_MAX, WRITE_OVERHEAD_BYTES, WRITE_STREAMS};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_client::WritesClient;

@@ -1,7 +1,7 @@
 //! A call that reaches another node than the intended one, or a node that lost its folder, gets no answer in its place.
 
 use bytes::Bytes;
-use cinnabar_daemon::Role;
+use cinnabar_runtime::Role;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
 use cinnabar_kv::raft::proto::{Body, InstallSnapshotRequest};
 use cinnabar_kv::raft::{STORE_METADATA, TO_METADATA};

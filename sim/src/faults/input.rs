@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use cinnabar_kit::random::Random;
+use cinnabar_harness::random::Random;
 use cinnabar_kv::limits::{DISK_RESERVE_BYTES, SNAPSHOT_RESERVE_BYTES};
 use serde::{Deserialize, Serialize};
 

@@ -21,8 +21,8 @@ mod watches;
 
 use std::sync::Arc;
 
-use cinnabar_kit::history::History;
-use cinnabar_kit::streams::Watch;
+use cinnabar_harness::history::History;
+use cinnabar_harness::streams::Watch;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv::state::Point;
 use cinnabar_kv_api::NodeId;

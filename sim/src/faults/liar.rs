@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Env, Tls, grpc};
-use cinnabar_kit::random::Random;
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Env, Tls, grpc};
+use cinnabar_harness::random::Random;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::replication_server::{Replication, ReplicationServer};

@@ -10,7 +10,7 @@ mod services;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cinnabar_kit::random::Random;
+use cinnabar_harness::random::Random;
 use serde::{Deserialize, Serialize};
 
 use acts::Ends;

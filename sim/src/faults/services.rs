@@ -24,7 +24,7 @@ use cinnabar_authority::audit::read_acts;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{RecordKey, Verifier};
-use cinnabar_kit::random::Random;
+use cinnabar_harness::random::Random;
 use tempfile::TempDir;
 
 use self::authority::{Authority, authority_address};

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cinnabar_daemon::config::Bytes;
-use cinnabar_daemon::fs::Disk;
-use cinnabar_daemon::{Role, TlsFiles};
-use cinnabar_kit::load::LocalCopy;
-use cinnabar_kit::random::Random;
+use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::fs::Disk;
+use cinnabar_runtime::{Role, TlsFiles};
+use cinnabar_harness::load::LocalCopy;
+use cinnabar_harness::random::Random;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use cinnabar_kv::node::Node;
 use cinnabar_kv::process::{EmbeddedReplica, run_voter_with};

@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn the_demo_and_the_simulator_agree_on_city_coordinates() {
         let cities = built_in();
-        for site in &cinnabar_kit::sites::SITES {
+        for site in &cinnabar_harness::sites::SITES {
             let city = cities.iter().find(|city| city.id.as_str() == site.id).unwrap();
             assert_eq!((city.country.as_str(), city.region), (site.country, site.region), "{}", site.id);
             assert!(city.place.kilometres_to(site.place) < 10.0, "{}", site.id);

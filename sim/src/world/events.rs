@@ -3,7 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-use cinnabar_kit::random::Random;
+use cinnabar_harness::random::Random;
 
 /// Planned events, the earliest first; those of one moment in the order in which they were planned.
 #[derive(Debug)]

@@ -278,8 +278,8 @@ fn lost(cities: &[City], data_centres: usize, machines: usize, costs: Costs) -> 
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-    use cinnabar_daemon::{Env, Identity, Role};
+    use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+    use cinnabar_runtime::{Env, Identity, Role};
 
     use super::*;
     use crate::world::costs::tests::measured;

@@ -13,7 +13,7 @@ use cinnabar_authority::fleet::inventory::Inventory;
 use cinnabar_authority::fleet::preview::RoundTrips;
 use cinnabar_authority_api::place::round_trip_ms;
 use cinnabar_authority_api::{DataCenterId, Schema};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 
 use super::cities::{self, City};
 use super::{countries, table};

@@ -426,7 +426,7 @@ mod tests {
     /// The demonstration simulates the same distances between real processes. Its output is in the README.
     #[test]
     fn predicted_latency_matches_the_demo() {
-        let sites: String = cinnabar_kit::sites::SITES
+        let sites: String = cinnabar_harness::sites::SITES
             .iter()
             .map(|site| format!("{},,{},{:?},{:?}\n", site.id, site.country, site.place.latitude, site.place.longitude))
             .collect();

@@ -13,8 +13,8 @@ use cinnabar_authority_api::records::{
 };
 use cinnabar_authority_api::schema::{Facts, REGION};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, Schema, SchemaVersion};
-use cinnabar_daemon::random::generator;
-use cinnabar_daemon::{ClusterId, Env};
+use cinnabar_runtime::random::generator;
+use cinnabar_runtime::{ClusterId, Env};
 
 /// A usual policy. Its text determines the size of its ciphertext.
 pub const POLICY: &str = "region: EU and not country: FR";

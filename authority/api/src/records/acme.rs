@@ -1,6 +1,6 @@
 //! Certificates that the authority gets by ACME (RFC 8555), and the challenges that terminators answer (RFC 8737).
 
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

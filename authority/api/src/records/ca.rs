@@ -6,8 +6,8 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
-use cinnabar_daemon::pki::check_successor;
+use cinnabar_runtime::id::ClusterId;
+use cinnabar_runtime::pki::check_successor;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

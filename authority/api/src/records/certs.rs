@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, Kind as SecretKind, WrappedSecret};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

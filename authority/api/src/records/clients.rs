@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use bytes::Bytes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

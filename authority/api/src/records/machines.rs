@@ -1,7 +1,7 @@
 //! Machines: their present and past attributes, the key that each enrolled with, and their revocation.
 
 use cinnabar_abe::Attributes;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

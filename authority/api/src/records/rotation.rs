@@ -3,7 +3,7 @@
 //! Both are intents. The remaining work is always derived from the other records, so a process that dies
 //! in the middle loses no state.
 
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, PolicyIdField, bounded};

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use cinnabar_abe::signature::{KEY_BYTES, RecordSigningKey, RecordVerifyingKey, SIGNATURE_BYTES};
-use cinnabar_daemon::codec;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::codec;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cinnabar_abe::{PUBLIC_KEY_BYTES, PublicKey};
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use cinnabar_abe::signature::RecordSigningKey;
-use cinnabar_daemon::id::ClusterId;
+use cinnabar_runtime::id::ClusterId;
 
 use super::*;
 use crate::verify::{AnyContent, Checked, RecordError, Verifier};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, X25519_BYTES};
 use cinnabar_abe::limits::CIPHERTEXT_BYTES_MAX;
 use cinnabar_abe::{Policy, PolicyId};
-use cinnabar_daemon::id::{ClusterId, NodeName, Role};
+use cinnabar_runtime::id::{ClusterId, NodeName, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

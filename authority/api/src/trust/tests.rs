@@ -1,8 +1,8 @@
 //! The CAs that a process begins to trust, and those that it refuses.
 
 use cinnabar_abe::signature::RecordSigningKey;
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{ClusterId, TlsFiles};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{ClusterId, TlsFiles};
 use tempfile::TempDir;
 
 use super::*;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

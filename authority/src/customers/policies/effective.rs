@@ -12,7 +12,7 @@ use cinnabar_authority_api::compile::Compiled;
 use cinnabar_authority_api::limits::{POLICY_TEXT_BYTES_MAX, RESTRICTION_BYTES_MAX};
 use cinnabar_authority_api::records::{CompiledPolicy, Narrowed, PolicyIdField, PolicyRef, Restriction};
 use cinnabar_authority_api::schema::CLUSTER;
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;

@@ -11,7 +11,7 @@ use cinnabar_authority_api::compile::{Compiled, PolicyProblem, Vocabulary, compi
 use cinnabar_authority_api::records::Restriction;
 use cinnabar_authority_api::schema::{CLUSTER, Schema, SchemaError};
 use cinnabar_authority_api::{DataCenterId, SchemaVersion};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 
 use super::Decision;
 use super::effective::{Effective, OwnPolicy};

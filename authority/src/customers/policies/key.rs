@@ -17,9 +17,9 @@ use cinnabar_authority_api::records::{
     Content, Minted, PolicyCiphertext, PolicyIdField, PolicyRecord, PolicyRef, State, Zone,
 };
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, RecordKey, ZoneId};
-use cinnabar_daemon::random::generator;
-use cinnabar_daemon::timestamp::rfc3339;
-use cinnabar_daemon::{ClusterId, Rng};
+use cinnabar_runtime::random::generator;
+use cinnabar_runtime::timestamp::rfc3339;
+use cinnabar_runtime::{ClusterId, Rng};
 
 use super::effective::Effective;
 use super::exposure::Exposure;

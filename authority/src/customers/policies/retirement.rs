@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::{PolicyCiphertext, PolicyRef, State};
-use cinnabar_daemon::Env;
+use cinnabar_runtime::Env;
 use tokio::sync::watch;
 
 use super::exposure::Exposure;

@@ -8,7 +8,7 @@ use std::fmt::Display;
 
 use cinnabar_authority_api::records::{Client, Content};
 use cinnabar_authority_api::{CertId, ClientName, DataCenterId, RecordKey, ZoneId};
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use cinnabar_authority_api::limits::ID_BYTES_MAX;
 use cinnabar_authority_api::records::{Content, Token, TokenScope};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 
 use super::{NewToken, TokenView, Zones};
 use crate::audit::acts::tell;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::limits::ID_BYTES_MAX;
-use cinnabar_daemon::{Clock, codec};
+use cinnabar_runtime::{Clock, codec};
 use cinnabar_kv_api::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
 use cinnabar_kv_api::proto::{Record, ScanRequest};
 use cinnabar_kv_api::{ClientError, Key, Op};

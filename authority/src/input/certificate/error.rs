@@ -3,7 +3,7 @@
 //! Invariant: no message repeats any part of a private key; parts of a certificate in a message are short and
 //! printable. Blocks and lines are counted from 1, as people count.
 
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 
 use crate::input::hostname::HostnameError;
 use crate::limits::{

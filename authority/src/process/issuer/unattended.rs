@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
-use cinnabar_daemon::process::config;
-use cinnabar_daemon::{Clock, ProcessError};
+use cinnabar_runtime::process::config;
+use cinnabar_runtime::{Clock, ProcessError};
 
 use super::Hourly;
 use crate::config::UnattendedConfig;

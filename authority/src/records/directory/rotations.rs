@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::records::{Narrowed, PolicyRef, Restriction, Rotation, State, System, Undo};
 use cinnabar_authority_api::{CertId, Generation, RecordKey, SecretName, ZoneId};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 use tokio::sync::Notify;
 
 use super::{CertInfo, Directory};

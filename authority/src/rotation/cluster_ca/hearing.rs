@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use cinnabar_authority_api::records::{CaChange, CaStep};
-use cinnabar_daemon::{Identity, Role};
+use cinnabar_runtime::{Identity, Role};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

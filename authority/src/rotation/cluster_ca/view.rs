@@ -5,8 +5,8 @@ use std::fmt;
 
 use cinnabar_authority_api::records::{CaChange, CaStep};
 use cinnabar_authority_api::trust::pem;
-use cinnabar_daemon::Role;
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::Role;
+use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -5,7 +5,7 @@ use cinnabar_abe::envelope::{Context, PolicyPublicKey, PolicySecretKey, WrappedS
 use cinnabar_authority_api::records::{Cert, CertRequest, Content, PolicyRef, Secret, Undo};
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, RecordKey};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 use rand_core::CryptoRng;
 
 use crate::records::publisher::Plan;

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
-use cinnabar_daemon::{Permit, Shutdown};
+use cinnabar_runtime::{Permit, Shutdown};
 use futures::{FutureExt, stream};
 
 use crate::limits::{EVENT_INTERVAL, MEASUREMENT_INTERVALS};

@@ -5,7 +5,7 @@
 
 use cinnabar_authority_api::DataCenterId;
 use cinnabar_authority_api::place::round_trip_ms;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Renewal of certificates: which ones are renewed, and for which callers.
 
-use cinnabar_daemon::pki::{CertificateAuthority, Issued, NewKey, Validity};
-use cinnabar_daemon::{Revocation, TlsFiles};
+use cinnabar_runtime::pki::{CertificateAuthority, Issued, NewKey, Validity};
+use cinnabar_runtime::{Revocation, TlsFiles};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tempfile::TempDir;

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use cinnabar_daemon::timestamp::rfc3339;
+use cinnabar_runtime::timestamp::rfc3339;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

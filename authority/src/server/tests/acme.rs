@@ -1,4 +1,4 @@
-//! Tests of standing orders: their schedule, rival processes, owners' changes, and a CA that lies. tests/cluster has an
+//! Tests of standing orders: their schedule, rival processes, owners' changes, and a CA that lies. tests/system has an
 //! honest CA.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_authority_api::records::{Cert, Challenge};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId, proto};
-use cinnabar_daemon::config::DurationMs;
+use cinnabar_runtime::config::DurationMs;
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConfig;

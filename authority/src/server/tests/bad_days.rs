@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cinnabar_authority_api::records::{Cert, Content, Enrolled, FORMAT, History, Machine, Signer, Sni, System, Zone};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, Key, Op, StateHash, StoreId, Write};
 use serde_json::json;
 

@@ -9,9 +9,9 @@ use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::records::{CaChange, CaStep, Content, Enrolled, Revoked};
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
-use cinnabar_daemon::env::SystemClock;
-use cinnabar_daemon::pki::{CertificateRequest, NewKey, Validity, is_issued_by};
-use cinnabar_daemon::{Clock, Env, Identity, Tls, TlsFiles};
+use cinnabar_runtime::env::SystemClock;
+use cinnabar_runtime::pki::{CertificateRequest, NewKey, Validity, is_issued_by};
+use cinnabar_runtime::{Clock, Env, Identity, Tls, TlsFiles};
 use tokio::time::Instant;
 
 use super::world::World;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use cinnabar_daemon::env::{Clock, Net, SystemClock, SystemNet, SystemRng};
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Identity, Revocation, Role, Shutdown, Tls, TlsFiles};
+use cinnabar_runtime::env::{Clock, Net, SystemClock, SystemNet, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Identity, Revocation, Role, Shutdown, Tls, TlsFiles};
 use futures::{StreamExt, stream};
 use hyper::client::conn::http2::SendRequest;
 use rustls::pki_types::pem::PemObject;
@@ -59,7 +59,7 @@ impl Served {
         root: &CertificateDer<'static>,
         version: &'static SupportedProtocolVersion,
         alpn: &[&[u8]],
-    ) -> std::io::Result<TlsStream<cinnabar_daemon::env::BoxIo>> {
+    ) -> std::io::Result<TlsStream<cinnabar_runtime::env::BoxIo>> {
         let mut roots = RootCertStore::empty();
         roots.add(root.clone()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -169,7 +169,7 @@ async fn an_idle_connection_does_not_hold_up_a_shutdown() {
     }
     let draining = tokio::time::timeout(Duration::from_secs(10), served.shutdown.drain());
     let drained = draining.await.expect("who never sent a request is not waited for");
-    assert_eq!(drained, cinnabar_daemon::shutdown::Drained::Complete);
+    assert_eq!(drained, cinnabar_runtime::shutdown::Drained::Complete);
     assert!(served.connect(&served.root, &rustls::version::TLS13, &[b"h2"]).await.is_err());
 }
 
@@ -262,7 +262,7 @@ async fn operators_authenticate_by_certificate_and_other_roles_cannot() {
         let answer = client.send_request(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(answer.status(), status, "{role}");
     }
-    assert_eq!(members.shutdown.drain().await, cinnabar_daemon::shutdown::Drained::Complete);
+    assert_eq!(members.shutdown.drain().await, cinnabar_runtime::shutdown::Drained::Complete);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use cinnabar_authority_api::proto::ReportRequest;
-use cinnabar_daemon::Shutdown;
+use cinnabar_runtime::Shutdown;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tower::ServiceExt;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use cinnabar_authority_api::records::{FORMAT, KeyKind, Revoked};
 use cinnabar_authority_api::{MachineId, proto};
-use cinnabar_daemon::env::SystemClock;
+use cinnabar_runtime::env::SystemClock;
 use serde_json::json;
 
 use super::world::{DAY_S, World, certificate_for, new_key, upload, upload_until};

@@ -2,8 +2,8 @@
 
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_authority_api::records::{PolicyCiphertext, PolicyRef};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 
 use super::world::{World, upload};
 use crate::problem::{Code, Problem};

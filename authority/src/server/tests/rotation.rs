@@ -469,7 +469,7 @@ async fn only_one_of_two_concurrent_rotations_starts() {
     // An earlier start in this folder was interrupted: its number is not used again.
     let records = one.issuer.publisher.record_key();
     one.custody
-        .add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &cinnabar_daemon::env::SystemRng)
+        .add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &cinnabar_runtime::env::SystemRng)
         .unwrap();
     let (first, second) = tokio::join!(
         one.rotations.start("eve", Because::Routine, false),

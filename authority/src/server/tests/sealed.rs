@@ -9,7 +9,7 @@ use cinnabar_abe::envelope::WrappedSecret;
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::sealing::Offer;
-use cinnabar_daemon::env::SystemRng;
+use cinnabar_runtime::env::SystemRng;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 

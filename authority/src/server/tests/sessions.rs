@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use axum::body::Body;
 use axum::extract::Request;
-use cinnabar_daemon::{PeerInfo, Revocation, Role};
+use cinnabar_runtime::{PeerInfo, Revocation, Role};
 use serde_json::{Value, json};
 
 use super::world::{Answered, DAY_S, NOW_S, Who, World, operator, request, upload};

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_authority_api::records::{End, Zone};
 use cinnabar_authority_api::{RecordKey, Verifier};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 
 use super::world::{World, upload};
 use crate::custody::{Custody, Opener, Secret};

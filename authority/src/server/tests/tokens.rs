@@ -6,10 +6,10 @@ use axum::body::{Body, Bytes};
 use cinnabar_authority_api::ZoneId;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::records::{Token, TokenScope};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::pki::NewKey;
-use cinnabar_daemon::timestamp::rfc3339;
-use cinnabar_daemon::{Revocation, Role};
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::pki::NewKey;
+use cinnabar_runtime::timestamp::rfc3339;
+use cinnabar_runtime::{Revocation, Role};
 use futures::stream;
 use serde_json::{Value, json};
 

@@ -17,9 +17,9 @@ use cinnabar_authority_api::records::{
     Content, FORMAT, Head, Issued, Machine, MachineState, Mode, SchemaRecord, Signer, State, System, Zone,
 };
 use cinnabar_authority_api::{Generation, Hostname, RecordKey, Schema, SchemaVersion, Verifier};
-use cinnabar_daemon::env::{SystemClock, SystemRng};
-use cinnabar_daemon::pki::Validity;
-use cinnabar_daemon::{Clock, ClusterId, Env, PeerInfo};
+use cinnabar_runtime::env::{SystemClock, SystemRng};
+use cinnabar_runtime::pki::Validity;
+use cinnabar_runtime::{Clock, ClusterId, Env, PeerInfo};
 use cinnabar_kv_api::{Client, ClientConfig, Target};
 use parking_lot::RwLock;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
@@ -47,7 +47,7 @@ use crate::records::directory::Directory;
 use crate::records::publisher::Publisher;
 use crate::server::{Api, router};
 use crate::watch::Watch;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::random::generator;
 
 /// 2027-01-15T08:00:00Z.
 pub const NOW_S: u64 = 1_800_000_000;

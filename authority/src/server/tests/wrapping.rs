@@ -11,9 +11,9 @@ use cinnabar_authority_api::records::{
     System, Undo,
 };
 use cinnabar_authority_api::{Generation, Kind, RecordKey, ZoneId};
-use cinnabar_daemon::ClusterId;
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::ClusterId;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 use futures::FutureExt as _;
 use serde_json::json;
 

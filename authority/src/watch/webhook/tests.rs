@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cinnabar_daemon::config::DurationMs;
-use cinnabar_daemon::env::{Net, SystemNet};
+use cinnabar_runtime::config::DurationMs;
+use cinnabar_runtime::env::{Net, SystemNet};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::Value;
@@ -137,15 +137,15 @@ async fn a_receiver_with_the_wrong_identity_gets_nothing() {
 struct Deaf(Arc<AtomicUsize>);
 
 impl Net for Deaf {
-    fn dial<'a>(&'a self, _: &'a str) -> futures::future::BoxFuture<'a, std::io::Result<cinnabar_daemon::env::BoxIo>> {
+    fn dial<'a>(&'a self, _: &'a str) -> futures::future::BoxFuture<'a, std::io::Result<cinnabar_runtime::env::BoxIo>> {
         self.0.fetch_add(1, Ordering::Relaxed);
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         // Stays open until the test ends.
         std::mem::forget(theirs);
-        Box::pin(async move { Ok(Box::new(ours) as cinnabar_daemon::env::BoxIo) })
+        Box::pin(async move { Ok(Box::new(ours) as cinnabar_runtime::env::BoxIo) })
     }
 
-    fn listen(&self, address: SocketAddr) -> std::io::Result<cinnabar_daemon::env::BoxListener> {
+    fn listen(&self, address: SocketAddr) -> std::io::Result<cinnabar_runtime::env::BoxListener> {
         SystemNet.listen(address)
     }
 }

@@ -8,8 +8,8 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cinnabar_daemon::Env;
-use cinnabar_daemon::admission::Permit;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::admission::Permit;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper_util::rt::TokioIo;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{EXPORT_ANSWER_BYTES_MAX, EXPORT_PAUSE, EXPORT_SPANS_MAX, EXPORT_TIME_MAX};
 
-cinnabar_daemon::metric_names! {
+cinnabar_runtime::metric_names! {
     fn describe_names;
     SPANS = "cinnabar_trace_spans_total", describe_counter("Spans of sampled traces by result");
 }

@@ -1,6 +1,6 @@
 //! Tests of sampling, of the limits, and of collectors that fail.
 
-use cinnabar_daemon::env::{BoxIo, BoxListener};
+use cinnabar_runtime::env::{BoxIo, BoxListener};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

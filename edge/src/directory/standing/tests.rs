@@ -231,7 +231,7 @@ fn a_kept_refusal_of_an_older_version_ends_with_a_newer_record() {
     // Format 1: no head, not covered, no generation, one refused key, and no fingerprint of the newest record.
     let hash = super::key_hash(&key.to_bytes());
     let kept = (None::<()>, false, 0_u32, vec![(hash, 3_u64)]);
-    let bytes = cinnabar_kv::files::with_checksum(&cinnabar_daemon::codec::encode(1, &kept));
+    let bytes = cinnabar_kv::files::with_checksum(&cinnabar_runtime::codec::encode(1, &kept));
     std::fs::write(folder.path().join("directory"), bytes).unwrap();
     world.store.put(certs[0].clone());
     let directory = world.store.directory(Some(folder.path()));

@@ -8,7 +8,7 @@ use std::io;
 use aws_lc_rs::digest::{SHA256, SHA384, SHA512, digest};
 use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use cinnabar_authority_api::records::{KeyType, Machine, MachineState};
-use cinnabar_daemon::env::BoxIo;
+use cinnabar_runtime::env::BoxIo;
 use rcgen::{CertificateParams, CertifiedKey, KeyPair};
 use rustls::CipherSuite;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -89,7 +89,7 @@ fn store(rig: &mut Rig, algorithm: &'static rcgen::SignatureAlgorithm, key_type:
 async fn both_sockets_speak_tls_1_3_and_the_two_suites_of_1_2() {
     let mut rig = Rig::new();
     for suite in [TLS13, TLS12] {
-        let (socket, _) = cinnabar_daemon::local::dial(&rig.folder.path().join("door.sock")).await.unwrap();
+        let (socket, _) = cinnabar_runtime::local::dial(&rig.folder.path().join("door.sock")).await.unwrap();
         for stream in [socket, rig.dial().await] {
             rig.open(stream, suite, Some([&rig.client; 2])).await.unwrap();
         }

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_daemon::admission::Permit;
+use cinnabar_runtime::admission::Permit;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::limits::STREAM_OPEN_MAX;
 use cinnabar_edge_api::proto::sign_answer::Outcome;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, RSA_PSS_2048_8192_SHA256, UnparsedPublicKey};
 use bytes::Bytes;
-use cinnabar_daemon::Revocation;
+use cinnabar_runtime::Revocation;
 use cinnabar_edge_api::Input;
 use cinnabar_edge_api::limits::STREAM_OPEN_MAX;
 use cinnabar_edge_api::proto::SignAnswer;
@@ -226,7 +226,7 @@ async fn answers_of_a_stream_come_as_they_are_ready() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     let (sender, requests) = mpsc::channel(8);
-    let channel = cinnabar_daemon::mtls::uds_channel(&node.socket);
+    let channel = cinnabar_runtime::mtls::uds_channel(&node.socket);
     let mut answers = SignerClient::new(channel).sign_stream(ReceiverStream::new(requests)).await.unwrap().into_inner();
     node.keys.park(RSA);
     let first = SignRequest { id: 1, ..cluster.request(RSA, Scheme::RsaPssRsaeSha256) };
@@ -374,7 +374,7 @@ async fn a_dead_data_centre_takes_no_slot_from_local_keys() {
     node.records.set_all(holders);
     node.keys.forget(EC);
     let (sender, requests) = mpsc::channel(STREAM_OPEN_MAX + 1);
-    let channel = cinnabar_daemon::mtls::uds_channel(&node.socket);
+    let channel = cinnabar_runtime::mtls::uds_channel(&node.socket);
     let mut answers = SignerClient::new(channel).sign_stream(ReceiverStream::new(requests)).await.unwrap().into_inner();
     let elsewhere = SignRequest { id: 1, budget: PATIENCE, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
     for _ in 0..STREAM_OPEN_MAX {
@@ -429,7 +429,7 @@ async fn a_node_that_stops_lets_go_of_a_stream_whose_answers_are_late() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
     let (sender, requests) = mpsc::channel(8);
-    let channel = cinnabar_daemon::mtls::uds_channel(&node.socket);
+    let channel = cinnabar_runtime::mtls::uds_channel(&node.socket);
     let mut answers = SignerClient::new(channel).sign_stream(ReceiverStream::new(requests)).await.unwrap().into_inner();
     node.keys.park(EC);
     sender.send(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256).into()).await.unwrap();

@@ -9,7 +9,7 @@ use aws_lc_rs::signature::{
 };
 use bytes::Bytes;
 use cinnabar_authority_api::records::KeyType;
-use cinnabar_daemon::env::SystemClock;
+use cinnabar_runtime::env::SystemClock;
 use futures::FutureExt;
 use futures::future::join_all;
 

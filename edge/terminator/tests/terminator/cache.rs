@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_daemon::{Clock, Env};
+use cinnabar_runtime::{Clock, Env};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_terminator::config::LimitsConfig;
 use cinnabar_terminator::metrics::Metrics;

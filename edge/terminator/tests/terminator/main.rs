@@ -16,7 +16,7 @@ mod retries;
 mod tickets;
 mod world;
 
-use cinnabar_daemon::config::{self, ENV_PREFIX};
+use cinnabar_runtime::config::{self, ENV_PREFIX};
 
 /// Environment variable with the configuration file of a child.
 pub const CHILD: &str = "TERMINATOR_CHILD";

@@ -2,8 +2,8 @@
 
 use std::pin::Pin;
 
-use cinnabar_daemon::pki::{CertificateAuthority, Validity};
-use cinnabar_daemon::{Acceptor, AcceptorLimits, Revocation, TlsFiles};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Revocation, TlsFiles};
 use tempfile::TempDir;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::transport::Server;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_daemon::threads::blocking;
+use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::limits::KEY_BYTES_MAX;
 
 use super::commands::{self, Kind};

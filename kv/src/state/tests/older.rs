@@ -46,7 +46,7 @@ fn opened(dir: &Path) -> Result<Arc<Local>, StoreError> {
 }
 
 fn names(dir: &Path) -> Vec<std::ffi::OsString> {
-    cinnabar_daemon::fs::list(dir).unwrap()
+    cinnabar_runtime::fs::list(dir).unwrap()
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::AtomicBool;
 
-use cinnabar_daemon::Caller;
+use cinnabar_runtime::Caller;
 use proptest::prelude::*;
 
 use super::scan::ScanError;

@@ -37,7 +37,7 @@ impl Invariant for Acknowledged {
 
     fn end(&mut self, answers: &super::Answers) -> Result<(), String> {
         let written = answers.history.operations.iter().filter_map(|operation| match operation.outcome {
-            cinnabar_kit::history::Outcome::Written { index } => Some(index),
+            cinnabar_harness::history::Outcome::Written { index } => Some(index),
             _ => None,
         });
         match written.max().filter(|last| *last > self.index) {

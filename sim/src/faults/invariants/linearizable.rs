@@ -1,6 +1,6 @@
 //! One register for each key could have given all answers that clients got, and a copy never shows an older state than
 //! before. Source: Herlihy and Wing, "Linearizability", 1990. The checks are those of the tests with real processes
-//! (`tests/kit/src/history.rs`); each of them has refused every broken record that it exists for.
+//! (`tests/harness/src/history.rs`); each of them has refused every broken record that it exists for.
 
 use super::{Answers, Invariant};
 

@@ -148,8 +148,8 @@ fn a_replica_that_keeps_its_log_for_ever_is_found() {
 
 #[test]
 fn a_lost_write_and_a_change_that_no_watcher_got_are_found() {
-    use cinnabar_kit::history::{Action, Outcome, Recorder, Value};
-    use cinnabar_kit::streams::WatchItem;
+    use cinnabar_harness::history::{Action, Outcome, Recorder, Value};
+    use cinnabar_harness::streams::WatchItem;
     let tape = Recorder::new();
     let value = Some(Value::of(b"x"));
     tape.invoke(0, "k", Action::Write { expected: None, value }).end(Outcome::Written { index: 5 });

@@ -1,7 +1,7 @@
 //! A watcher gets every change under its prefix once, in order, and no change that was not made, over all its
-//! connections. Source: docs/adr/0007. The check is that of the tests with real processes (`tests/kit/src/streams.rs`).
+//! connections. Source: docs/adr/0007. The check is that of the tests with real processes (`tests/harness/src/streams.rs`).
 
-use cinnabar_kit::streams::Ledger;
+use cinnabar_harness::streams::Ledger;
 
 use super::{Answers, Invariant};
 

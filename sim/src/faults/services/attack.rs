@@ -8,8 +8,8 @@ use cinnabar_abe::{AttributeKey, Ciphertext};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::PolicyCiphertext;
 use cinnabar_authority_api::verify::AnyContent;
-use cinnabar_kit::intruder;
-use cinnabar_kit::random::Random;
+use cinnabar_harness::intruder;
+use cinnabar_harness::random::Random;
 
 use super::moment::Attack;
 use super::places::Topology;

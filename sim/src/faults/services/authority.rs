@@ -15,10 +15,10 @@ use cinnabar_authority::custody::{CaSource, Custody, NewSystem};
 use cinnabar_authority::issuer::control::{Request, ask};
 use cinnabar_authority::process::serve_seen;
 use cinnabar_authority_api::records::{FORMAT, Mode};
-use cinnabar_daemon::pki::Validity;
-use cinnabar_daemon::random::generator;
-use cinnabar_daemon::telemetry::LogConfig;
-use cinnabar_daemon::{AcceptorLimits, Role};
+use cinnabar_runtime::pki::Validity;
+use cinnabar_runtime::random::generator;
+use cinnabar_runtime::telemetry::LogConfig;
+use cinnabar_runtime::{AcceptorLimits, Role};
 
 use super::process::Process;
 use crate::faults::certificates::CLUSTER;

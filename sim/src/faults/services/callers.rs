@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_authority::digest::sha256;
 use cinnabar_authority_api::MachineId;
-use cinnabar_daemon::{Env, Role};
+use cinnabar_runtime::{Env, Role};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::{Input, Scheme, SignRequest, proto};
 use cinnabar_kv_api::proto::GetRequest;

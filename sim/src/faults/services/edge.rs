@@ -9,8 +9,8 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use cinnabar_authority::digest::sha256;
 use cinnabar_authority_api::MachineId;
-use cinnabar_daemon::config::Bytes;
-use cinnabar_daemon::{Env, Tls, TlsFiles};
+use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::{Env, Tls, TlsFiles};
 use cinnabar_edge::app::{Running, run_seen};
 use cinnabar_edge::config::{
     AuthorityConfig, EdgeConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,

@@ -9,7 +9,7 @@ use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority::fleet::inventory::Inventory;
 use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
-use cinnabar_daemon::ClusterId;
+use cinnabar_runtime::ClusterId;
 
 /// Data centres with their countries. A history has the first ones, with one machine each.
 const CENTERS: [(&str, &str); EDGES_MAX] = [("fra", "DE"), ("ams", "NL"), ("cdg", "FR"), ("iad", "US")];

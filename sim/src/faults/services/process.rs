@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cinnabar_daemon::ProcessError;
+use cinnabar_runtime::ProcessError;
 
 use crate::faults::host::Crash;
 use crate::faults::network::HostId;

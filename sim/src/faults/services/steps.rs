@@ -3,7 +3,7 @@
 //!
 //! Hosts are numbered after those of the store and its clients: first the authority, then the edge nodes.
 
-use cinnabar_kit::random::Random;
+use cinnabar_harness::random::Random;
 use serde::{Deserialize, Serialize};
 
 use super::places::{EDGES_MAX, POLICIES};

@@ -8,8 +8,8 @@ use cinnabar_abe::setup;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::Verifier;
 use cinnabar_authority_api::records::{Because, Content, Mode};
-use cinnabar_daemon::env::SystemRng;
-use cinnabar_daemon::random::generator;
+use cinnabar_runtime::env::SystemRng;
+use cinnabar_runtime::random::generator;
 
 use super::*;
 use crate::records::publisher::Plan;

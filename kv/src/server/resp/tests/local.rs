@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_daemon::Clock;
-use cinnabar_daemon::env::SystemClock;
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::env::SystemClock;
 use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
 
 use super::talk;

@@ -1,0 +1,250 @@
+//! The command tree, and the output of commands: text for people or JSON for programs, and one exit code for each kind
+//! of error.
+
+mod abe;
+mod authority;
+mod backup;
+mod bench;
+mod connect;
+mod context;
+mod demo;
+mod edge;
+mod error;
+mod files;
+mod keyserver;
+mod kv;
+mod people;
+mod pki;
+mod report;
+mod restore;
+mod sign;
+mod status;
+mod store;
+mod terminate;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use cinnabar_runtime::memory;
+use clap::{CommandFactory, Parser, Subcommand};
+
+use authority::{cert, client, console, inventory, policy, profiles, restrict, rotate, zone};
+use error::CliError;
+use report::Format;
+
+/// Version and commit of this binary.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CINNABAR_COMMIT"), ")");
+
+/// Carries customers' encrypted TLS keys to every machine, so that only the machines a policy allows can use them.
+#[derive(Parser)]
+#[command(version = VERSION, propagate_version = true)]
+pub struct Cli {
+    /// Format of results and errors.
+    #[arg(short = 'o', long, global = true, value_enum, default_value = "text")]
+    output: Output,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Values of `--output`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Output {
+    /// Lines and tables for people.
+    #[value(alias = "table")]
+    Text,
+    /// One JSON object for programs.
+    Json,
+    /// Rows for a spreadsheet: `rotate report` only.
+    Csv,
+}
+
+/// A subcommand with the options that name its server: the authority, or a node of the store.
+#[derive(clap::Args)]
+#[group(skip)]
+struct Remote<C: Subcommand, A: clap::Args = authority::AuthorityArgs> {
+    #[command(flatten)]
+    at: A,
+    #[command(subcommand)]
+    command: C,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Attribute-based encryption on files: keys, ciphertexts, audit, benchmark.
+    #[command(subcommand)]
+    Abe(abe::Command),
+    /// Run a voter: a member of the Raft core.
+    Voter(store::Process),
+    /// Run a replica: a full copy outside Raft that others can follow.
+    Replica(store::Process),
+    /// Run an edge node: a full copy, the keys that this machine may open, signatures for this machine and its peers.
+    Edge(edge::Edge),
+    /// Show which machines may hold a name's keys, which do, and why this machine does not.
+    Explain(edge::Explain),
+    /// Terminate TLS; this machine's edge node makes the signatures.
+    Terminate(store::Process),
+    /// Request one signature from this machine's edge node, as a terminator does.
+    Sign(sign::Sign),
+    /// Run a key server: it signs for edge nodes with keys that stay with their owner.
+    Keyserver(keyserver::Keyserver),
+    /// Create a cluster and change its members.
+    Cluster(Remote<store::Cluster, connect::Connect>),
+    /// Show nodes: role, health, upstream, and how far behind they are.
+    Status {
+        #[command(flatten)]
+        connect: connect::Connect,
+        /// Show instead whether each kind of key is usable from every machine: the results of the canaries.
+        #[arg(long)]
+        profiles: bool,
+        /// The authority that has these results, if the context does not name it.
+        #[arg(long, value_name = "HOST:PORT", requires = "profiles")]
+        authority: Option<String>,
+    },
+    /// Read and write records.
+    Kv(Remote<kv::Command, connect::Connect>),
+    /// Create a cluster's certificate authority and certificates.
+    #[command(subcommand)]
+    Pki(pki::Command),
+    /// Check and explain policies.
+    Policy(Remote<policy::Policy>),
+    /// Store, replace and delete certificates with their keys.
+    Cert(Remote<cert::Cert>),
+    /// Store, replace and delete other secrets.
+    Secret(Remote<cert::Secret>),
+    /// Manage zones: customers' domains and limits.
+    Zone(Remote<zone::Zone>),
+    /// Create, list and revoke tokens of customers and operators.
+    Token(Remote<zone::Token>),
+    /// Add, list and remove clients of the Keyless door.
+    Client(Remote<client::Client>),
+    /// Create enrolment tokens for machines, list machines, and revoke them.
+    Machine(Remote<inventory::Machine>),
+    /// Drain data centres, and end a drain.
+    Dc(Remote<inventory::DataCenter>),
+    /// Show and check the attribute schema.
+    Schema(Remote<inventory::Schema>),
+    /// Replace keys without downtime: as a routine, or after the loss of a machine or of the system secret key.
+    Rotate(Remote<rotate::Rotate>),
+    /// Add a condition to all customers' policies for a limited time.
+    Restrict {
+        #[command(flatten)]
+        at: authority::AuthorityArgs,
+        #[command(flatten)]
+        command: restrict::Restrict,
+    },
+    /// Print a link that signs you in to the web console, or serve the console on this machine.
+    Console {
+        #[command(flatten)]
+        at: authority::AuthorityArgs,
+        #[command(flatten)]
+        command: console::Console,
+    },
+    /// Reload the authority's inventory and schema.
+    Inventory(Remote<inventory::Inventory>),
+    /// Save a system's addresses and credentials under a name, so that commands need no options.
+    #[command(subcommand)]
+    Context(context::Context),
+    /// Start and stop a demonstration of the whole system on this machine.
+    Demo(demo::Demo),
+    /// Print a completion script for a shell.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into an existing folder; for packages.
+    #[command(hide = true)]
+    ManPages { out: PathBuf },
+}
+
+/// Reports a command line that could not be read; `--help` and `--version` come here too.
+pub fn usage(error: &clap::Error) -> ExitCode {
+    // The line could not be read, so it is searched for the option by its spellings.
+    let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let asks_for_json = args.iter().any(|arg| matches!(arg.as_str(), "-ojson" | "-o=json" | "--output=json"))
+        || args.windows(2).any(|pair| matches!(pair[0].as_str(), "-o" | "--output") && pair[1] == "json");
+    if asks_for_json && error.use_stderr() {
+        let error = CliError::Usage(error.render().to_string().trim_end().to_owned());
+        error.print(Format::Json);
+        return error.exit_code();
+    }
+    let _ = error.print();
+    if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS }
+}
+
+/// Runs a command line; errors go to standard error.
+pub fn run(cli: Cli) -> ExitCode {
+    let format = if cli.output == Output::Json { Format::Json } else { Format::Text };
+    let is_csv = cli.output == Output::Csv;
+    if is_csv && !matches!(cli.command, Command::Rotate(Remote { command: rotate::Rotate::Report { .. }, .. })) {
+        let error = CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned());
+        error.print(format);
+        return error.exit_code();
+    }
+    // Before a command reads its first secret. Not here: voters and replicas open none, a terminator does it as its
+    // final user, and the demonstration's processes decide for themselves.
+    let elsewhere = |command: &Command| {
+        matches!(command, Command::Voter(_) | Command::Replica(_) | Command::Terminate(_) | Command::Demo(_))
+    };
+    if !elsewhere(&cli.command) {
+        // An edge node does it again, to log the result.
+        let _ = memory::protect();
+    }
+    let result: Result<(), CliError> = match cli.command {
+        Command::Abe(command) => abe::run(command, format),
+        Command::Voter(process) => store::voter(&process),
+        Command::Replica(process) => store::replica(&process),
+        Command::Edge(edge) => edge::run(edge, format),
+        Command::Explain(command) => edge::explain(&command, format),
+        Command::Cluster(Remote { at, command }) => {
+            at.filled(command.names_voters()).and_then(|connect| store::cluster(command, &connect, format))
+        }
+        Command::Status { connect, profiles, authority } => connect.filled(false).and_then(|connect| match profiles {
+            true => profiles::status(connect.authority(authority), connect.timeout(), format),
+            false => status::status(&connect, format),
+        }),
+        Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
+        Command::Pki(command) => pki::run(command, format),
+        Command::Policy(Remote { at, command }) => policy::run(command, &at, format),
+        Command::Cert(Remote { at, command }) => cert::run(command, &at, format),
+        Command::Secret(Remote { at, command }) => cert::run_secret(command, &at, format),
+        Command::Zone(Remote { at, command }) => zone::run(command, &at, format),
+        Command::Token(Remote { at, command }) => zone::run_token(command, &at, format),
+        Command::Client(Remote { at, command }) => client::run(command, &at, format),
+        Command::Machine(Remote { at, command }) => inventory::run_machine(command, &at, format),
+        Command::Dc(Remote { at, command }) => inventory::run_data_center(command, &at, format),
+        Command::Schema(Remote { at, command }) => inventory::run_schema(command, &at, format),
+        Command::Inventory(Remote { at, command }) => inventory::run_inventory(command, &at, format),
+        Command::Rotate(Remote { at, command }) => rotate::run(command, &at, format, is_csv),
+        Command::Restrict { at, command } => restrict::run(command, &at, format),
+        Command::Console { at, command } => console::run(command, at, format),
+        Command::Context(command) => context::run(command, format),
+        Command::Terminate(process) => terminate::terminate(&process),
+        Command::Sign(command) => sign::sign(&command, format),
+        Command::Keyserver(command) => keyserver::run(command),
+        Command::Demo(command) => demo::run(command),
+        Command::Completion { shell } => {
+            clap_complete::generate(shell, &mut Cli::command(), "cinnabar", &mut std::io::stdout());
+            Ok(())
+        }
+        Command::ManPages { out } => {
+            clap_mangen::generate_to(Cli::command(), &out).map_err(|error| CliError::file(&out, error))
+        }
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            error.print(format);
+            error.exit_code()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_options_of_a_command_conflict() {
+        Cli::command().debug_assert();
+    }
+}

@@ -1,0 +1,207 @@
+//! `cinnabar rotate ca`: replaces the cluster's CA while everything runs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
+use cinnabar_runtime::pki::is_issued_by;
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
+use clap::Subcommand;
+use hyper::Method;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::{Value, json};
+
+use super::rest::{AuthorityArgs, Call};
+use crate::commands::error::CliError;
+use crate::commands::people;
+use crate::commands::report::{Format, LiveOutput};
+
+/// Path of the change of CA in the authority's HTTP interface.
+const CA: &str = "/v1/ca";
+/// Interval at which `--watch` asks.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Most processes in the text output; JSON has all.
+const SHOWN_MAX: usize = 10;
+
+/// `cinnabar rotate ca ...`
+#[derive(Subcommand)]
+pub enum Ca {
+    /// Create a new CA. It issues certificates once every process trusts it. The old one is trusted until `finish`.
+    Start {
+        /// All processes renew their certificates at once, not within a day. May be given later, too.
+        #[arg(long)]
+        hurry: bool,
+        /// The old CA's key may be compromised: only edge machines' certificates are renewed. First seal it to another
+        /// passphrase: `cinnabar-authority recipients --key ca`.
+        #[arg(long)]
+        stolen: bool,
+    },
+    /// Show which processes trust the new CA and have its certificates.
+    Status {
+        /// Follow it until `finish` is the next step.
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Let the new CA issue now, even if some processes do not trust it: these refuse peers that have a certificate of
+    /// it.
+    Issue,
+    /// End the old CA. Refused while a process still needs it; the refusal names it.
+    Finish {
+        /// End it in any case: processes that need it are cut off until they have a new certificate. Not before the new
+        /// CA issues.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Discard the new CA, before it issues.
+    Cancel,
+}
+
+/// Runs it.
+pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let call = match command {
+        Ca::Status { watch: true } => return watch(at, format),
+        Ca::Status { watch: false } => Call::get(CA),
+        Ca::Start { hurry, stolen } => Call::post(format!("{CA}:start"), json!({ "hurried": hurry, "stolen": stolen })),
+        Ca::Issue => end(Some("trust")),
+        Ca::Cancel => Call { method: Method::POST, ..Call::get(format!("{CA}:cancel")) },
+        Ca::Finish { force } => {
+            if !at.curl {
+                check_own(at)?;
+            }
+            end(force.then_some("issue"))
+        }
+    };
+    at.show(&call, format, text)
+}
+
+/// The call that ends the present step. `forced` names a step that ends without waiting for any process.
+fn end(forced: Option<&str>) -> Call<'static> {
+    let body = forced.map_or_else(|| json!({}), |step| json!({ "force": step }));
+    Call::post(format!("{CA}:finish"), body)
+}
+
+/// Prevents operators from locking themselves out: their own certificate may be of the old CA.
+fn check_own(at: &AuthorityArgs) -> Result<(), CliError> {
+    let Some(answer) = at.call(&Call::get(CA))? else { return Ok(()) };
+    let (_, files) = at.asker()?;
+    let next = answer["change"]["certificate"].as_str().unwrap_or_default();
+    let Ok(next) = CertificateDer::from_pem_slice(next.as_bytes()) else { return Ok(()) };
+    let tls = Tls::load_client(&files, Env::system().clock).map_err(CliError::tls)?;
+    if answer["change"]["step"] != "issue" || is_issued_by(&tls.certificate(), &next) {
+        return Ok(());
+    }
+    let file = files.cert.display();
+    let mend = match answer["change"]["stolen"].as_bool() {
+        Some(true) => "replace it first with `cinnabar-authority issue`",
+        _ => "run `cinnabar pki renew` first",
+    };
+    Err(CliError::Conflict(format!(
+        "your own certificate, {file}, is from the old CA: {mend}. Other operators must, too"
+    )))
+}
+
+/// Puts a new CA of the cluster into an operator's trust file, if the authority's records name one.
+pub async fn follow(address: &str, files: &TlsFiles) -> Result<(), CliError> {
+    let env = Env::system();
+    let tls = Tls::load_client(files, env.clock.clone()).map_err(CliError::tls)?;
+    let known = files.cert.with_extension(TRUST_FILE);
+    let follower = Arc::new(CaFollower::new(tls.clone(), known).map_err(CliError::Failed)?);
+    let channel = tls.channel(address, &[Role::Authority], None, env.net.clone());
+    follower.ask(channel).await.map(drop).map_err(CliError::Failed)
+}
+
+// === Status ===
+
+fn text(answer: &Value) -> String {
+    let change = &answer["change"];
+    let on = |field: &str| people::value(field, &change[field]);
+    let issuing = format!("CA that issues: SHA-256 {}\n", answer["sha256"].as_str().unwrap_or_default());
+    let (done, of) = (&change["processes"]["done"], &change["processes"]["of"]);
+    let state = match change["step"].as_str() {
+        None => return issuing,
+        Some("ended") => format!("the one before it ended {}\n", on("ended_on")),
+        Some("cancelled") => format!("a replacement was cancelled {}\n", on("ended_on")),
+        Some("trust") => {
+            format!("a new CA was made {}: {done} of {of} processes trust it\n", on("started_on"))
+        }
+        Some(_) => {
+            format!("it has issued since {}: {done} of {of} processes have its certificates\n", on("issues_since"))
+        }
+    };
+    let waits = change["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut out = issuing
+        + &state
+        + match change["step"].as_str() {
+            _ if waits.is_empty() => "",
+            Some("ended") => "not safe yet\n",
+            _ => "waits for\n",
+        };
+    for wait in waits.iter().take(SHOWN_MAX) {
+        let reason = people::plain(wait["reason"].as_str().unwrap_or_default());
+        let process = wait["process"].as_str().map(|process| format!("{process}: ")).unwrap_or_default();
+        out += &format!("  {process}{reason}\n");
+    }
+    if waits.len() > SHOWN_MAX {
+        out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
+    }
+    if is_ready(answer) {
+        out += "everything is ready: `cinnabar rotate ca finish` ends the old CA\n";
+    }
+    out
+}
+
+/// Is `finish` the next step?
+fn is_ready(answer: &Value) -> bool {
+    let change = &answer["change"];
+    change["step"] == "issue" && change["waits_for"].as_array().is_some_and(Vec::is_empty)
+}
+
+fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
+    loop {
+        let (told, is_over) = match at.call(&Call::get(CA)) {
+            Ok(None) => return Ok(()),
+            Ok(Some(answer)) => {
+                let is_over =
+                    is_ready(&answer) || !matches!(answer["change"]["step"].as_str(), Some("trust" | "issue"));
+                (if format == Format::Json { format!("{answer}\n") } else { text(&answer) }, is_over)
+            }
+            // The authority may be restarted meanwhile: the change resumes.
+            Err(error) if !seen.is_empty() && error.may_pass() => (seen.clone(), false),
+            Err(error) => return Err(error),
+        };
+        if told != seen {
+            live.show(&told)?;
+            seen = told;
+        }
+        if is_over {
+            return Ok(());
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_output_shows_the_blockers_and_the_next_step_of_a_change() {
+        let status = |step: &str, waits: Value| {
+            let processes = json!({ "done": 3, "of": 4 });
+            let change = json!({
+                "step": step, "started_on": "2026-12-22T10:00:00Z", "issues_since": "2026-12-22T10:01:00Z",
+                "ended_on": "2026-12-22T10:02:00Z", "processes": processes, "waits_for": waits,
+            });
+            json!({ "sha256": "ab", "change": change })
+        };
+        let wait = json!([{ "process": "voter/voter1", "reason": "does not trust the new CA yet" }]);
+        let told = text(&status("trust", wait));
+        assert!(told.contains("3 of 4 processes trust it\nwaits for\n  voter/voter1: does not trust"), "{told}");
+        assert!(text(&status("issue", json!([]))).ends_with("`cinnabar rotate ca finish` ends the old CA\n"));
+        assert!(text(&status("ended", json!([]))).contains("the one before it ended"));
+        assert!(text(&status("cancelled", json!([]))).contains("was cancelled"));
+        assert_eq!(text(&json!({ "sha256": "ab", "change": null })), "CA that issues: SHA-256 ab\n");
+    }
+}

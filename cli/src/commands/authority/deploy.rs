@@ -1,0 +1,143 @@
+//! `cinnabar cert deploy`: the hook that ACME clients run after a renewal.
+//!
+//! Flow: certbot, lego and acme.sh name the new files in environment variables; the authority finds the certificate
+//! that they renew. Clients do not rerun a failed hook, so an authority that is briefly down is asked
+//! again.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::cert::{SECRETS, Upload, serves, text_in, way_back};
+use super::rest::{AuthorityArgs, Call};
+use super::seal::sealed_to;
+use super::show_as;
+use crate::commands::error::CliError;
+use crate::commands::report::{Format, print_error};
+
+/// Most attempts to call the authority.
+const ATTEMPTS_MAX: u32 = 7;
+/// Pause between two of them: a minute in all, less than lego lets a hook run.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// The folder of a renewed certificate, as certbot names it.
+const CERTBOT: &str = "RENEWED_LINEAGE";
+/// The files of chain and key: lego 5, lego 4, acme.sh.
+const FILES: [(&str, &str); 3] = [
+    ("LEGO_HOOK_CERT_PATH", "LEGO_HOOK_CERT_KEY_PATH"),
+    ("LEGO_CERT_PATH", "LEGO_CERT_KEY_PATH"),
+    ("CERT_FULLCHAIN_PATH", "CERT_KEY_PATH"),
+];
+
+/// Chain and key that the client of this hook names.
+fn files(variable: impl Fn(&str) -> Option<OsString>) -> Option<(PathBuf, PathBuf)> {
+    let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    if let Some(folder) = path(CERTBOT) {
+        return Some((folder.join("fullchain.pem"), folder.join("privkey.pem")));
+    }
+    FILES.iter().find_map(|(chain, key)| Some((path(chain)?, path(key)?)))
+}
+
+/// Runs it.
+pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let stays_home = !upload.key_server.addresses.is_empty();
+    match (&upload.certificate, &upload.key_file) {
+        (Some(_), Some(_)) => {}
+        (Some(_), None) if stays_home => {}
+        (None, None) => {
+            let (chain, key) = files(|name| std::env::var_os(name)).ok_or_else(|| {
+                let message = "no certificate: run this as a hook of certbot, lego or acme.sh, or add --certificate \
+                               and --key-file";
+                CliError::Usage(message.to_owned())
+            })?;
+            (upload.certificate, upload.key_file) = (Some(chain), (!stays_home).then(|| key.into_os_string().into()));
+        }
+        _ => return Err(CliError::Usage("--certificate and --key-file go together".to_owned())),
+    }
+    let path = format!("/v1/zones/{zone}/certificates:deploy{}", upload.query());
+    let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
+    let wait = |error: &CliError| {
+        if format == Format::Text {
+            print_error(&format!("{error}; retrying in {} s\n", PAUSE.as_secs()));
+        }
+        std::thread::sleep(PAUSE);
+    };
+    let answer = persist(|| upload.sealing.send(at, zone, &call, json!({ "deploy": true })), wait)?;
+    let chain = upload.certificate.unwrap_or_default();
+    answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| text(answer, &chain)))
+}
+
+/// Repeats a call that may succeed a moment later.
+fn persist<T>(mut call: impl FnMut() -> Result<T, CliError>, mut wait: impl FnMut(&CliError)) -> Result<T, CliError> {
+    for _ in 1..ATTEMPTS_MAX {
+        match call() {
+            Err(error) if may_pass(&error) => wait(&error),
+            answered => return answered,
+        }
+    }
+    call()
+}
+
+fn may_pass(error: &CliError) -> bool {
+    // Another change came first, or there were too many requests.
+    error.may_pass() || matches!(error, CliError::Refused(refusal) if matches!(refusal.status, 409 | 429))
+}
+
+fn text(answer: &Value, chain: &Path) -> String {
+    let (id, entry) = (text_in(answer, "id"), &answer["index"]);
+    let mut out = match answer["outcome"].as_str() {
+        Some("replaced" | "stored") if *entry == 0 => "checked; nothing was stored\n".to_owned(),
+        Some("unchanged") => format!("unchanged: {id} is {} already\n", chain.display()),
+        Some("replaced") => format!("replaced {id}, entry {entry}\n"),
+        _ => format!("stored as {id}, entry {entry}\n"),
+    };
+    out += &serves(answer);
+    out += &sealed_to(answer);
+    for warning in answer["warnings"].as_array().into_iter().flatten() {
+        out += &format!("Warning  {} [{}]\n", text_in(warning, "message"), text_in(warning, "code"));
+    }
+    out + &way_back(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::authority::Refusal;
+
+    #[test]
+    fn every_client_names_its_files() {
+        let found = |set: &[(&str, &str)]| {
+            let value =
+                |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| OsString::from(value));
+            files(value).map(|(chain, key)| format!("{} {}", chain.display(), key.display()))
+        };
+        let certbot = [("RENEWED_LINEAGE", "/live/a.example"), ("RENEWED_DOMAINS", "a.example www.a.example")];
+        assert_eq!(found(&certbot).unwrap(), "/live/a.example/fullchain.pem /live/a.example/privkey.pem");
+        for (chain, key) in FILES {
+            assert_eq!(found(&[(chain, "/a.crt"), (key, "/a.key")]).unwrap(), "/a.crt /a.key");
+            assert_eq!(found(&[(chain, "/a.crt")]), None);
+            assert_eq!(found(&[(chain, ""), (key, "/a.key")]), None);
+        }
+    }
+
+    #[test]
+    fn transient_errors_are_retried_and_refusals_are_final() {
+        let refusal = |status| CliError::Refused(Box::new(Refusal { status, problem: json!({}), policy: None }));
+        let away = || CliError::Unreachable(String::new());
+        for (failures, calls, done) in [
+            (vec![away(), refusal(503), refusal(409)], 4, true),
+            (vec![refusal(422)], 1, false),
+            ((0..ATTEMPTS_MAX).map(|_| away()).collect(), ATTEMPTS_MAX, false),
+        ] {
+            let (mut failures, mut made) = (failures.into_iter(), 0);
+            let call = || {
+                made += 1;
+                failures.next().map_or(Ok(()), Err)
+            };
+            let answered = persist(call, |_| ());
+            assert_eq!((made, answered.is_ok()), (calls, done));
+        }
+    }
+}

@@ -1,0 +1,465 @@
+//! Calling the authority: operators over mutual TLS with their certificate, customers over HTTPS with a token.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cinnabar_runtime::mtls::{REVOKED, certificate_refusal, server_refusal};
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles, file};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use serde_json::{Value, json};
+use tonic::Status;
+use tonic::body::Body;
+use tower::{Service, ServiceExt};
+
+use crate::commands::connect::block_on;
+use crate::commands::context::{self, Fields};
+use crate::commands::error::{CliError, failed};
+use crate::commands::report::{Format, print_text};
+
+/// Bytes of an answer.
+const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Bytes of a token's file.
+const TOKEN_BYTES_MAX: usize = 4 * 1024;
+/// Largest file of certificates, in bytes.
+const CA_BYTES_MAX: usize = 1024 * 1024;
+/// Longest that one call may take.
+const CALL_MAX: Duration = Duration::from_secs(60);
+/// Rows that one list may gather from its pages.
+const ROWS_MAX: usize = 1_000_000;
+/// Text in place of a secret in a printed call.
+const REDACTED: &str = "REDACTED";
+
+/// Address of the authority and credentials of the caller. Missing options come from one source (`context`).
+#[derive(clap::Args, Debug, Clone, Default)]
+pub struct AuthorityArgs {
+    // No `env` here: it would come before the context, and `context add` would store it.
+    /// Operators: the authority, host:port; needs --ca, --cert and --key. Also CINNABAR_AUTHORITY.
+    #[arg(long, global = true, value_name = "HOST:PORT")]
+    authority: Option<String>,
+    /// Customers: the authority, such as `https://keys.example`; needs --token-file. Also CINNABAR_URL.
+    #[arg(long, global = true, value_name = "URL", conflicts_with = "authority")]
+    url: Option<String>,
+    /// File with the zone's token.
+    #[arg(long, global = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Certificates that are trusted: the cluster's CA for operators; for customers, instead of the system's. Also
+    /// CINNABAR_CA, but not with --url.
+    #[arg(long, global = true, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Own certificate. Also CINNABAR_CERT.
+    #[arg(long, global = true, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// Own private key. Also CINNABAR_KEY.
+    #[arg(id = "own_key", long = "key", global = true, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// The context to use instead of the environment or the current one.
+    #[arg(long, global = true, value_name = "NAME")]
+    context: Option<String>,
+    /// Only print the call as a curl command, without secrets.
+    #[arg(long, global = true)]
+    pub(super) curl: bool,
+}
+
+/// A call that was answered with a problem.
+#[derive(Debug)]
+pub struct Refusal {
+    /// Status of the answer.
+    pub status: u16,
+    /// The problem (RFC 9457).
+    pub problem: Value,
+    /// The policy's text, when the call carried one.
+    pub policy: Option<String>,
+}
+
+/// One call.
+pub struct Call<'a> {
+    /// The method.
+    pub method: Method,
+    /// Path and query.
+    pub path: String,
+    /// The body.
+    pub body: Option<Value>,
+    /// Fields of the body that are secret.
+    pub secrets: &'a [&'a str],
+}
+
+impl Call<'_> {
+    /// A call that only reads.
+    pub fn get(path: impl Into<String>) -> Self {
+        Self { method: Method::GET, path: path.into(), body: None, secrets: &[] }
+    }
+
+    /// A call that deletes.
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self { method: Method::DELETE, ..Self::get(path) }
+    }
+
+    /// A `POST` with a body.
+    pub fn post(path: impl Into<String>, body: Value) -> Self {
+        Self::send(Method::POST, path, body)
+    }
+
+    /// A call with a body.
+    pub fn send(method: Method, path: impl Into<String>, body: Value) -> Self {
+        Self { method, path: path.into(), body: Some(body), secrets: &[] }
+    }
+}
+
+impl AuthorityArgs {
+    /// Makes the call; returns the answer, or none when the call was only printed.
+    pub fn call(&self, call: &Call<'_>) -> Result<Option<Value>, CliError> {
+        let place = self.clone().filled()?;
+        if self.curl {
+            print_text(&place.as_curl(call))?;
+            return Ok(None);
+        }
+        place.answer(call).map(Some)
+    }
+
+    /// Makes the call and prints its answer: JSON as it came, or the text that `text` makes of it.
+    pub fn show(&self, call: &Call<'_>, format: Format, text: impl FnOnce(&Value) -> String) -> Result<(), CliError> {
+        self.call(call)?.map_or(Ok(()), |answer| super::show_as(format, &answer, text))
+    }
+
+    /// Makes a call that creates a token. As text, only the token is printed, so that it can go into a file.
+    pub fn show_token(&self, call: &Call<'_>, format: Format) -> Result<(), CliError> {
+        let Some(answer) = self.call(call)? else { return Ok(()) };
+        match (format, answer["token"].as_str()) {
+            (Format::Text, Some(token)) => print_text(&format!("{token}\n")),
+            _ => super::show(format, &answer, None),
+        }
+    }
+
+    /// Requests a list with all its pages, and returns only their rows; none when the call was only printed. Rows that
+    /// change meanwhile may be missing or appear twice.
+    pub fn list(&self, path: &str, rows: &str) -> Result<Option<Value>, CliError> {
+        let place = self.clone().filled()?;
+        if self.curl {
+            print_text(&place.as_curl(&Call::get(path)))?;
+            return Ok(None);
+        }
+        let (mut all, mut query) = (Vec::new(), String::new());
+        let mark = if path.contains('?') { '&' } else { '?' };
+        for page in 2_u64.. {
+            let mut answer = place.answer(&Call::get(format!("{path}{query}")))?;
+            let Value::Array(mut found) = answer[rows].take() else {
+                return Err(CliError::Failed(format!("the authority's answer has no {rows}")));
+            };
+            let is_empty = found.is_empty();
+            all.append(&mut found);
+            // Machines go on after one of them, everything else by numbered pages.
+            query = match (answer["next"].as_str(), answer["total"].as_u64()) {
+                (Some(next), _) if !is_empty => format!("{mark}after={next}"),
+                (None, Some(total)) if !is_empty && (all.len() as u64) < total => format!("{mark}page={page}"),
+                _ => break,
+            };
+            if all.len() >= ROWS_MAX {
+                return Err(CliError::Failed(format!(
+                    "there are more than {ROWS_MAX} {rows}; ask for pages by --curl"
+                )));
+            }
+        }
+        Ok(Some(json!({ rows: all })))
+    }
+
+    /// An operator with these files.
+    pub fn of_operator(authority: String, ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Self {
+        Self { authority: Some(authority), ca, cert, key, ..Self::default() }
+    }
+
+    /// A caller without credentials, at the customers' address.
+    pub fn openly(url: String, ca: Option<PathBuf>) -> Self {
+        Self { url: Some(url), ca, ..Self::default() }
+    }
+
+    /// Makes the call as it is, without a context.
+    pub fn answer(&self, call: &Call<'_>) -> Result<Value, CliError> {
+        block_on(self.ask(call, CALL_MAX))
+    }
+
+    /// The same, within this time.
+    pub async fn ask(&self, call: &Call<'_>, within: Duration) -> Result<Value, CliError> {
+        let answered = tokio::time::timeout(within, self.send(call)).await;
+        let silent = |_| CliError::Unreachable("the authority does not answer".to_owned());
+        let (status, bytes) = answered.map_err(silent)??;
+        let answer = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).map_err(failed)? };
+        if (200..300).contains(&status) {
+            return Ok(answer);
+        }
+        let policy = call.body.as_ref().and_then(|body| body.get("policy")?.as_str().map(str::to_owned));
+        Err(CliError::Refused(Box::new(Refusal { status, problem: answer, policy })))
+    }
+
+    /// The paths that a context saves.
+    pub fn parts(&mut self) -> [(&'static str, &mut Option<PathBuf>); 4] {
+        [("ca", &mut self.ca), ("cert", &mut self.cert), ("key", &mut self.key), ("token_file", &mut self.token_file)]
+    }
+
+    /// The address for operators and the one for customers.
+    pub fn addresses(&mut self) -> [(&'static str, &mut Option<String>); 2] {
+        [("authority", &mut self.authority), ("url", &mut self.url)]
+    }
+
+    /// Fills in the options that the flags left out.
+    pub(super) fn filled(mut self) -> Result<Self, CliError> {
+        let mut fields = match (&self.context, &self.authority, &self.url) {
+            // Another system's than the current context's.
+            (None, Some(_), _) => context::environment(),
+            // The environment's CA and certificate are for operators.
+            (None, None, Some(_)) => Fields::new(),
+            (name, ..) => context::source(name.as_deref(), &["authority", "url"])?,
+        };
+        if self.authority.is_none() && self.url.is_none() {
+            self.authority = fields.remove("authority");
+            self.url = fields.remove("url").filter(|_| self.authority.is_none());
+        }
+        for (field, file) in self.parts() {
+            *file = file.take().or_else(|| fields.remove(field).map(PathBuf::from));
+        }
+        Ok(self)
+    }
+
+    async fn send(&self, call: &Call<'_>) -> Result<(u16, Bytes), CliError> {
+        let mut request = Self::request(call);
+        if let (None, Some(_), Some(path)) = (&self.authority, &self.url, &self.token_file) {
+            request = request.header(AUTHORIZATION, format!("Bearer {}", token(path)?));
+        }
+        let answer = self.exchange(request.body(Full::new(Self::body(call))).map_err(failed)?).await?;
+        let status = answer.status().as_u16();
+        let bytes = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
+        Ok((status, bytes))
+    }
+
+    /// Sends a request over a new connection, without adding the token. Returns before the answer's body has arrived.
+    pub(super) async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
+        match (&self.authority, &self.url) {
+            (Some(address), _) => self.send_as_operator(address, request).await,
+            (None, Some(url)) => self.send_as_customer(url, request).await,
+            (None, None) => Err(CliError::Usage(
+                "specify the authority: --authority HOST:PORT for operators, --url https://HOST for customers, \
+                 or `cinnabar context add`"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    fn request(call: &Call<'_>) -> hyper::http::request::Builder {
+        let builder = Request::builder().method(call.method.clone()).uri(&call.path);
+        let builder = builder.header("accept", "application/json, application/problem+json");
+        if call.body.is_some() { builder.header("content-type", "application/json") } else { builder }
+    }
+
+    fn body(call: &Call<'_>) -> Bytes {
+        call.body.as_ref().map(|body| Bytes::from(body.to_string())).unwrap_or_default()
+    }
+
+    /// The address of the authority and the certificate files of the caller, who is an operator.
+    pub fn asker(&self) -> Result<(String, TlsFiles), CliError> {
+        if self.curl {
+            return Err(CliError::Usage("--curl: this command makes no call over HTTP".to_owned()));
+        }
+        let place = self.clone().filled()?;
+        let nowhere =
+            "specify the authority: --authority HOST:PORT with --ca, --cert and --key, or `cinnabar context add`";
+        let address = place.authority.clone().ok_or_else(|| CliError::Usage(nowhere.to_owned()))?;
+        Ok((address, place.operator_files()?))
+    }
+
+    fn operator_files(&self) -> Result<TlsFiles, CliError> {
+        let need = |file: &Option<PathBuf>, flag: &str| {
+            file.clone().ok_or_else(|| {
+                CliError::Usage(format!("--{flag} is missing: --authority needs --ca, --cert and --key"))
+            })
+        };
+        Ok(TlsFiles { ca: need(&self.ca, "ca")?, cert: need(&self.cert, "cert")?, key: need(&self.key, "key")? })
+    }
+
+    async fn send_as_operator(&self, address: &str, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
+        let env = Env::system();
+        let tls = Tls::load_client(&self.operator_files()?, env.clock.clone()).map_err(CliError::tls)?;
+        let mut channel = tls.channel(address, &[Role::Authority], None, env.net.clone());
+        let unreachable = |error: tonic::transport::Error| {
+            let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+            match certificate_refusal(&Status::from_error(Box::new(error))) {
+                Some(refusal) if refusal == REVOKED => CliError::Denied(refusal),
+                Some(refusal) => CliError::Certificate(refusal),
+                None => CliError::Unreachable(format!("the authority at {address} does not answer: {cause}")),
+            }
+        };
+        channel.ready().await.map_err(unreachable)?.call(request.map(Body::new)).await.map_err(unreachable)
+    }
+
+    async fn send_as_customer(&self, url: &str, mut request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
+        let wrong = || CliError::Usage(format!("--url {url}: write https://HOST or https://HOST:PORT"));
+        let origin: hyper::Uri = url.trim_end_matches('/').parse().map_err(|_| wrong())?;
+        let host = origin.host().filter(|_| origin.scheme_str() == Some("https")).ok_or_else(wrong)?;
+        let address = format!("{host}:{}", origin.port_u16().unwrap_or(443));
+        let unreachable = |error: &dyn std::fmt::Display| {
+            CliError::Unreachable(format!("the authority at {address} does not answer: {error}"))
+        };
+        let tcp = Env::system().net.dial(&address).await.map_err(|error| unreachable(&error))?;
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| wrong())?;
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client_config()?));
+        let trusted = self.ca.as_ref().map_or("this system's trust store".to_owned(), |ca| ca.display().to_string());
+        let refused = |error| {
+            server_refusal(&error, &address, &trusted).map_or_else(|| unreachable(&error), CliError::Certificate)
+        };
+        let stream = connector.connect(name, tcp).await.map_err(refused)?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
+        tokio::spawn(connection);
+        let host = origin.authority().map_or(host, |at| at.as_str());
+        request.headers_mut().insert(HOST, host.parse().map_err(|_| wrong())?);
+        Ok(sender.send_request(request).await.map_err(|error| unreachable(&error))?.map(Body::new))
+    }
+
+    fn client_config(&self) -> Result<rustls::ClientConfig, CliError> {
+        let mut roots = rustls::RootCertStore::empty();
+        match &self.ca {
+            Some(path) => {
+                let pem = file::read_bounded(path, CA_BYTES_MAX).map_err(|error| CliError::file(path, error))?;
+                for certificate in CertificateDer::pem_slice_iter(&pem) {
+                    let certificate = certificate.map_err(|_| CliError::file(path, "not PEM certificates"))?;
+                    roots.add(certificate).map_err(|error| CliError::file(path, error))?;
+                }
+            }
+            None => {
+                let found = rustls_native_certs::load_native_certs();
+                roots.add_parsable_certificates(found.certs);
+            }
+        }
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = rustls::ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(failed)?;
+        Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    }
+
+    /// The call for a shell; secrets and tokens are named, not shown.
+    fn as_curl(&self, call: &Call<'_>) -> String {
+        let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
+        let mut line = format!("curl -X {}", call.method);
+        let shown = |path: &Option<PathBuf>, name: &str| {
+            path.as_ref().map_or_else(|| format!("${name}"), |path| path.display().to_string())
+        };
+        let origin = match (&self.authority, &self.url) {
+            (Some(address), _) => {
+                line += &format!(" --cert {} --key {}", shown(&self.cert, "CERT"), shown(&self.key, "KEY"));
+                format!("https://{address}")
+            }
+            (None, url) => {
+                line += " -H 'Authorization: Bearer REDACTED'";
+                url.clone().unwrap_or_else(|| "https://$AUTHORITY".to_owned())
+            }
+        };
+        if let Some(ca) = &self.ca {
+            line += &format!(" --cacert {}", ca.display());
+        }
+        if let Some(mut body) = call.body.clone() {
+            for name in call.secrets {
+                if let Some(field) = body.get_mut(*name) {
+                    *field = REDACTED.into();
+                }
+            }
+            line += &format!(" -H 'Content-Type: application/json' --data {}", quoted(&body.to_string()));
+        }
+        format!("{line} {}\n", quoted(&format!("{}{}", origin.trim_end_matches('/'), call.path)))
+    }
+}
+
+fn token(path: &Path) -> Result<String, CliError> {
+    let bytes = file::read_bounded(path, TOKEN_BYTES_MAX).map_err(|error| CliError::file(path, error))?;
+    let text = String::from_utf8(bytes).map_err(|_| CliError::file(path, "not a token"))?;
+    Ok(text.trim().to_owned())
+}
+
+impl Refusal {
+    /// The problem's code.
+    pub fn code(&self) -> &str {
+        // The facade of another product is not called from here: problems always have a code.
+        self.problem.get("code").and_then(Value::as_str).unwrap_or("refused")
+    }
+
+    /// The problem, in one or two sentences.
+    pub fn message(&self) -> String {
+        let text = |name: &str| self.problem.get(name).and_then(Value::as_str);
+        let what = text("detail").or_else(|| text("title"));
+        what.map_or_else(|| format!("the authority answered with status {}", self.status), str::to_owned)
+    }
+
+    /// Policy 6, credentials 4, absence or conflict 5, an authority that cannot 3, everything else 1.
+    pub fn exit_code(&self) -> u8 {
+        let policy = self.problem.get("span").is_some() || matches!(self.code(), "few-holders" | "no-data-centre");
+        match self.status {
+            401 | 403 => 4,
+            404 | 409 => 5,
+            422 if policy => 6,
+            503 => 3,
+            _ => 1,
+        }
+    }
+
+    /// The message with a caret in the policy, where there is one, and the hint.
+    pub fn text(&self) -> String {
+        let hint = match self.code() {
+            "few-holders" => "widen the policy, or add --acknowledge few-holders",
+            "certificate-stored" => "`cinnabar cert replace` with that id changes it",
+            "key-required" if self.problem["pointer"] == "/private_key" => {
+                "add --key-file with the certificate's key, or get a new key with `cinnabar cert request --replaces`"
+            }
+            "last-holders" if self.problem["pointer"] == "/policy" => "restrict less, or add --acknowledge few-holders",
+            "last-holders" => "widen the policy first, or add --force",
+            _ => self.problem.get("hint").and_then(Value::as_str).unwrap_or_default(),
+        };
+        let head = format!("error[{}]: {}", self.code(), self.message());
+        let at = |name: &str| self.problem.get("span")?.get(name)?.as_u64().and_then(|at| usize::try_from(at).ok());
+        if let (Some(policy), Some(start), Some(end)) = (&self.policy, at("start"), at("end")) {
+            let span = cinnabar_abe::Span { start: start.min(policy.len()), end: end.min(policy.len()) };
+            return format!("{head}\n{}\n", cinnabar_abe::caret(policy, span, hint));
+        }
+        let pointer = self.problem.get("pointer").and_then(Value::as_str);
+        let place = pointer.and_then(option).map(|option| format!("  option: --{option}\n")).unwrap_or_default();
+        let hint = if hint.is_empty() { String::new() } else { format!("  hint: {hint}\n") };
+        format!("{head}\n{place}{hint}")
+    }
+}
+
+/// The option that a field of the request comes from, by its JSON pointer; none for arguments without a name.
+fn option(pointer: &str) -> Option<String> {
+    match pointer.trim_start_matches('/').split('/').find(|part| *part != "limits")? {
+        "private_key" | "sealed_key" => Some("key-file".to_owned()),
+        "secret" => Some("file".to_owned()),
+        "domains" => Some("domain".to_owned()),
+        "hostnames" => Some("hosts".to_owned()),
+        "expires_in_s" => Some("days".to_owned()),
+        "id" | "machine" | "machines" | "data_center" | "schema" | "token" | "" => None,
+        field => Some(field.replace('_', "-")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_options_instead_of_json() {
+        let text = |problem| Refusal { status: 422, problem, policy: None }.text();
+        let few = json!({ "code": "few-holders", "detail": "Two.", "pointer": "/policy",
+            "hint": "Widen the policy, or send \"acknowledge\": [\"few-holders\"]." });
+        let expected = "error[few-holders]: Two.\n  option: --policy\n  hint: widen the policy, or add --acknowledge few-holders\n";
+        assert_eq!(text(few), expected);
+        let stored = json!({ "code": "certificate-stored", "detail": "It is stored as c1.", "hint": "PUT to that id changes it." });
+        assert!(text(stored).contains("cinnabar cert replace"));
+        let limit = json!({ "code": "invalid-field", "detail": "Too many.", "pointer": "/limits/keys_max" });
+        assert_eq!(text(limit), "error[invalid-field]: Too many.\n  option: --keys-max\n");
+        let machine = json!({ "code": "machine-unknown", "detail": "No.", "pointer": "/machines/0" });
+        assert_eq!(text(machine), "error[machine-unknown]: No.\n");
+    }
+}

@@ -1,0 +1,419 @@
+//! `cinnabar rotate`: replaces the system's keys while everything runs, shows the progress, and lists the keys that
+//! lost machines could open.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::rest::{AuthorityArgs, Call};
+use super::{csv, len, names, show_as, table};
+use crate::commands::error::CliError;
+use crate::commands::people;
+use crate::commands::report::{Format, LiveOutput, print_error, print_text};
+
+/// Path of the rotation in the authority's HTTP interface.
+const ROTATION: &str = "/v1/rotation";
+/// Interval at which `--watch` asks.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Entries of a list that are shown when the user did not ask for the list itself.
+const SHOWN_MAX: usize = 10;
+/// Columns of the report, for people and for spreadsheets.
+const KEYS: &[&str] = &["kind", "zone", "id", "issuer", "hostnames", "not_after"];
+const KEYS_CSV: &[&str] =
+    &["kind", "zone", "id", "issuer", "serial", "fingerprint", "key_fingerprint", "not_after", "hostnames"];
+
+/// `cinnabar rotate ...`
+#[derive(Subcommand)]
+pub enum Rotate {
+    /// Start a rotation: new system keys replace those in use. No site is interrupted.
+    Start {
+        /// A lost machine, or one whose attributes changed: every policy that it could open gets a new key. Repeatable.
+        #[arg(long, value_name = "MACHINE")]
+        because_of: Vec<String>,
+        /// The system secret key may be compromised: every policy gets a new key.
+        #[arg(long, conflicts_with = "because_of")]
+        system_compromised: bool,
+        /// Only show what would be done.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Show the rotation's progress, and what it waits for.
+    Status {
+        /// Follow it to its end.
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Pause the rotation. Completed steps are kept.
+    Pause,
+    /// Resume a paused rotation.
+    Resume,
+    /// Continue without a machine. It gets its keys when it is back; until then other machines sign for it.
+    Exclude {
+        /// The machine.
+        machine: String,
+    },
+    /// Check that the rotation can end. Fails while a machine still needs the old keys, and names it.
+    Finish {
+        /// Do not wait for proofs. Machines get their new keys first; for one that cannot use them, other machines
+        /// sign.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Discard the new keys before they are in use, for example if the authority has lost their secret half.
+    Cancel,
+    /// Replace the key that signs the authority's records. The old one stays valid for one more day.
+    RecordKey {
+        /// The old key may be compromised: it becomes invalid now, even if it was replaced already.
+        #[arg(long)]
+        at_once: bool,
+    },
+    /// Replace the cluster's CA, which issues the certificates of all processes and operators.
+    #[command(subcommand)]
+    Ca(super::ca::Ca),
+    /// List the customers' keys that lost machines could open, for their certificates' issuers. Also as `-o csv`.
+    Report {
+        /// The machines; left out, all machines that were a reason for a rotation.
+        machines: Vec<String>,
+        /// All keys: those that the system secret key can open.
+        #[arg(long, conflicts_with = "machines")]
+        all: bool,
+    },
+}
+
+/// Runs `rotate`. `is_csv`: the report is for a spreadsheet.
+pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
+    let change = |change: &str| json!({ "change": change });
+    let body = match command {
+        Rotate::Start { because_of, system_compromised, dry_run } => {
+            return start(&because_of, system_compromised, dry_run, at, format);
+        }
+        Rotate::Status { watch: true } => return watch(at, format),
+        Rotate::Status { watch: false } => {
+            return at.show(&Call::get(ROTATION), format, text);
+        }
+        Rotate::RecordKey { at_once } => {
+            let body = json!({ "at_once": at_once });
+            return at.show(&Call::post(format!("{ROTATION}:record_key"), body), format, text);
+        }
+        Rotate::Ca(command) => return super::ca::run(command, at, format),
+        Rotate::Report { machines, all } => return report(&machines, all, at, format, is_csv),
+        Rotate::Pause => change("pause"),
+        Rotate::Resume => change("resume"),
+        Rotate::Exclude { machine } => json!({ "change": "exclude", "machine": machine }),
+        Rotate::Cancel => change("cancel"),
+        Rotate::Finish { force } => json!({ "change": "finish", "force": force }),
+    };
+    at.show(&Call::post(format!("{ROTATION}:change"), body), format, text)
+}
+
+fn start(
+    machines: &[String],
+    compromised: bool,
+    dry_run: bool,
+    at: &AuthorityArgs,
+    format: Format,
+) -> Result<(), CliError> {
+    let because = match (machines, compromised) {
+        (_, true) => "compromised",
+        ([], _) => "routine",
+        _ => "machines",
+    };
+    let body = json!({ "because": because, "machines": machines, "dry_run": dry_run });
+    if !dry_run && !at.curl && format == Format::Text && std::io::stderr().is_terminal() {
+        print_error("the authority is creating the keys of the new generation; this can take a minute\n");
+    }
+    let Some(answer) = at.call(&Call::post(format!("{ROTATION}:start"), body))? else { return Ok(()) };
+    show_as(format, &answer, |answer| {
+        if !dry_run {
+            return text(answer);
+        }
+        let mut planned = answer.clone();
+        planned["rotation"]["started_on"] = Value::Null;
+        format!("nothing was changed; the rotation would be:\n{}", text(&planned))
+    })?;
+    if format == Format::Json || because == "routine" {
+        return Ok(());
+    }
+    let found = at.call(&Call::get(exposed(machines, compromised)))?;
+    found.map_or(Ok(()), |found| print_text(&told(&found, machines)))
+}
+
+/// Path of the list of keys that these machines could open. Without a machine: all keys, or those of the machines that
+/// were a reason for a rotation.
+fn exposed(machines: &[String], all: bool) -> String {
+    match (machines, all) {
+        (_, true) => "/v1/exposed_keys?all=true".to_owned(),
+        ([], false) => "/v1/exposed_keys".to_owned(),
+        _ => format!("/v1/exposed_keys?machines={}", machines.join(",")),
+    }
+}
+
+/// The first keys of a report, and how to get all of them.
+fn told(found: &Value, machines: &[String]) -> String {
+    let keys = found["keys"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let total = found["total"].as_u64().unwrap_or(0);
+    if keys.is_empty() {
+        return "No customer's key has to be replaced.\n".to_owned();
+    }
+    let shown = &keys[..keys.len().min(SHOWN_MAX)];
+    let more = total.saturating_sub(shown.len() as u64);
+    let of = if machines.is_empty() { "--all".to_owned() } else { machines.join(" ") };
+    format!(
+        "\n{} may be known. Have the certificates replaced by their issuers, with new keys:\n{}{}all of them, for the \
+         issuers: cinnabar rotate report {of} -o csv\n",
+        people::count(total, "customer key"),
+        table(shown, KEYS),
+        if more > 0 { format!("and {more} more\n") } else { String::new() },
+    )
+}
+
+fn report(machines: &[String], all: bool, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
+    let Some(answer) = at.list(&exposed(machines, all), "keys")? else { return Ok(()) };
+    if is_csv {
+        let keys = answer["keys"].as_array().map(Vec::as_slice).unwrap_or_default();
+        return print_text(&csv::rows(keys, KEYS_CSV));
+    }
+    super::show(format, &answer, Some(("keys", KEYS)))
+}
+
+// === Status ===
+
+/// Description of each step, and the counter of its progress.
+fn step(name: &str) -> (&'static str, &'static str) {
+    match name {
+        "encrypt" => ("the policies' keys are encrypted for the new generation", "policy_keys"),
+        "issue" => ("the machines fetch their keys", "machine_keys"),
+        "switch" => ("the new generation is put into use", ""),
+        "renew" => ("policies that were open to others get new keys", "policy_keys"),
+        "wrap" => ("customers' keys are wrapped to the new keys", "customer_keys"),
+        "prove" => ("the machines show that they work without the old generation", "proofs"),
+        "destroy" => ("the old generation is destroyed", ""),
+        _ => ("done", ""),
+    }
+}
+
+/// Names of the counters, in the order of the steps.
+const COUNTERS: [(&str, &str); 4] = [
+    ("policy_keys", "policy keys"),
+    ("machine_keys", "machine keys"),
+    ("customer_keys", "customer keys"),
+    ("proofs", "proofs"),
+];
+
+fn done_of(counter: &Value) -> Option<(u64, u64)> {
+    Some((counter["done"].as_u64()?, counter["of"].as_u64()?))
+}
+
+fn word<'a>(value: &'a Value, field: &str) -> &'a str {
+    value[field].as_str().unwrap_or_default()
+}
+
+fn because(rotation: &Value) -> String {
+    match word(rotation, "because") {
+        "machines" => format!("because of {}", names(&rotation["machines"])),
+        "compromised" => "because the system secret key may be known".to_owned(),
+        _ => "routine".to_owned(),
+    }
+}
+
+/// The status for people.
+fn text(answer: &Value) -> String {
+    let mut out = format!("generation {} is in use\n", answer["generation"]);
+    let rotation = &answer["rotation"];
+    if rotation.is_object() {
+        out += &progress(rotation);
+    }
+    out + &record_key(&answer["record_key"]) + &super::restrict::in_force(&answer["restriction"])
+}
+
+/// Since when the record-signing key signs; empty for the first one.
+fn record_key(key: &Value) -> String {
+    let on = |field: &str| key[field].as_str().map(|_| people::value(field, &key[field]));
+    let last = on("last_ends_on").map(|end| format!("; the previous one is valid until {end}")).unwrap_or_default();
+    on("since").map(|since| format!("record-signing key: replaced {since}{last}\n")).unwrap_or_default()
+}
+
+fn progress(rotation: &Value) -> String {
+    let (to, from) = (&rotation["generation"], &rotation["replaces"]);
+    let on = |field: &str| people::value(field, &rotation[field]);
+    let head = format!("rotation from {from} to {to}, {}", because(rotation));
+    let started =
+        rotation["started_on"].as_str().map(|_| format!("started {}\n", on("started_on"))).unwrap_or_default();
+    let mut out = match word(rotation, "state") {
+        "ended" => return format!("{head}: ended {}\n", on("ended_on")),
+        "cancelled" => return format!("{head}: cancelled\n"),
+        "paused" => format!("{head}: paused; `cinnabar rotate resume` continues it\n{started}"),
+        _ => format!("{head}: {}\n{started}", step(word(rotation, "step")).0),
+    };
+    for (counter, name) in COUNTERS {
+        if let Some((done, of)) = done_of(&rotation[counter]).filter(|(_, of)| *of > 0) {
+            out += &format!("  {name:13}  {}  {done} of {of}\n", people::bar(done, of));
+        }
+    }
+    let waits = rotation["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
+    if !waits.is_empty() {
+        out += "waits for\n";
+    }
+    for wait in waits.iter().take(SHOWN_MAX) {
+        let reason = people::plain(word(wait, "reason"));
+        out += &match (wait["machine"].as_str(), word(wait, "advice")) {
+            (Some(machine), _) => format!("  {machine}: {reason}\n"),
+            (None, "") => format!("  {reason}\n"),
+            (None, advice) => format!("  {reason}\n    {}\n", people::plain(advice)),
+        };
+    }
+    if waits.len() > SHOWN_MAX {
+        out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
+    }
+    if let Some(machine) = waits.iter().find(|wait| wait["machine"].is_string()) {
+        let exclude = people::plain(word(machine, "advice"));
+        out += &format!("machines continue automatically; to exclude one that does not: {exclude}\n");
+    }
+    if len(&rotation["not_waited_for"]) > 0 {
+        out += &format!("not waited for: {}\n", names(&rotation["not_waited_for"]));
+    }
+    out
+}
+
+/// The status in one line; none when nothing is under way.
+pub fn line(answer: &Value) -> Option<String> {
+    let rotation = &answer["rotation"];
+    let state = match word(rotation, "state") {
+        "cancelled" if rotation["ended_on"].is_null() => "cancelled, removing the new keys",
+        "" | "ended" | "cancelled" => return None,
+        "paused" => "paused",
+        _ => step(word(rotation, "step")).0,
+    };
+    let counter = step(word(rotation, "step")).1;
+    let count = done_of(&rotation[counter]).map(|(done, of)| format!(", {done} of {of}")).unwrap_or_default();
+    let waits = rotation["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let waits: Vec<&str> = waits.iter().filter_map(|wait| wait["machine"].as_str()).take(SHOWN_MAX).collect();
+    let waits = if waits.is_empty() { String::new() } else { format!("; waits for {}", waits.join(", ")) };
+    Some(format!("rotation from {} to {}: {state}{count}{waits}", rotation["replaces"], rotation["generation"]))
+}
+
+/// A rotation that is under way and a restriction, for `cinnabar status`.
+pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
+    let answer = at.ask(&Call::get(ROTATION), within).await.ok()?;
+    let line = line(&answer).map(|line| format!("{line} (`cinnabar rotate status`)\n")).unwrap_or_default();
+    Some(line + &super::restrict::in_force(&answer["restriction"]))
+}
+
+/// Follows a rotation to its end: written over on a terminal, else a line for each change.
+fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
+    loop {
+        let (told, is_over) = match at.call(&Call::get(ROTATION)) {
+            Ok(None) => return Ok(()),
+            Ok(Some(answer)) => {
+                let (line, is_whole) = (line(&answer), live.is_terminal());
+                let is_over = line.is_none();
+                let told = match (format, line) {
+                    (Format::Json, _) => format!("{answer}\n"),
+                    (Format::Text, Some(line)) if !is_whole => format!("{line}\n"),
+                    (Format::Text, _) => text(&answer),
+                };
+                (told, is_over)
+            }
+            // The authority may be restarted meanwhile: the rotation resumes.
+            Err(error) if !seen.is_empty() && error.may_pass() => match format {
+                Format::Json => (seen.clone(), false),
+                Format::Text => (format!("{error}; retrying every second\n"), false),
+            },
+            Err(error) => return Err(error),
+        };
+        if told != seen {
+            live.show(&told)?;
+            seen = told;
+        }
+        if is_over {
+            return Ok(());
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status() -> Value {
+        json!({
+            "generation": 1,
+            "rotation": {
+                "generation": 2, "replaces": 1, "because": "machines", "machines": ["gru-1"],
+                "state": "under-way", "step": "issue", "started_on": "2026-12-22T10:00:00Z", "ended_on": null,
+                "policy_keys": { "done": 50, "of": 50 }, "machine_keys": { "done": 7, "of": 8 },
+                "customer_keys": { "done": 0, "of": 0 }, "proofs": { "done": 0, "of": 8 },
+                "waits_for": [{ "machine": "iad-1", "reason": "no key of generation 2 yet, last report 14 s ago",
+                    "advice": "cinnabar rotate exclude iad-1" }],
+                "not_waited_for": ["syd-3"],
+            },
+            "restriction": null,
+        })
+    }
+
+    #[test]
+    fn a_status_prints_finished_steps_progress_and_blockers() {
+        let told = text(&status());
+        let expected = "generation 1 is in use\n\
+                        rotation from 1 to 2, because of gru-1: the machines fetch their keys\n";
+        assert!(told.starts_with(expected), "{told}");
+        for line in [
+            "  policy keys    ████████████████████  50 of 50\n",
+            "  machine keys   █████████████████░░░  7 of 8\n",
+            "  proofs         ░░░░░░░░░░░░░░░░░░░░  0 of 8\n",
+            "waits for\n  iad-1: no key of generation 2 yet, last report 14 s ago\n",
+            "machines continue automatically; to exclude one that does not: cinnabar rotate exclude iad-1\n",
+            "not waited for: syd-3\n",
+        ] {
+            assert!(told.contains(line), "no {line:?} in\n{told}");
+        }
+        assert!(!told.contains("customer keys"), "nothing is to be wrapped: {told}");
+        let line = line(&status()).unwrap();
+        assert_eq!(line, "rotation from 1 to 2: the machines fetch their keys, 7 of 8; waits for iad-1");
+    }
+
+    #[test]
+    fn a_paused_rotation_prints_a_resume_hint_and_an_ended_one_is_not_running() {
+        let mut answer = status();
+        answer["rotation"]["state"] = "paused".into();
+        assert!(text(&answer).contains("paused; `cinnabar rotate resume`"));
+        assert!(line(&answer).unwrap().contains(": paused, 7 of 8"));
+        answer["rotation"]["state"] = "ended".into();
+        answer["rotation"]["ended_on"] = "2026-12-22T11:00:00Z".into();
+        assert!(line(&answer).is_none() && text(&answer).contains("ended 2026-12-22 11:00 UTC"));
+        answer["rotation"]["state"] = "cancelled".into();
+        assert!(line(&answer).is_none() && text(&answer).ends_with("because of gru-1: cancelled\n"));
+        answer["rotation"]["ended_on"] = Value::Null;
+        assert!(line(&answer).is_some(), "the next rotation cannot start yet");
+        assert_eq!(line(&json!({ "generation": 1, "rotation": null })), None);
+    }
+
+    #[test]
+    fn a_replaced_record_key_is_shown_with_the_end_of_the_last_one() {
+        let key = |last: Value| json!({ "key": "ab", "since": "2026-12-22T10:00:00Z", "last_ends_on": last });
+        let replaced = "record-signing key: replaced 2026-12-22 10:00 UTC";
+        // The age in the line depends on the clock.
+        let one = record_key(&key(Value::Null));
+        assert!(one.starts_with(replaced) && !one.contains("previous one"), "{one}");
+        let both = record_key(&key("2026-12-23T10:00:00Z".into()));
+        assert!(
+            both.starts_with(replaced) && both.contains("; the previous one is valid until 2026-12-23 10:00 UTC"),
+            "{both}"
+        );
+        assert_eq!(record_key(&json!({ "key": "ab", "since": null, "last_ends_on": null })), "");
+    }
+
+    #[test]
+    fn a_long_list_of_keys_is_truncated_with_a_hint() {
+        let key = json!({ "kind": "certificate", "zone": "shop", "id": "c1", "hostnames": ["a.example"] });
+        let found = json!({ "keys": vec![key; 12], "total": 100_000 });
+        let told = told(&found, &["gru-1".to_owned()]);
+        assert!(told.contains("100000 customer keys may be known") && told.contains("and 99990 more\n"), "{told}");
+        assert!(told.ends_with("cinnabar rotate report gru-1 -o csv\n"), "{told}");
+        assert_eq!(super::told(&json!({ "keys": [] }), &[]), "No customer's key has to be replaced.\n");
+    }
+}

@@ -1,0 +1,239 @@
+//! `--seal-here`: encrypts a private key on this machine, so that the authority receives it only wrapped.
+//!
+//! Flow: the authority offers the policy's public key; the key is wrapped to it, and signs the result; the upload has
+//! both in place of the key. If the policy's key or the certificate changes in between, all of this is repeated.
+//! Invariant: no request contains the key in clear, and a key of another certificate is not sent at all.
+
+use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
+use aws_lc_rs::rsa;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair};
+use base64ct::{Base64, Encoding};
+use cinnabar_authority_api::sealing::Offer;
+use cinnabar_runtime::env::SystemRng;
+use rustls::SignatureScheme;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::sign::Signer;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use super::rest::{AuthorityArgs, Call};
+use crate::commands::error::{CliError, failed};
+
+/// Most offers that one upload requests.
+const OFFERS_MAX: u32 = 3;
+/// The scheme of the proof for each kind of key.
+const SCHEMES: [SignatureScheme; 4] = [
+    SignatureScheme::ECDSA_NISTP256_SHA256,
+    SignatureScheme::ECDSA_NISTP384_SHA384,
+    SignatureScheme::RSA_PKCS1_SHA256,
+    SignatureScheme::ED25519,
+];
+
+/// Options for sealing a key.
+#[derive(clap::Args)]
+pub struct Sealing {
+    /// Encrypt the key on this machine; the authority does not receive it in clear.
+    #[arg(long, conflicts_with = "addresses")]
+    seal_here: bool,
+    /// Seal only to this public key of the policy, which an earlier --seal-here printed.
+    #[arg(long, value_name = "HEX", requires = "seal_here")]
+    policy_key: Option<String>,
+}
+
+impl Sealing {
+    /// Makes an upload's call, with its key sealed if the options say so. `target` has the offer's fields that find the
+    /// certificate to replace. If the key was stored, the answer names the policy's key in `sealed_to`.
+    pub fn send(
+        &self,
+        at: &AuthorityArgs,
+        zone: &str,
+        call: &Call<'_>,
+        target: Value,
+    ) -> Result<Option<Value>, CliError> {
+        if !self.seal_here {
+            return at.call(call);
+        }
+        if at.curl {
+            return Err(CliError::Usage("--curl: --seal-here makes two calls, and computes between them".to_owned()));
+        }
+        let (mut body, mut question) = (call.body.clone().unwrap_or_default(), target);
+        let Some(Value::String(pem)) = body.as_object_mut().and_then(|body| body.remove("private_key")) else {
+            return Err(CliError::Usage("--seal-here needs --key-file".to_owned()));
+        };
+        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
+        let dry_run = query.contains("dry_run=true");
+        let key = Key::read(&Zeroizing::new(pem), dry_run)?;
+        if body["certificate"].as_str().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
+            let message = "--certificate: the file contains a private key, which would be sent in clear; remove it";
+            return Err(CliError::Usage(message.to_owned()));
+        }
+        for name in ["certificate", "policy"] {
+            question[name] = body[name].clone();
+        }
+        let question = Call::post(format!("/v1/zones/{zone}/certificates:seal{query}"), question);
+        let mut offers = 0;
+        loop {
+            let offer: Offer = serde_json::from_value(at.call(&question)?.unwrap_or_default()).map_err(failed)?;
+            offers += 1;
+            body["sealed_key"] = key.seal(&offer, zone, self.policy_key.as_deref())?;
+            match at.call(&Call::send(call.method.clone(), &call.path, body.clone())) {
+                Err(CliError::Refused(refusal))
+                    if refusal.problem["pointer"] == "/sealed_key" && offers < OFFERS_MAX => {}
+                Ok(Some(answer)) => return Ok(Some(with_policy_key(answer, offer.policy_key))),
+                other => return other,
+            }
+        }
+    }
+}
+
+/// Adds `sealed_to` if the upload wrote a log entry. A dry run or an unchanged deployment stores no key, and the offer
+/// of a dry run may name a policy key that will never exist.
+fn with_policy_key(mut answer: Value, policy_key: String) -> Value {
+    if answer["index"].as_u64().is_some_and(|index| index > 0) {
+        answer["sealed_to"] = policy_key.into();
+    }
+    answer
+}
+
+/// The line about the policy key of a sealed upload; empty for other uploads.
+pub fn sealed_to(answer: &Value) -> String {
+    answer["sealed_to"].as_str().map(|key| format!("Sealed   here, to policy key {key}\n")).unwrap_or_default()
+}
+
+/// A private key that is ready to be sealed.
+struct Key {
+    pkcs8: Zeroizing<Vec<u8>>,
+    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    fingerprint: String,
+    signer: Box<dyn Signer>,
+}
+
+impl Key {
+    /// A dry run seals zeros: the machines of a policy that was only previewed could open its bytes.
+    fn read(pem: &str, dry_run: bool) -> Result<Self, CliError> {
+        let unusable = || {
+            let message = "--key-file: not an unencrypted PEM key of RSA, P-256, P-384 or Ed25519";
+            CliError::Usage(message.to_owned())
+        };
+        let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unusable())?;
+        let key = any_supported_type(&der).map_err(|_| unusable())?;
+        let mut pkcs8 = Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?);
+        if dry_run {
+            pkcs8.fill(0);
+        }
+        Ok(Self {
+            pkcs8,
+            fingerprint: hex::encode(Sha256::digest(key.public_key().ok_or_else(unusable)?.as_ref())),
+            signer: key.choose_scheme(&SCHEMES).ok_or_else(unusable)?,
+        })
+    }
+
+    /// The field `sealed_key` for an offer.
+    fn seal(&self, offer: &Offer, zone: &str, pinned: Option<&str>) -> Result<Value, CliError> {
+        let refused = |problem: String| Err(CliError::Failed(format!("{problem}; the key was not sent")));
+        if offer.key_fingerprint != self.fingerprint {
+            return refused("--key-file: the private key does not belong to the certificate".to_owned());
+        }
+        if offer.zone.as_str() != zone {
+            return refused(format!("the authority's offer is for zone {}", offer.zone));
+        }
+        if pinned.is_some_and(|pinned| !pinned.eq_ignore_ascii_case(&offer.policy_key)) {
+            return refused(
+                "--policy-key: the authority offers another key; ask an operator why it changed".to_owned(),
+            );
+        }
+        let wrapped = offer.wrap(&SystemRng, &self.pkcs8).map_err(failed)?;
+        let proof = self.signer.sign(&offer.message(&wrapped)).map_err(failed)?;
+        let (wrapped, proof) = (Base64::encode_string(wrapped.as_bytes()), Base64::encode_string(&proof));
+        Ok(json!({ "ticket": offer.ticket, "policy_key": offer.policy_key, "wrapped": wrapped, "proof": proof }))
+    }
+}
+
+/// Converts a key to PKCS #8, the only format that edge nodes read.
+fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Option<Vec<u8>> {
+    let der = key.secret_der();
+    match key {
+        PrivateKeyDer::Pkcs1(_) => {
+            let pkcs8: Pkcs8V1Der<'_> = rsa::KeyPair::from_der(der).ok()?.as_der().ok()?;
+            Some(pkcs8.as_ref().to_vec())
+        }
+        PrivateKeyDer::Sec1(_) => {
+            let curves = [&ECDSA_P256_SHA256_ASN1_SIGNING, &ECDSA_P384_SHA384_ASN1_SIGNING];
+            let pair = curves.into_iter().find_map(|curve| EcdsaKeyPair::from_private_key_der(curve, der).ok())?;
+            Some(pair.to_pkcs8v1().ok()?.as_ref().to_vec())
+        }
+        _ => Some(der.to_vec()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cinnabar_abe::envelope::WrappedSecret;
+    use cinnabar_edge_api::{Scheme, handshake};
+
+    use super::*;
+
+    fn key_and_offer() -> (Key, Offer) {
+        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem(), false).unwrap();
+        let offer = json!({
+            "cluster": "acme", "zone": "shop", "id": "0".repeat(32), "key_fingerprint": key.fingerprint,
+            "policy_id": "1".repeat(64), "policy_key_version": 1, "policy_key": "2".repeat(64), "ticket": "t",
+        });
+        (key, serde_json::from_value(offer).unwrap())
+    }
+
+    #[test]
+    fn a_key_is_not_sealed_for_a_false_offer() {
+        let (key, offer) = key_and_offer();
+        key.seal(&offer, "shop", Some(&offer.policy_key)).unwrap();
+        assert!(key.seal(&offer, "shop", Some(&"3".repeat(64))).is_err(), "another key than the pinned one");
+        assert!(key.seal(&offer, "other", None).is_err());
+        for false_offer in [
+            Offer { key_fingerprint: "4".repeat(64), ..offer.clone() },
+            // Everybody could open a key that is wrapped to a point of low order.
+            Offer { policy_key: "0".repeat(64), ..offer.clone() },
+            Offer { policy_key: "22".to_owned(), ..offer.clone() },
+        ] {
+            assert!(key.seal(&false_offer, "shop", None).is_err(), "{false_offer:?}");
+        }
+    }
+
+    #[test]
+    fn a_key_in_the_file_of_the_certificate_is_not_sent() {
+        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let call = Call::post("/", json!({ "certificate": pem, "private_key": pem }));
+        let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
+        let sent = Sealing { seal_here: true, policy_key: None }.send(&at, "shop", &call, json!({}));
+        assert!(matches!(sent, Err(CliError::Usage(message)) if message.starts_with("--certificate")));
+    }
+
+    #[test]
+    fn a_dry_run_seals_no_key() {
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let sealed = |dry_run| Key::read(&pair.serialize_pem(), dry_run).unwrap().pkcs8.to_vec();
+        assert_eq!(sealed(false), pair.serialized_der());
+        assert_eq!(sealed(true), vec![0; pair.serialized_der().len()]);
+    }
+
+    #[test]
+    fn only_a_stored_key_is_reported_as_sealed() {
+        let line = |answer| sealed_to(&with_policy_key(answer, "22".to_owned()));
+        assert_eq!(line(json!({ "index": 7 })), "Sealed   here, to policy key 22\n");
+        assert_eq!(line(json!({ "index": 0 })), "");
+        assert_eq!(line(json!({ "index": 0, "outcome": "unchanged" })), "");
+    }
+
+    #[test]
+    fn a_proof_is_no_handshake() {
+        let (_, offer) = key_and_offer();
+        let message = offer.message(&WrappedSecret::from_bytes(&[1; 49]).unwrap());
+        // The offer does not reach these bytes, and they decide.
+        assert!(message.starts_with(&[&[b' '; 64][..], b"cinnabar sealed key v1\0"].concat()));
+        for length in 0..=message.len() {
+            assert!(handshake::check(Scheme::EcdsaSecp256r1Sha256, &message[..length]).is_err());
+        }
+    }
+}

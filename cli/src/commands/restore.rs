@@ -1,0 +1,169 @@
+//! `cinnabar cluster restore`: the cluster goes on from a backup, under a new store id.
+//!
+//! Flow: the first voter takes the backup, the others join it, the authority takes the new store and signs the history
+//! that every other node follows. Each step that was done before is skipped, so that the command can be repeated.
+
+use std::time::Duration;
+
+use cinnabar_runtime::Env;
+use cinnabar_kv_api::proto::AddVoterRequest;
+use cinnabar_kv_api::proto::cluster_client::ClusterClient;
+use cinnabar_kv_api::{COPY_ROLES, Target, VOTER_ROLES};
+use serde_json::{Value, json};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::authority::{AuthorityArgs, show, take_restored_store};
+use super::backup::Signed;
+use super::connect::{Connect, block_on};
+use super::error::CliError;
+use super::report::{Format, print, print_error};
+
+/// Longest wait for a voter that has just been started, or that elects itself.
+const VOTER_WAIT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(200);
+/// Pause between two questions for nodes that do not follow yet; machines report every ten seconds.
+const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs the command. Other nodes have the time `wait` to follow the new store.
+pub fn run(
+    backup: &Signed,
+    addresses: &[String],
+    authority: Option<String>,
+    wait: Duration,
+    connect: &Connect,
+    format: Format,
+) -> Result<(), CliError> {
+    if ![1, 3, 5].contains(&addresses.len()) {
+        return Err(CliError::Usage(format!("a cluster has 1, 3 or 5 voters, not {}", addresses.len())));
+    }
+    let checked = backup.check(Some(connect.tls()?))?;
+    let authority = connect.authority(authority);
+    let store_id = block_on(begin(backup, addresses, connect))?;
+    let mut report = json!({ "store_id": store_id, "replaced": checked["store_id"], "index": checked["index"] });
+    let Some(authority) = authority else {
+        report["next"] =
+            format!("no authority is known: start each replica once with --set follow_store={store_id}").into();
+        return print(format, &report, None);
+    };
+    let mut taken = take_restored_store(&authority, &store_id).inspect_err(|_| {
+        print_error("The voters have the new store, the authority has not accepted it yet: repeat this command.\n");
+    })?;
+    let lost = taken["lost"].take();
+    for field in ["number", "written_back", "lost_count"] {
+        report[field] = taken[field].take();
+    }
+    report["not_following"] = await_followers(connect, (&authority, wait), addresses, &store_id)?;
+    if format == Format::Json {
+        report["lost"] = lost;
+        return print(format, &report, None);
+    }
+    if let Value::Object(written_back) = report["written_back"].take() {
+        report.as_object_mut().expect("a report is an object").remove("written_back");
+        written_back.into_iter().for_each(|(name, value)| report[format!("written_back_{name}")] = value);
+    }
+    print(format, &report, None)?;
+    if lost.as_array().is_some_and(|lost| !lost.is_empty()) {
+        return show(format, &json!({ "lost": lost }), Some(("lost", &["time", "actor", "act", "subject", "names"])));
+    }
+    Ok(())
+}
+
+fn channel(connect: &Connect, address: &str) -> Result<Channel, CliError> {
+    let target = Target::Tcp { addresses: vec![address.to_owned()], tls: connect.tls()?, roles: VOTER_ROLES };
+    Ok(connect.client_of(target)?.current_channel())
+}
+
+/// Calls a voter until it answers. It may have been started a moment ago, or have no leader yet.
+async fn until_answered<T, F>(mut call: impl FnMut() -> F) -> Result<T, tonic::Status>
+where
+    F: Future<Output = Result<T, tonic::Status>>,
+{
+    let clock = Env::system().clock;
+    let until = clock.now() + VOTER_WAIT;
+    loop {
+        match call().await {
+            Err(status) if may_pass(&status) && clock.now() < until => {}
+            answered => return answered,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn may_pass(status: &tonic::Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded)
+}
+
+/// Restores the first voter and adds the others; returns the new store's id.
+async fn begin(backup: &Signed, addresses: &[String], connect: &Connect) -> Result<String, CliError> {
+    let first = channel(connect, &addresses[0])?;
+    let restored = until_answered(|| cinnabar_kv::restore::send(first.clone(), &backup.file, &backup.old_ca)).await;
+    let restored = restored.map_err(|status| CliError::status(&status))?;
+    for address in &addresses[1..] {
+        let added = until_answered(|| {
+            let (mut cluster, address) = (ClusterClient::new(first.clone()), address.clone());
+            async move { cluster.add_voter(AddVoterRequest { address }).await }
+        });
+        match added.await {
+            Err(status) if status.code() != Code::AlreadyExists => return Err(CliError::status(&status)),
+            _ => {}
+        }
+    }
+    Ok(hex::encode(&restored.store_id))
+}
+
+/// Waits until the replicas that `--server` names and all machines follow the new store; returns those that do not,
+/// each with the reason.
+fn await_followers(
+    connect: &Connect,
+    (authority, wait): (&AuthorityArgs, Duration),
+    voters: &[String],
+    store_id: &str,
+) -> Result<Value, CliError> {
+    let clock = Env::system().clock;
+    let until = clock.now() + wait;
+    loop {
+        let mut left = replicas_left(connect, voters, store_id)?;
+        left.extend(match authority.list("/v1/machines", "machines") {
+            Ok(machines) => machines_left(&machines.unwrap_or_default(), store_id),
+            Err(error) => vec![format!("the authority does not list its machines: {error}")],
+        });
+        if left.is_empty() || clock.now() >= until {
+            return Ok(left.into());
+        }
+        std::thread::sleep(FOLLOW_PAUSE);
+    }
+}
+
+fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result<Vec<String>, CliError> {
+    let replicas = connect.servers().iter().filter(|address| !voters.contains(address));
+    block_on(async {
+        let mut left = Vec::new();
+        for address in replicas {
+            let target = Target::Tcp { addresses: vec![address.clone()], tls: connect.tls()?, roles: COPY_ROLES };
+            match connect.client_of(target)?.status().await {
+                Ok(status) if hex::encode(&status.store_id) == store_id && status.health == "ok" => {}
+                Ok(status) => {
+                    left.push(format!("{address}: store {}, {}", hex::encode(&status.store_id), status.health))
+                }
+                Err(error) => left.push(format!("{address}: {error}")),
+            }
+        }
+        Ok(left)
+    })
+}
+
+/// Enrolled machines whose newest report names another store, or that have not reported to this authority process.
+fn machines_left(machines: &Value, store_id: &str) -> Vec<String> {
+    let machines = machines["machines"].as_array().into_iter().flatten();
+    let enrolled = machines.filter(|machine| ["live", "draining"].iter().any(|state| machine["state"] == *state));
+    let left = enrolled.filter(|machine| machine["report"]["store_id"] != store_id);
+    left.map(|machine| {
+        let id = machine["id"].as_str().unwrap_or_default();
+        match machine["report"]["store_id"].as_str() {
+            Some(other) => format!("{id}: store {other}"),
+            None => format!("{id}: no report yet"),
+        }
+    })
+    .collect()
+}

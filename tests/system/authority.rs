@@ -1,0 +1,16 @@
+//! The real authority over a real store of three voters.
+
+mod console;
+mod crash;
+mod full_disk;
+mod issuer;
+pub mod machines;
+mod operators;
+mod own_writes;
+mod process;
+mod renewal;
+mod restore;
+mod sdk;
+mod upload;
+
+use cinnabar_harness::authority as rig;

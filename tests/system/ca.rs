@@ -1,0 +1,201 @@
+//! The cluster's CA is replaced while visitors come, secrets are stored and records are read: nothing may fail.
+//!
+//! Every process renews its certificate. One data centre is off during the whole change, and returns with only a
+//! certificate of the old CA. In the end no process trusts the old CA.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::Value as Json;
+
+use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
+use cinnabar_harness::cluster::{Cluster, Credentials};
+use cinnabar_harness::deadline::eventually;
+use cinnabar_harness::edge::{EdgeRig, ZONE};
+use cinnabar_harness::ports::Folder;
+use cinnabar_harness::process::{BINARY, run};
+use cinnabar_harness::visitors::Visitors;
+
+/// Time limit of one step on a busy machine.
+const STEP_MAX: Duration = Duration::from_secs(240);
+/// Time limit of a command.
+const COMMAND_MAX: Duration = Duration::from_secs(60);
+/// Time between two visits at a data centre, and between two writes.
+const EVERY: Duration = Duration::from_millis(300);
+/// The data centre that is off.
+const OFF: &str = "cdg";
+const HOST: &str = "www.shop.example";
+
+/// Voters, a relay, an authority, and three data centres.
+fn start() -> EdgeRig {
+    let mut cluster = Cluster::prepared(3, Folder::new());
+    cluster.prepare("relay", Some(&["voter1", "voter2"]));
+    let rig = Rig::renewing(cluster, &Setup { demo: true, inventory: INVENTORY, schema: Some("") });
+    EdgeRig::over(rig, &["fra", "ams", OFF], |_, _| 1000)
+}
+
+/// Status of the change; `None` if the authority does not answer.
+fn change(edge: &EdgeRig) -> Option<Json> {
+    edge.rig.operate(&["rotate", "ca", "status"]).ok().map(|mut status| status["change"].take())
+}
+
+/// Prints the output for people, for docs/rotation.md.
+fn show(edge: &EdgeRig, args: &[&str]) {
+    let us = &edge.rig.operator;
+    let mut command = Command::new(BINARY);
+    command.args(["rotate", "ca"]).args(args).args(["--authority", &edge.rig.listen.to_string(), "--ca"]).arg(&us.ca);
+    match run(command.arg("--cert").arg(&us.cert).arg("--key").arg(&us.key), COMMAND_MAX) {
+        Ok(told) => println!("$ rotate ca {}\n{told}", args.join(" ")),
+        Err(failed) => println!("$ rotate ca {}\n{}", args.join(" "), failed.told),
+    }
+}
+
+fn await_step(edge: &EdgeRig, step: &str, is_there: impl Fn(&Json) -> bool) {
+    let mut last = Json::Null;
+    let there = cinnabar_harness::deadline::poll(STEP_MAX, || {
+        last = change(edge)?;
+        is_there(&last).then_some(())
+    });
+    assert!(there.is_some(), "{step}: {last:#}");
+}
+
+fn cas(file: &Path) -> Vec<Vec<u8>> {
+    CertificateDer::pem_file_iter(file).unwrap().map(|ca| ca.unwrap().to_vec()).collect()
+}
+
+/// Stores secrets and reads records until `over` ends; `done` counts the rounds. Returns the errors.
+fn work(edge: &EdgeRig, over: &Receiver<()>, done: &AtomicU32) -> Vec<String> {
+    let mut failed = Vec::new();
+    let secret = edge.rig.folder.join("secret").display().to_string();
+    fs::write(&secret, "a secret").unwrap();
+    for n in 0_u32.. {
+        if over.recv_timeout(EVERY) != Err(RecvTimeoutError::Timeout) {
+            break;
+        }
+        let name = format!("s{}", n % 5);
+        if let Err(error) =
+            edge.customer(&["secret", "put", ZONE, &name, "--file", &secret, "--acknowledge", "few-holders"])
+        {
+            failed.push(format!("write {n}: {error}"));
+        }
+        for node in ["voter1", "relay"] {
+            if let Err(error) = edge.rig.cluster.get_local(node, &format!("zone/{ZONE}")) {
+                failed.push(format!("read {n} at {node}: {error}"));
+            }
+        }
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+    failed
+}
+
+#[test]
+fn the_ca_is_replaced_while_everything_runs() {
+    let mut edge = start();
+    edge.upload("www", &[HOST], false, "region: WEUR");
+    edge.await_served(HOST);
+    let stolen = edge.rig.cluster.credentials("operator", "mallory");
+    let cookie = sign_in(&edge.rig, &stolen);
+    assert!(has_session(&edge.rig, &cookie));
+    edge.edge_mut(OFF).kill_9();
+    let places: Vec<_> = edge.edges.iter().filter(|edge| edge.runs()).map(|edge| (edge.id, edge.visitors)).collect();
+    let visitors = Visitors::come(&edge.visitor(), &places, vec![HOST.to_owned()], EVERY);
+    let done = AtomicU32::new(0);
+    let failed = thread::scope(|scope| {
+        // The work ends when this is dropped, even if a step fails.
+        let (going_on, over) = channel::<()>();
+        let (edge, done) = (&edge, &done);
+        let worker = scope.spawn(move || work(edge, &over, done));
+        replace(edge);
+        visitors.are_served("with the new CA");
+        drop(going_on);
+        worker.join().unwrap()
+    });
+    let seen = visitors.seen();
+    println!("{} handshakes, {} failed", seen.visits(), seen.failed.len());
+    println!("{} writes and twice as many reads, {} failed", done.load(Ordering::Relaxed), failed.len());
+    assert!(failed.is_empty() && done.load(Ordering::Relaxed) > 10, "{failed:#?}");
+
+    // It has its certificate of the old CA, and trusts only that CA.
+    let trusted = edge.edge(OFF).dir.join("ca.pem");
+    let (old, new) = (cas(&trusted), cas(&edge.rig.operator.ca));
+    assert!(old.len() == 1 && new.len() == 1 && old != new, "{} {}", old.len(), new.len());
+    edge.edge_mut(OFF).launch();
+    eventually(STEP_MAX, "the data centre that was off trusts the new CA alone", || {
+        (cas(&trusted) == new).then_some(())
+    });
+    edge.edge(OFF).await_ready();
+    edge.await_served(HOST);
+    old_key_opens_nothing(&edge, &stolen);
+    eventually(STEP_MAX, "the console's session ends with its certificate's CA", || {
+        (!has_session(&edge.rig, &cookie)).then_some(())
+    });
+    visitors.are_served("in the end");
+}
+
+/// Begins a session of the console with a certificate; returns its cookie.
+fn sign_in(rig: &Rig, who: &Credentials) -> String {
+    let mut curl = Command::new("curl");
+    // As a browser does after its warning about this port's certificate.
+    curl.args(["-sSi", "--insecure", "-H", "Content-Type: application/json", "--data", "{}"]);
+    curl.arg("--cert").arg(&who.cert).arg("--key").arg(&who.key).arg(format!("https://{}/v1/session", rig.listen));
+    let answer = run(&mut curl, COMMAND_MAX).unwrap();
+    answer.split([' ', ';']).find(|word| word.starts_with("__Host-")).expect(&answer).to_owned()
+}
+
+/// Asks without a certificate, so that only the session is checked.
+fn has_session(rig: &Rig, cookie: &str) -> bool {
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--fail-with-body", "--cookie", cookie, "--cacert"]).arg(rig.folder.join("web.pem"));
+    let answer = run(curl.arg(format!("https://{}/v1/session", rig.customers)), COMMAND_MAX).unwrap();
+    serde_json::from_str::<Json>(&answer).unwrap()["session"].is_object()
+}
+
+/// Replaces the CA with an operator's commands.
+fn replace(edge: &EdgeRig) {
+    let rig = &edge.rig;
+    rig.operate(&["rotate", "ca", "start", "--hurry"]).unwrap();
+    show(edge, &["status"]);
+    show(edge, &["finish"]);
+    let refused = rig.operate(&["rotate", "ca", "finish"]).unwrap_err();
+    assert_eq!(refused.code, Some(5), "nobody has a certificate of the new CA: {refused}");
+    await_step(edge, "every process trusts the new CA", |change| change["step"] == "issue");
+    // The operator's own certificate is still from the old CA.
+    let refused = rig.operate(&["rotate", "ca", "finish"]).unwrap_err();
+    assert!(refused.told.contains("pki renew"), "{refused}");
+    rig.operate(&["pki", "renew"]).unwrap();
+    await_step(edge, "every process has its certificate", |change| change["waits_for"] == Json::Array(Vec::new()));
+    show(edge, &["status"]);
+    rig.operate(&["rotate", "ca", "finish"]).unwrap();
+    eventually(STEP_MAX, "voters and relay trust the new CA alone", || {
+        let files = rig.cluster.names().into_iter().map(|name| rig.folder.join(format!("{name}-ca.pem")));
+        files.map(|file| cas(&file)).all(|cas| cas.len() == 1).then_some(())
+    });
+    eventually(STEP_MAX, "the operator trusts the new CA alone", || {
+        rig.operate(&["pki", "renew"]).ok().filter(|_| cas(&rig.operator.ca).len() == 1)
+    });
+}
+
+/// With the old CA's key an attacker can issue any certificate, but no process accepts it.
+fn old_key_opens_nothing(edge: &EdgeRig, stolen: &Credentials) {
+    let mallory = edge.rig.folder.join("mallory");
+    let ca = edge.rig.cluster.place("ca");
+    let mut issue = Command::new(BINARY);
+    issue.args(["pki", "issue", "--role", "operator", "--name", "eve", "--ca"]).arg(&ca).arg("--out").arg(&mallory);
+    run(&mut issue, COMMAND_MAX).unwrap();
+    let files = [&stolen.cert, &stolen.key, &mallory.with_extension("pem"), &mallory.with_extension("key")];
+    for pair in files.chunks(2) {
+        let mut ask = Command::new(BINARY);
+        ask.args(["rotate", "ca", "status", "--authority", &edge.rig.listen.to_string(), "--ca"]).arg(&stolen.ca);
+        let refused = run(ask.arg("--cert").arg(pair[0]).arg("--key").arg(pair[1]), COMMAND_MAX).unwrap_err();
+        // The client sees either the refusal or the end of the connection, whichever comes first.
+        assert!(matches!(refused.code, Some(3 | 4)), "{refused}");
+    }
+    edge.rig.operate(&["rotate", "ca", "status"]).expect("the authority answers others");
+}

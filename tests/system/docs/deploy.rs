@@ -1,0 +1,77 @@
+//! The files in `deploy/` for Prometheus and Grafana: alerts fire when they should, and only existing metrics are used.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use cinnabar_harness::process::skipped;
+
+use super::{page, root, rows};
+
+/// Every file below `deploy/` with its text.
+fn files() -> Vec<(PathBuf, String)> {
+    let mut found = Vec::new();
+    let mut folders = vec![root().join("deploy")];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                found.push((path.clone(), fs::read_to_string(path).unwrap()))
+            }
+        }
+    }
+    assert!(!found.is_empty());
+    found
+}
+
+#[test]
+fn alerts_and_dashboards_name_metrics_that_exist() {
+    let page = page("metrics.md");
+    // A name may be in several sections.
+    let known: BTreeSet<&str> = page.split("\n## ").flat_map(|section| rows(section).into_keys()).collect();
+    for (path, text) in files() {
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        for word in words.filter(|word| word.starts_with("cinnabar_") || word.starts_with("process_")) {
+            let of_histogram = ["_bucket", "_count", "_sum"].iter().find_map(|end| word.strip_suffix(end));
+            let is_known = known.contains(word) || of_histogram.is_some_and(|name| known.contains(name));
+            assert!(is_known, "{}: docs/metrics.md has no {word}", path.display());
+        }
+    }
+}
+
+#[test]
+fn systemd_understands_every_unit() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut units = Vec::new();
+    for (path, text) in
+        files().into_iter().filter(|(path, _)| path.extension().is_some_and(|ending| ending == "service"))
+    {
+        assert!(["Type=notify\n", "WatchdogSec=", "LimitCORE=0\n"].iter().all(|line| text.contains(line)));
+        let unit = folder.path().join(path.file_name().unwrap());
+        // The check of a unit fails if its program is not installed.
+        let text =
+            text.replace("/usr/bin/cinnabar-authority ", "/bin/true ").replace("/usr/bin/cinnabar ", "/bin/true ");
+        fs::write(&unit, text).unwrap();
+        units.push(unit);
+    }
+    assert_eq!(units.len(), 6);
+    match Command::new("systemd-analyze").arg("verify").args(&units).output() {
+        Ok(verified) => {
+            let told = String::from_utf8_lossy(&verified.stderr).into_owned();
+            assert!(verified.status.success() && !told.contains("cinnabar"), "{told}");
+        }
+        Err(_) => skipped("systemd-analyze is not here"),
+    }
+}
+
+#[test]
+fn alerts_fire_when_they_should() {
+    let path = root().join("deploy/prometheus/rules.test.yml");
+    match Command::new("promtool").args(["test", "rules"]).arg(&path).output() {
+        Ok(tested) => assert!(tested.status.success(), "{}", String::from_utf8_lossy(&tested.stderr)),
+        Err(_) => skipped("promtool is not here"),
+    }
+}

@@ -1,0 +1,59 @@
+//! A machine that was off for longer than its certificate is valid.
+
+use std::fs;
+
+use cinnabar_runtime::Env;
+use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, NewKey, Validity};
+use cinnabar_edge::identity::{Sealing, TlsKey};
+
+use super::attacks::SOUND;
+use super::rig::{Edge, EdgeRig, READY_MAX};
+use super::visits::POLICY;
+use cinnabar_harness::cluster::CLUSTER;
+use cinnabar_harness::deadline::eventually;
+
+/// The machine's data centre: the policy lets it hold the key of [`SOUND`].
+const OFF: &str = "ams";
+/// A name that it can receive only after it was enrolled again.
+const LATER: &str = "after-the-holidays.shop.example";
+/// Part of its readiness report while its certificate is not valid.
+const MEND: &str = "cinnabar edge enrol --again";
+const HOUR_S: u64 = 3600;
+
+/// Replaces a machine's certificate by one for the same key that expired an hour ago.
+pub fn expire(rig: &EdgeRig, edge: &Edge) {
+    let (env, cluster) = (Env::system(), CLUSTER.parse().unwrap());
+    let sealing = Sealing::load(&rig.sealing_key(edge.id)).unwrap();
+    let key = TlsKey::open(&edge.dir.join("machine.key"), &sealing, &cluster).unwrap();
+    let request = NewKey::request_again(&fs::read_to_string(key.path()).unwrap()).unwrap();
+    let request = CertificateRequest::from_bytes(&request).unwrap();
+    let folder = rig.rig.operator.ca.parent().unwrap();
+    let ca = CertificateAuthority::load(&folder.join("ca.pem"), &folder.join("ca.key")).unwrap();
+    let now_s = env.clock.unix_ms() / 1000;
+    let validity = Validity { not_before_s: now_s - 8 * 24 * HOUR_S, not_after_s: now_s - HOUR_S };
+    let identity = format!("spiffe://{CLUSTER}/edge/{}-1", edge.id).parse().unwrap();
+    let certificate = ca.issue_for(&request, &identity, &[], validity, &*env.rng).unwrap();
+    fs::write(edge.dir.join("machine.pem"), certificate).unwrap();
+}
+
+/// The machine starts, serves its existing names, reports the command that repairs it, and uses the new certificate
+/// without a restart.
+pub fn starts_and_enrols_again(rig: &mut EdgeRig) {
+    rig.edge_mut(OFF).kill_9();
+    expire(rig, rig.edge(OFF));
+    rig.edge_mut(OFF).launch();
+    let edge = rig.edge(OFF);
+    edge.await_ready();
+    let visit = rig.visitor().visit(SOUND, edge.visitors).unwrap();
+    assert_eq!(visit.center(), OFF);
+    let said = edge.readiness().unwrap().body;
+    assert!(said.contains(MEND), "{said}");
+
+    rig.upload(LATER, &[LATER], false, POLICY);
+    rig.enrol_again(OFF);
+    let refused = rig.use_token(edge, &["--again"]).unwrap_err();
+    assert!(refused.told.contains("The token was used before"), "{refused}");
+    let visit = eventually(READY_MAX, "it follows the store again", || rig.visitor().visit(LATER, edge.visitors).ok());
+    assert_eq!(visit.center(), OFF, "its attribute keys are as good as before");
+    eventually(READY_MAX, "its certificate is valid", || edge.readiness().filter(|said| !said.body.contains(MEND)));
+}

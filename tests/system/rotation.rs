@@ -1,0 +1,217 @@
+//! Keys are replaced, restricted and allowed again while visitors come to every data centre: no handshake may fail.
+//!
+//! One network of real processes is used for all steps. Meanwhile the authority is killed at every step, customers
+//! replace certificates, machines join and leave, and one data centre is off.
+
+mod kills;
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use cinnabar_abe::{AttributeKey, Ciphertext};
+use cinnabar_authority_api::records::PolicyCiphertext;
+use cinnabar_authority_api::{Generation, RecordKey};
+use serde_json::Value as Json;
+
+use crate::authority::machines::Machine;
+use cinnabar_harness::deadline::{Deadline, Stopwatch, eventually};
+use cinnabar_harness::edge::{EdgeRig, PATIENT, READY_MAX, ZONE};
+use cinnabar_harness::intruder::attack;
+use cinnabar_harness::network::{Network, Size};
+use cinnabar_harness::ports::Folder;
+use cinnabar_harness::process::{BINARY, run};
+use cinnabar_harness::visitors::Visitors;
+
+/// Size of the network; `make bench-rotate` has a large one.
+const SIZE: Size = Size {
+    edges: 8,
+    machines: 40,
+    policies: 50,
+    certificates: 5_000,
+    fill_max: Duration::from_secs(120),
+    router: PATIENT,
+};
+/// Time between two visits at one data centre.
+const EVERY: Duration = Duration::from_millis(400);
+/// The stolen machine. It could open all keys.
+const LOST: &str = "ams-2";
+/// A machine that joins during the rotation, and leaves again.
+const NEW: &str = "fra-6";
+/// The data centre that is off while keys are replaced.
+const OFF: &str = "iad";
+/// Restriction that excludes a country for a while, and the data centre in this country.
+const RESTRICTED: (&str, &str) = ("not country: NL", "ams");
+/// Time limit of one rotation or restriction on a busy machine.
+const REPLACED_MAX: Duration = Duration::from_secs(900);
+/// Number of ciphertexts that are attacked with every choice of wires.
+const ATTACKED: usize = 6;
+
+#[test]
+fn keys_are_replaced_and_restricted_while_visitors_come() {
+    let watch = Stopwatch::start();
+    let say = |what: &str| println!("{what} after {:.1} s", watch.elapsed().as_secs_f64());
+    let mut network = Network::start(SIZE, Folder::new());
+    let id = network.edge.upload("changing", &["changing.shop.example"], false, "region: EU");
+    network.edge.await_served("changing.shop.example");
+    say("a network");
+    let key = network.fleet.key(LOST, 1).expect("it has its key");
+    let before = open_to(&network.edge, &key, 1);
+    assert!(before.len() > ATTACKED, "the lost machine opens too little to show anything: {}", before.len());
+    network.edge.edge_mut(OFF).kill_9();
+    let visitors = network.visitors(EVERY);
+    let steps = replace_keys(&mut network, &visitors, &id);
+    say(&format!("new keys, with a killed authority at {steps:?}"));
+    old_key_opens_nothing(&network.edge, &key, &before);
+    network.edge.edge_mut(OFF).launch();
+    network.edge.edge(OFF).await_ready();
+    catches_up(&network);
+    say("the data centre that was off");
+    restrict(&network, &visitors);
+    say("a restriction, and its end");
+    visitors.are_served("in the end");
+    let seen = visitors.seen();
+    println!("{} handshakes, {} failed", seen.visits(), seen.failed.len());
+    drop(visitors);
+    assert_eq!(network.edge.rig.stop(), Some(0));
+    network.edge.rig.command(&["audit-verify"]).unwrap();
+}
+
+/// The generation of the system secret key in use, and the rotation.
+fn status(network: &Network) -> Option<(u64, Json)> {
+    let status = network.status()?;
+    Some((status["generation"].as_u64()?, status["rotation"].clone()))
+}
+
+/// Replaces the keys because of the stolen machine; returns the steps at which the authority was killed.
+fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<String> {
+    let rig = &network.edge.rig;
+    rig.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
+    rig.operate(&["rotate", "start", "--because-of", LOST]).unwrap();
+    rig.operate(&["rotate", "exclude", &format!("{OFF}-1")]).unwrap();
+    let refused = rig.operate(&["rotate", "start"]).unwrap_err();
+    assert_eq!(refused.code, Some(5), "one at a time: {refused}");
+    let (mut steps, deadline) = (Vec::<String>::new(), Deadline::after(REPLACED_MAX));
+    loop {
+        assert!(!deadline.passed(), "it stands at {:?} after {steps:?}", status(network));
+        let Some((_, rotation)) = status(network) else { continue };
+        if rotation["state"] == "ended" {
+            break;
+        }
+        let step = rotation["step"].as_str().unwrap().to_owned();
+        if steps.contains(&step) {
+            thread::sleep(Duration::from_millis(100));
+            continue;
+        }
+        visitors.are_served(&step);
+        change(&network.edge, steps.len(), id);
+        // The issuer keeps running, with its keys unsealed; the test `kills` also ends the issuer.
+        network.edge.rig.crash();
+        steps.push(step);
+    }
+    assert_eq!(status(network).unwrap().0, 2);
+    steps
+}
+
+/// Makes a change as customers and operators do, a different one at each step.
+fn change(edge: &EdgeRig, step: usize, id: &str) {
+    let host = "changing.shop.example";
+    let (certificate, key) = edge.certificate(&format!("changed{step}"), &[host], false);
+    let replace = ["cert", "replace", ZONE, id, "--certificate", &certificate, "--key-file", &key];
+    edge.customer(&[&replace[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
+    // A new policy in every step.
+    let policy =
+        ["country: DE", "country: NL", "country: FR", "dc: fra or dc: mad", "not dc: fra", "dc: ams", "dc: cdg"];
+    edge.upload(&format!("new{step}"), &[&format!("new{step}.shop.example")], false, policy[step % policy.len()]);
+    match step {
+        0 => {
+            // The machine gets a key of each generation, and leaves again.
+            let keys = Machine::enrol(&edge.rig, NEW).keys(&edge.rig).unwrap();
+            let generations: Vec<Generation> = keys.iter().map(|key| key.generation).collect();
+            assert_eq!(generations.len(), 2, "{generations:?}");
+            edge.rig.operate(&["machine", "revoke", NEW, "--reason", "not needed"]).unwrap();
+        }
+        1 => drop(edge.rig.operate(&["machine", "revoke", "mad-3", "--reason", "broken"]).unwrap()),
+        _ => {}
+    }
+}
+
+/// The ciphertexts of one generation in the store.
+fn ciphertexts(edge: &EdgeRig, generation: u32) -> BTreeMap<RecordKey, Ciphertext> {
+    let mut export = Command::new(BINARY);
+    export.args(["kv", "export", "policy/", "--socket"]).arg(&edge.rig.cluster.node("voter1").socket);
+    let (exported, verifier) = (run(&mut export, READY_MAX).unwrap(), edge.edges[0].verifier());
+    let record = |line: &str| {
+        let record: Json = serde_json::from_str(line).unwrap();
+        let key = record["key"].as_str()?.to_owned();
+        let name = RecordKey::parse(key.as_bytes()).unwrap();
+        let RecordKey::PolicyCiphertext(_, _, of) = &name else { return None };
+        if of.get() != generation {
+            return None;
+        }
+        let value = cinnabar_harness::authority::value(&record)?;
+        let record = verifier.read::<PolicyCiphertext>(key.as_bytes(), &value).unwrap().into_content()?;
+        Some((name, Ciphertext::from_bytes(&record.ciphertext).unwrap()))
+    };
+    exported.lines().filter_map(record).collect()
+}
+
+/// The ciphertexts of a generation that a key opens.
+fn open_to(edge: &EdgeRig, key: &AttributeKey, generation: u32) -> Vec<Ciphertext> {
+    let all = ciphertexts(edge, generation).into_values();
+    all.filter(|ciphertext| key.decrypt(ciphertext).is_ok()).collect()
+}
+
+/// Checks that a key of the previous generation opens none of the current ciphertexts, whichever choice of wires an
+/// attack tries, although it opened the earlier ones.
+fn old_key_opens_nothing(edge: &EdgeRig, key: &AttributeKey, before: &[Ciphertext]) {
+    assert!(ciphertexts(edge, 1).is_empty(), "ciphertexts of a destroyed generation");
+    assert!(!edge.rig.folder.join("data/issuer/system.1.sealed").exists(), "its secret key");
+    let now = ciphertexts(edge, 2);
+    assert!(now.len() >= SIZE.policies, "{}", now.len());
+    let satisfied = now.values().filter(|ciphertext| ciphertext.could_be_decrypted_with(key.attributes()));
+    let satisfied: Vec<&Ciphertext> = satisfied.take(ATTACKED).collect();
+    assert_eq!(satisfied.len(), ATTACKED, "the attributes satisfy still: the generation alone is in the way");
+    for ciphertext in satisfied {
+        let (opened, tried) = attack(key, ciphertext).unwrap();
+        assert!(opened == 0 && tried > 0, "{opened} of {tried} ways open {}", ciphertext.policy());
+    }
+    assert!(attack(key, &before[0]).unwrap().0 > 0, "the attack works where it must");
+}
+
+/// Checks that all edge nodes have the new generation, even the one that was off the whole time and had only its
+/// certificate.
+fn catches_up(network: &Network) {
+    for edge in &network.edge.edges {
+        eventually(READY_MAX, &format!("{} has its new key", edge.id), || {
+            (edge.status().generation == 2).then_some(())
+        });
+        for n in [0, 1, SIZE.policies, SIZE.certificates - 1] {
+            let name = network.name(n);
+            eventually(READY_MAX, &format!("{} serves {name}", edge.id), || {
+                network.visitor().visit(&name, edge.visitors).ok()
+            });
+        }
+    }
+}
+
+/// Restricts the use of keys in a country for a while; other data centres then sign for its visitors.
+fn restrict(network: &Network, visitors: &Visitors) {
+    let (policy, center) = RESTRICTED;
+    let rig = &network.edge.rig;
+    let at = network.edge.edge(center).visitors;
+    let signers = || (0..SIZE.policies).map(|n| network.visitor().visit(&network.name(n), at).unwrap());
+    assert!(signers().any(|visit| visit.center() == center), "{center} signs nothing anyway");
+    let preview = rig.operate(&["restrict", policy, "--acknowledge", "few-holders", "--dry-run"]).unwrap();
+    assert!(preview.to_string().contains(center), "{preview}");
+    rig.operate(&["restrict", policy, "--acknowledge", "few-holders"]).unwrap();
+    eventually(REPLACED_MAX, &format!("{center} signs nothing any more"), || {
+        signers().all(|visit| visit.center() != center).then_some(())
+    });
+    visitors.are_served("restricted");
+    rig.operate(&["restrict", "--lift"]).unwrap();
+    eventually(REPLACED_MAX, &format!("{center} signs again"), || {
+        signers().any(|visit| visit.center() == center).then_some(())
+    });
+}

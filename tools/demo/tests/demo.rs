@@ -1,0 +1,22 @@
+//! The demonstration's command. What it shows is checked by `make demo CHECK=1`.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use cinnabar_harness::ports::Folder;
+use cinnabar_harness::process::run;
+
+#[test]
+fn a_folder_of_somebody_else_is_not_touched() {
+    let folder = Folder::new();
+    fs::write(folder.join("mine"), "precious").unwrap();
+    for verb in ["up", "down"] {
+        let mut demo = Command::new(env!("CARGO_BIN_EXE_cinnabar-demo"));
+        let refused = run(demo.args([verb, "--dir"]).arg(folder.path()), Duration::from_secs(20)).unwrap_err();
+        assert_eq!(refused.code, Some(1), "{refused}");
+        assert!(refused.told.contains(&folder.path().display().to_string()), "{refused}");
+    }
+    assert_eq!(fs::read_to_string(folder.join("mine")).unwrap(), "precious");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+}
