@@ -30,8 +30,11 @@ SECONDS_EACH ?= 20
 STORM = $(if $(SEED),SEED=$(SEED)) KILLS=$(KILLS) LEADER_KILLS=$(LEADER_KILLS) OPERATIONS=$(OPERATIONS) ROUNDS=$(ROUNDS) ROLLS=$(ROLLS)
 # One after the other, so that each has the machine for itself.
 STORM_ARGS = --nocapture --test-threads 1
-# Always the whole workspace, as in `make test`: with fewer packages cargo picks other features and builds all again.
-CLUSTER = $(CARGO) test --workspace --locked --test system --
+# Always the same packages: with others, cargo picks other features and builds all again.
+PACKAGES = --workspace --exclude cinnabar-protos --exclude xtask --locked
+TOOLS = --package cinnabar-protos --package xtask --locked
+BUILD = $(CARGO) build $(PACKAGES) --bins --tests
+CLUSTER = $(CARGO) test $(PACKAGES) --test system --
 
 # At a terminal, cargo shows a progress bar.
 BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
@@ -42,18 +45,20 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
-.PHONY: packages test-packages protos
-.PHONY: help setup demo demo-down demo-abe test test-docs test-planted constant-time e2e verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
+.PHONY: packages test-packages protos check ci ci-full test-tools sim-faults
+.PHONY: help setup demo demo-down demo-abe test test-docs constant-time verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
 
-setup: ## install missing tools, without root; safe to repeat
-	@scripts/setup $(SETUP_ARGS)
+setup: ## get missing tools; as root also Debian packages, which it names; safe to repeat
+	@scripts/setup $(SETUP)
 
-# The demonstrations need a compiler only, and the tests no tool that setup may have to compile.
-demo demo-abe: SETUP_ARGS := --build
-test: SETUP_ARGS := --quick
+# Each target gets only what it needs.
+demo demo-abe: SETUP := build
+test: SETUP := test
+deny: SETUP := check
+fuzz: SETUP := fuzz
 
 demo: $(if $(BIN),,setup) ## run the whole system on loopback; CHECK=1 checks and stops it; BIN=FILE to run
 	@$(if $(BIN),,$(BUILD_DEMO))
@@ -66,52 +71,57 @@ demo-abe: setup ## only the encryption: a policy, a machine that may open and on
 	@$(BUILD_DEMO)
 	@scripts/demo target/demo/cinnabar
 
-test: setup ## all tests
-	$(CARGO) test --workspace --locked
+test: setup ## all tests; FILTER=TEXT selects them by name
+	@CARGO="$(CARGO)" scripts/test $(PACKAGES)
+
+ci: ## what CI runs; records the green suites in .ci/green
+	@bash .ci/run --record
+
+ci-full: ## the same, with every suite
+	@bash .ci/run --record --all
+
+test-tools: ## lint and test the tools that `make test` does not build; the generated code is that of the .proto files
+	$(CARGO) clippy $(TOOLS) --all-targets -- -D warnings
+	$(CARGO) test $(TOOLS)
 
 packages: ## Debian packages, in target/packages; BIN=FILE as for demo
 	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority)
 	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
 
 test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@$(if $(BIN),,$(BUILD))
 	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
 
 test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@$(if $(BIN),,$(BUILD))
 	@python3 -B tests/examples $(or $(BIN),target/debug/cinnabar)
 
 .PHONY: test-console
 test-console: ## test the web console in Chromium, against a demonstration; BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	@$(if $(BIN),,$(BUILD))
 	@scripts/test-console $(or $(BIN),target/debug/cinnabar)
-
-test-planted: ## plant each known defect and check that the attack tests fail
-	@scripts/test-planted
 
 constant-time: ## count instructions with different secrets, and find branches on them (needs valgrind)
 	@scripts/constant-time
 
-e2e: ## only the tests that run the real binary
-	$(CARGO) test --workspace --locked --test e2e
+verify: check lint docs ## all checks that run no test; never writes to the tree
 
-verify: fmt-check lint docs deny tidy ## formatting, lints, docs, dependencies, tidiness; never writes to the tree
+check: fmt-check tidy deny ## the cheap checks, which do not build the product
 
 fmt-check: ## check the formatting
 	$(CARGO) fmt --all --check
 
 lint: ## clippy, a warning is an error
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy $(PACKAGES) --all-targets -- -D warnings
 
 docs: ## build the documentation; a warning is an error
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --locked
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(PACKAGES) --no-deps
 
-deny: ## licences, sources and banned dependencies
-	@command -v cargo-deny >/dev/null || { echo "cargo-deny is missing: run make setup"; exit 1; }
+deny: setup ## licences, sources and banned dependencies
 	$(CARGO) deny --offline --locked check bans licenses sources
 
-tidy: ## project rules that compilers and linters do not check
-	$(CARGO) test --workspace --locked --test tidy
+tidy: ## rules for code and pages that compilers and linters do not check
+	$(CARGO) run --quiet --locked --package xtask
 
 advisories: ## compare the lock file with the public advisory database (needs the network)
 	$(CARGO) deny check advisories
@@ -146,26 +156,29 @@ powercut: ## cut the power of a whole store, again and again: make powercut CUTS
 	@scripts/powercut $(CUTS) $(SEED)
 
 storm: ## kills, partitions, snapshots and full disks under checked load: make storm KILLS=100 (best as root)
-	$(CARGO) test --workspace --locked --no-run
+	$(BUILD)
 	$(STORM) $(CLUSTER) $(STORM_ARGS) disk_full partition rolling snapshot storm
 	$(STORM) WIRING=mesh $(CLUSTER) $(STORM_ARGS) partition
-	STATE_MIB=1024 $(CARGO) test --workspace --locked --test memory -- $(STORM_ARGS) installing
+	STATE_MIB=1024 $(CARGO) test $(PACKAGES) --test memory -- $(STORM_ARGS) installing
 	RENEWALS=$(RENEWALS) $(CLUSTER) $(STORM_ARGS) renewals_by_a_newer_authority
 
-sim: sim-world ## sim-world, then production code under simulated faults: make sim HISTORIES=500, SECONDS=3600, SEED=17
+sim: sim-world sim-faults ## sim-world, then sim-faults
+
+sim-faults: ## production code under simulated faults: make sim-faults HISTORIES=500, SECONDS=3600, SEED=17
+	$(if $(BIN),,$(BUILD))
 	$(SIM) faults --seed $(or $(SEED),1) $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $(HISTORIES))
 	$(SIM) faults --seed $(or $(SEED),1) --with-authority $(if $(SECONDS),--seconds $$(($(SECONDS) / 2)),--iterations $$(($(HISTORIES) / 12)))
 
 sim-planted: ## plant defects under the simulator and see that it finds each again, within 5 minutes
-	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	$(if $(BIN),,$(BUILD))
 	$(SIM) faults --every-defect --seconds 300
 
 siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent (a quiet machine)
-	$(CARGO) test --workspace --locked --no-run
+	$(BUILD)
 	SIEGE=$(SECONDS_EACH) ATTACK="$(ATTACK)" $(CLUSTER) $(STORM_ARGS) siege
 
 .PHONY: sim-world
 sim-world: ## experiments with the whole world, as a page: var/world.html (docs/simulation.md)
 	@mkdir -p var
-	$(if $(BIN),,$(CARGO) build --workspace --bins --locked)
+	$(if $(BIN),,$(BUILD))
 	$(SIM) world all --html var/world.html

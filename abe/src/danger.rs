@@ -22,19 +22,29 @@ use crate::tkn20::boneh_katz::open;
 use crate::tkn20::decapsulate::{PointChecks, decapsulate, term};
 use crate::tkn20::keys::{AttributeKey, PublicKey, SystemSecretKey};
 
-/// Is the defect of AND gates planted in this process?
+/// A known defect that a test can plant, to see that the attacks find it. Never in a release.
 #[cfg(debug_assertions)]
-static AND_SHARE: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
-
-/// Plants the defect that an AND gate gives its first input the whole share. Never in a release.
-#[cfg(debug_assertions)]
-pub fn plant_and_share() {
-    AND_SHARE.store(true, std::sync::atomic::Ordering::Relaxed);
+#[derive(Debug, Clone, Copy)]
+pub enum Defect {
+    /// An AND gate gives its first input the whole share.
+    AndShare = 1,
+    /// Decryption does not compare the ciphertext's id with its seed.
+    IdCheck = 2,
 }
 
 #[cfg(debug_assertions)]
-pub(crate) fn is_and_share_planted() -> bool {
-    AND_SHARE.load(std::sync::atomic::Ordering::Relaxed)
+static PLANTED: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
+
+#[cfg(debug_assertions)]
+impl Defect {
+    /// Plants the defect in this whole process.
+    pub fn plant(self) {
+        PLANTED.store(self as u8, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.load(std::sync::atomic::Ordering::Relaxed) == self as u8
+    }
 }
 
 /// Attributes without any check: labels and values are arbitrary bytes, `wild` labels get every value, later pairs

@@ -196,19 +196,12 @@ impl Formula {
 }
 
 /// The two shares of an AND gate: they add up to the parent's, and neither is the parent's or zero.
-#[cfg(not(cinnabar_planted = "and_share"))]
 fn split_and(out: &Share, drawn: &Share) -> (Share, Share) {
     #[cfg(debug_assertions)]
-    if crate::danger::is_and_share_planted() {
+    if crate::danger::Defect::AndShare.is_planted() {
         return (*out, Share::default());
     }
     (*drawn, [out[0].sub(drawn[0]), out[1].sub(drawn[1])])
-}
-
-/// The planted defect that `make test-planted` expects the attack tests to find.
-#[cfg(cinnabar_planted = "and_share")]
-fn split_and(out: &Share, _drawn: &Share) -> (Share, Share) {
-    (*out, Share::default())
 }
 
 /// Kahn's algorithm with a first-in first-out queue. Gates in a cycle are left out.

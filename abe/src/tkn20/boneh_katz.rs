@@ -167,9 +167,8 @@ pub fn open(ciphertext: &Ciphertext, key: &Gt) -> Result<SecretBytes, Error> {
     let expanded = expand_seed(seed);
     let tag = mac(&expanded.mac_key, ciphertext.mac_data());
     let same_id = expanded.id.ct_eq(ciphertext.id());
-    // The planted defect that `make test-planted` expects the attack tests to find.
-    #[cfg(cinnabar_planted = "id_check")]
-    let same_id = same_id | subtle::Choice::from(1);
+    #[cfg(debug_assertions)]
+    let same_id = same_id | subtle::Choice::from(u8::from(crate::danger::Defect::IdCheck.is_planted()));
     if bool::from(same_id & tag.ct_eq(ciphertext.tag())) {
         Ok(SecretBytes::new(plaintext.to_vec()))
     } else {

@@ -1,18 +1,14 @@
 //! Attacks below the API, by an adversary who ignores every check that this crate's code makes before the
 //! algebra. The access check is never the boundary, so none of these may open anything.
 //!
-//! `make test-planted` builds this file with a defect planted and succeeds only if the tests it names here turn red:
-//! `and_share` -> `the_boneh_katz_wire_is_not_enough_to_decrypt`, `and_shares_are_never_the_parent_or_zero`,
-//! `only_exactly_satisfying_wire_sets_open`, `random_policies_never_open_for_keys_that_do_not_satisfy`;
-//! `id_check` -> `a_respelled_id_is_refused`.
-
-mod common;
+//! The last tests plant known defects, and pass only if the attacks then succeed: a test that cannot fail defends
+//! nothing.
 
 use std::collections::BTreeMap;
 
+use crate::fixtures::{Shake, below};
 use cinnabar_abe::danger::{self, Circuit};
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, Error, Policy, PublicKey, SystemSecretKey, Verdict, setup};
-use common::{Shake, below};
 
 const SECRET: &[u8] = b"the plaintext that no attack may see";
 /// Number of random policies that are attacked with keys which do not satisfy them.
@@ -419,10 +415,11 @@ fn the_shipped_api_issues_no_wildcard_and_takes_no_reserved_label() {
 
 #[test]
 fn the_audit_distinguishes_defective_from_sound_ciphertexts() {
-    let file: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(format!("{}/testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap())
-            .unwrap();
-    let field = |value: &serde_json::Value, name: &str| common::hex(value[name].as_str().unwrap());
+    let file: serde_json::Value = serde_json::from_slice(
+        &std::fs::read(format!("../../testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap(),
+    )
+    .unwrap();
+    let field = |value: &serde_json::Value, name: &str| crate::fixtures::hex(value[name].as_str().unwrap());
     let mut verdicts = BTreeMap::new();
     for case in file["cases"].as_array().unwrap() {
         let ciphertext = Ciphertext::from_bytes(&field(case, "ciphertext")).unwrap();
@@ -451,4 +448,45 @@ fn the_audit_distinguishes_defective_from_sound_ciphertexts() {
     let foreign = Authority::new("foreign").key(&[("country", "US"), ("dept", "eng")]);
     let sound = Ciphertext::from_bytes(&field(&file["cases"][1], "ciphertext")).unwrap();
     assert_eq!(foreign.audit(&sound).unwrap(), Verdict::CannotTell);
+}
+
+// === Planted defects ===
+
+/// Plants `defect` and runs `attacks`, each of which must fail. A defect holds for a whole process, so the calling
+/// test starts itself again.
+#[cfg(debug_assertions)]
+fn is_found_by(defect: danger::Defect, attacks: &[fn()]) {
+    const IS_CHILD: &str = "ABE_PLANTS_A_DEFECT";
+    const DONE: &str = "every attack found the defect";
+    if std::env::var_os(IS_CHILD).is_some() {
+        defect.plant();
+        for (n, attack) in attacks.iter().enumerate() {
+            assert!(std::panic::catch_unwind(attack).is_err(), "attack {n} does not find {defect:?}");
+        }
+        println!("{DONE}");
+        return;
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", "--nocapture", std::thread::current().name().unwrap()]).env(IS_CHILD, "1");
+    let output = child.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(DONE), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_planted_defect_of_and_gates_is_found() {
+    let attacks = [
+        the_boneh_katz_wire_is_not_enough_to_decrypt,
+        and_shares_are_never_the_parent_or_zero,
+        no_single_wire_opens_anything,
+        only_exactly_satisfying_wire_sets_open,
+        random_policies_never_open_for_keys_that_do_not_satisfy,
+    ];
+    is_found_by(danger::Defect::AndShare, &attacks);
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_planted_defect_of_the_id_check_is_found() {
+    is_found_by(danger::Defect::IdCheck, &[a_respelled_id_is_refused]);
 }

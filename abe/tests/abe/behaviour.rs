@@ -1,13 +1,11 @@
 //! Behaviour that users of the API rely on: transparent caches, accurate errors, limits of the format, shared keys.
 
-mod common;
-
+use crate::fixtures::{Fixed, Shake};
 use cinnabar_abe::limits::{CACHED_LABELS_BYTES_MAX, Limits};
 use cinnabar_abe::{
     AttributeKey, Attributes, Ciphertext, Error, Framing, Policy, PublicKey, SecretBytes, SystemSecretKey, danger,
     setup,
 };
-use common::{Fixed, Shake};
 use rand_core::TryRng;
 
 fn authority() -> (PublicKey, SystemSecretKey) {

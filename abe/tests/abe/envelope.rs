@@ -1,9 +1,8 @@
 //! Policy keys, wrapped secrets and record signatures.
 
-mod common;
-
 use std::num::NonZeroU32;
 
+use crate::fixtures::{Fixed, Shake, hex};
 use cinnabar_abe::danger::primitives;
 use cinnabar_abe::envelope::{
     Context, Kind, PolicyPublicKey, PolicySecretKey, WRAP_OVERHEAD_BYTES, WrappedSecret, wrap,
@@ -11,7 +10,6 @@ use cinnabar_abe::envelope::{
 use cinnabar_abe::limits::{NAME_BYTES_MAX, RECORD_BYTES_MAX, SECRET_BYTES_MAX};
 use cinnabar_abe::signature::{RecordSigningKey, RecordVerifyingKey, SIGNATURE_BYTES};
 use cinnabar_abe::{Attributes, Ciphertext, Error, Policy, setup};
-use common::{Fixed, Shake, hex};
 
 const ONE: NonZeroU32 = NonZeroU32::MIN;
 const TWO: NonZeroU32 = NonZeroU32::MIN.saturating_add(1);

@@ -1,5 +1,4 @@
 //! Helpers of several test files: seeded generators and hexadecimal.
-#![allow(dead_code)]
 
 use std::convert::Infallible;
 

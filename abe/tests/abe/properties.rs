@@ -1,17 +1,16 @@
 //! Properties of every policy, and of every string of bytes.
 
-#[path = "../fuzz/bodies.rs"]
+#[path = "../../fuzz/bodies.rs"]
 mod bodies;
-mod common;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use crate::fixtures::Shake;
 use cinnabar_abe::envelope::WrappedSecret;
 use cinnabar_abe::limits::{self, Limits};
 use cinnabar_abe::{
     AttributeKey, Attributes, Ciphertext, Error, Part, Policy, PolicyErrorKind, PublicKey, Span, SystemSecretKey, setup,
 };
-use common::Shake;
 use proptest::prelude::*;
 use rand_core::TryRng;
 

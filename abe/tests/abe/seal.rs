@@ -1,7 +1,6 @@
 //! Sealed files: they open for their recipients, as what they were sealed as, and not otherwise.
 
-mod common;
-
+use crate::fixtures::Shake;
 use cinnabar_abe::limits::{
     ARGON2_MEMORY_KIB_MAX, ARGON2_MEMORY_KIB_MIN, ARGON2_PASSES_MAX, ARGON2_PASSES_MIN, PASSPHRASE_BYTES_MAX,
     PASSPHRASE_BYTES_MIN, SEALED_RECIPIENTS_MAX, SEALED_SECRET_BYTES_MAX,
@@ -11,7 +10,6 @@ use cinnabar_abe::seal::{
     SEALED_FILE_BYTES_MAX, SECRET_TEXT_BYTES, SealedFile, seal,
 };
 use cinnabar_abe::{Error, SecretBytes};
-use common::Shake;
 use proptest::prelude::*;
 
 const PURPOSE: &str = "system secret key";
@@ -266,7 +264,7 @@ fn a_file_of_format_1_still_opens() {
     let rng = &mut Shake::new("format 1");
     let [key] = operators(rng);
     let bytes = sealed_to(rng, std::slice::from_ref(&key));
-    let golden = common::hex(include_str!("../testdata/sealed-file-1.hex").trim());
+    let golden = crate::fixtures::hex(include_str!("../../testdata/sealed-file-1.hex").trim());
     assert_eq!(bytes, golden, "the same draws give the same bytes");
     assert_eq!(open(&golden, &key).unwrap().expose(), b"a secret");
 }
@@ -305,7 +303,8 @@ fn an_operators_key_has_one_spelling() {
 #[test]
 fn weak_operator_keys_are_refused() {
     let mut order_eight = [0; 32];
-    order_eight.copy_from_slice(&common::hex("e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800"));
+    order_eight
+        .copy_from_slice(&crate::fixtures::hex("e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800"));
     for bytes in [[0; 32], order_eight, [0xff; 32]] {
         assert!(matches!(OperatorPublicKey::from_bytes(bytes), Err(Error::Malformed { .. })));
     }

@@ -3,17 +3,15 @@
 //!
 //! The formats are told apart by each file's `format` field; see `testdata/README.md` for where the files come from.
 
-mod common;
-#[path = "vectors/malformed_keys.rs"]
 mod malformed_keys;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::fixtures::{Shake, hex};
 use cinnabar_abe::danger::{self, primitives};
 use cinnabar_abe::limits::{Limits, POLICY_DEPTH_MAX};
 use cinnabar_abe::{AttributeKey, Ciphertext, Error, Framing, PointChecks, Policy, PublicKey, SystemSecretKey, setup};
-use common::{Shake, hex};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -66,7 +66,7 @@ impl Defect {
     pub fn plant(self) {
         #[cfg(debug_assertions)]
         if self == Self::AndShare {
-            cinnabar_abe::danger::plant_and_share();
+            cinnabar_abe::danger::Defect::AndShare.plant();
         }
     }
 

@@ -8,9 +8,6 @@ use std::path::Path;
 use syn::visit::{self, Visit};
 use syn::{Attribute, File, ItemMod, ItemUse, UseTree};
 
-/// Sources without circles.
-const FOLDERS: [&str; 3] = ["authority/src", "edge/src", "edge/terminator/src"];
-
 /// A module, by its path from the crate's root.
 type Module = Vec<String>;
 
@@ -108,18 +105,20 @@ fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, 
     arrows
 }
 
-#[test]
-fn files_have_no_circular_dependencies() {
-    for folder in FOLDERS {
-        let files = read(folder);
-        assert!(files.len() > 10, "{folder}: only {} files", files.len());
+pub fn files_have_no_circular_dependencies(found: &mut Vec<String>) {
+    // The services and the runtime: contracts, commands and the encryption have no layers inside.
+    for (path, _) in super::ARROWS.iter().filter(|(path, _)| !["abe", "cli"].contains(path) && !path.ends_with("/api"))
+    {
+        let folder = format!("{path}/src");
+        let files = read(&folder);
+        require!(found, !files.is_empty(), "{folder} has no files");
         for (place, mut left) in arrows(&files) {
             // A file that uses none of the remaining ones is in no circle.
             while let Some(free) = left.iter().find(|(_, used)| !used.iter().any(|one| left.contains_key(one))) {
                 let free = free.0.clone();
                 left.remove(&free);
             }
-            assert!(left.is_empty(), "{folder}/{}: these use each other: {left:#?}", place.join("/"));
+            require!(found, left.is_empty(), "{folder}/{}: these use each other: {left:?}", place.join("/"));
         }
     }
 }

@@ -35,8 +35,7 @@ fn links(page: &str) -> impl Iterator<Item = &str> {
     targets.filter(|target| !target.contains("://") && !target.contains(char::is_whitespace))
 }
 
-#[test]
-fn every_link_leads_somewhere() {
+pub fn every_link_leads_somewhere(found: &mut Vec<String>) {
     let pages = pages();
     let mut looked_at = 0;
     for (path, page) in &pages {
@@ -45,12 +44,12 @@ fn every_link_leads_somewhere() {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { path.clone() } else { path.parent().unwrap().join(file) };
             let target = normal(&target);
-            assert!(root().join(&target).exists(), "{}: {link}: there is no such file", path.display());
-            let found = heading.is_empty() || anchors(&pages[&target]).contains(heading);
-            assert!(found, "{}: {link}: there is no such heading", path.display());
+            require!(found, root().join(&target).exists(), "{}: {link}: there is no such file", path.display());
+            let exists = heading.is_empty() || pages.get(&target).is_some_and(|page| anchors(page).contains(heading));
+            require!(found, exists, "{}: {link}: there is no such heading", path.display());
         }
     }
-    assert!(looked_at > 100, "{looked_at} links");
+    require!(found, looked_at > 100, "{looked_at} links");
 }
 
 /// A path without `..`.
@@ -66,9 +65,12 @@ fn normal(path: &Path) -> PathBuf {
     parts.into_iter().collect()
 }
 
-#[test]
-fn the_first_page_is_short() {
+pub fn the_first_page_is_short(found: &mut Vec<String>) {
     let readme = fs::read_to_string(root().join("README.md")).unwrap();
-    assert!(readme.lines().count() <= README_LINES_MAX, "README.md: {} lines", readme.lines().count());
-    assert!(readme.lines().all(|line| line.chars().count() <= 120), "README.md: a line of more than 120 characters");
+    require!(found, readme.lines().count() <= README_LINES_MAX, "README.md: {} lines", readme.lines().count());
+    require!(
+        found,
+        readme.lines().all(|line| line.chars().count() <= 120),
+        "README.md: a line of more than 120 characters"
+    );
 }

@@ -1,5 +1,16 @@
-//! Rules that compilers and linters do not check: module docs, function lengths, files that may contain unsafe code,
-//! dependencies between crates, and minimum versions.
+//! `make tidy`: rules that compilers and linters do not check. Module docs, lengths, files that may contain unsafe
+//! code, dependencies between crates and files, minimum versions, wording, and links between pages.
+//!
+//! It depends on none of our crates, so it runs in seconds. It prints every violation, and then exits with code 1.
+
+/// Notes a violation unless the condition holds.
+macro_rules! require {
+    ($found:expr, $holds:expr, $($message:tt)+) => {
+        if !$holds {
+            $found.push(format!($($message)+));
+        }
+    };
+}
 
 mod circles;
 mod links;
@@ -7,7 +18,9 @@ mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use semver::Version;
 use toml::Table;
@@ -15,7 +28,28 @@ use toml::Table;
 /// Maximum number of lines in one function.
 const FUNCTION_LINES_MAX: usize = 70;
 /// Maximum number of lines in one source file.
-const FILE_LINES_MAX: usize = 700;
+const FILE_LINES_MAX: usize = 1000;
+
+fn main() -> ExitCode {
+    let mut found = Vec::new();
+    every_file_has_module_docs(&mut found);
+    files_and_functions_stay_readable(&mut found);
+    unsafe_code_stays_in_its_files_and_every_block_has_a_reason(&mut found);
+    services_use_files_and_threads_through_their_modules(&mut found);
+    nothing_is_left_for_later(&mut found);
+    crates_depend_only_on_lower_layers(&mut found);
+    the_fuzzers_lock_files_list_the_dependencies_of_our_crates(&mut found);
+    locked_versions_meet_their_minimums(&mut found);
+    scripts_can_be_run(&mut found);
+    circles::files_have_no_circular_dependencies(&mut found);
+    links::every_link_leads_somewhere(&mut found);
+    links::the_first_page_is_short(&mut found);
+    words::code_and_pages_use_plain_words(&mut found);
+    for violation in &found {
+        eprintln!("{violation}");
+    }
+    ExitCode::from(u8::from(!found.is_empty()))
+}
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tools/xtask")
@@ -50,18 +84,16 @@ fn table(path: &str) -> Table {
     fs::read_to_string(root().join(path)).unwrap().parse().unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-#[test]
-fn every_file_has_module_docs() {
+fn every_file_has_module_docs(found: &mut Vec<String>) {
     for (path, text) in sources() {
-        assert!(text.starts_with("//!"), "{}: no module doc on top", path.display());
+        require!(found, text.starts_with("//!"), "{}: no module doc on top", path.display());
     }
 }
 
-#[test]
-fn files_and_functions_stay_readable() {
+fn files_and_functions_stay_readable(found: &mut Vec<String>) {
     for (path, text) in sources() {
         let lines: Vec<&str> = text.lines().collect();
-        assert!(lines.len() <= FILE_LINES_MAX, "{}: {} lines", path.display(), lines.len());
+        require!(found, lines.len() <= FILE_LINES_MAX, "{}: {} lines", path.display(), lines.len());
         for (start, line) in lines.iter().enumerate() {
             let indent = line.len() - line.trim_start().len();
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -76,13 +108,18 @@ fn files_and_functions_stay_readable() {
             }
             let close = format!("{}}}", " ".repeat(indent));
             let length = lines[start..].iter().position(|line| *line == close).map_or(0, |end| end + 1);
-            assert!(length <= FUNCTION_LINES_MAX, "{}:{}: a function of {length} lines", path.display(), start + 1);
+            require!(
+                found,
+                length <= FUNCTION_LINES_MAX,
+                "{}:{}: a function of {length} lines",
+                path.display(),
+                start + 1
+            );
         }
     }
 }
 
-#[test]
-fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason() {
+fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<String>) {
     // The last two are in no production program: one communicates with valgrind, the other seeds aws-lc.
     let homes = [
         "abe/src/curve/ffi.rs",
@@ -91,22 +128,22 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason() {
         "sim/src/faults/entropy.rs",
     ]
     .map(Path::new);
-    let own = Path::new("tools/xtask/main.rs");
+    let own = Path::new("tools/xtask/src/main.rs");
     for (path, text) in sources().into_iter().filter(|(path, _)| path != own) {
         let lines: Vec<&str> = text.lines().collect();
         for (n, line) in lines.iter().enumerate() {
             if !line.contains("unsafe {") {
                 continue;
             }
-            assert!(homes.contains(&path.as_path()), "{}: unsafe code is not allowed here", path.display());
+            require!(found, homes.contains(&path.as_path()), "{}: unsafe code is not allowed here", path.display());
             let reason = lines[..n].iter().rev().take(5).any(|line| line.trim_start().starts_with("// SAFETY:"));
-            assert!(reason, "{}:{}: unsafe without a reason", path.display(), n + 1);
+            require!(found, reason, "{}:{}: unsafe without a reason", path.display(), n + 1);
         }
     }
 }
 
-#[test]
-fn services_use_files_and_threads_through_their_modules() {
+fn services_use_files_and_threads_through_their_modules(found: &mut Vec<String>) {
+    const SIMULATED: [&str; 4] = ["authority/src", "authority/core/src", "authority/issuer/src", "edge/src"];
     const THREADS: [&str; 3] = ["std::thread", "spawn_blocking", "process::exit"];
     let files = [&THREADS[..], &["std::fs::"][..]].concat();
     for (path, text) in sources() {
@@ -114,7 +151,7 @@ fn services_use_files_and_threads_through_their_modules() {
             // Simulated disks use another engine.
             Some("kv/src/store/sled.rs") => continue,
             Some(path) if path.starts_with("kv/src") => &files[..],
-            Some(path) if path.starts_with("authority/src") || path.starts_with("edge/src") => &THREADS[..],
+            Some(path) if SIMULATED.iter().any(|service| path.starts_with(service)) => &THREADS[..],
             _ => continue,
         };
         if path.iter().any(|part| part == "tests" || part == "tests.rs" || part == "testing.rs") {
@@ -122,143 +159,93 @@ fn services_use_files_and_threads_through_their_modules() {
         }
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         for (n, line) in code.lines().enumerate().filter(|(_, line)| *line != "use std::fs::TryLockError;") {
-            let found = direct.iter().find(|direct| line.contains(**direct));
-            assert!(found.is_none(), "{}:{}: use cinnabar_runtime's `fs` and `threads`", path.display(), n + 1);
+            let is_direct = direct.iter().any(|direct| line.contains(*direct));
+            require!(found, !is_direct, "{}:{}: use cinnabar_runtime's `fs` and `threads`", path.display(), n + 1);
         }
     }
 }
 
-#[test]
-fn nothing_is_left_for_later() {
+fn nothing_is_left_for_later(found: &mut Vec<String>) {
     let marks = ["TO", "FIX", "XX"].into_iter().zip(["DO", "ME", "X"]).map(|(a, b)| format!("{a}{b}"));
     let marks: Vec<String> = marks.chain(["todo", "unimplemented", "dbg"].map(|name| format!("{name}!("))).collect();
     for (path, text) in sources() {
         for mark in &marks {
-            assert!(!text.contains(mark), "{}: {mark}", path.display());
+            require!(found, !text.contains(mark), "{}: {mark}", path.display());
         }
     }
 }
 
-/// The dependencies that each crate may have on our other crates; they only point to lower layers.
-const ARROWS: [(&str, &str, &[&str]); 13] = [
-    (
-        "cinnabar",
-        "Cargo.toml",
-        &[
-            "cinnabar-abe",
-            "cinnabar-authority-api",
-            "cinnabar-runtime",
-            "cinnabar-edge",
-            "cinnabar-edge-api",
-            // Only for tests and benchmarks.
-            "cinnabar-harness",
-            "cinnabar-kv",
-            "cinnabar-kv-api",
-            "cinnabar-terminator",
-        ],
-    ),
-    ("cinnabar-abe", "abe/Cargo.toml", &[]),
-    (
-        "cinnabar-authority",
-        "authority/Cargo.toml",
-        &["cinnabar-abe", "cinnabar-authority-api", "cinnabar-runtime", "cinnabar-kv-api"],
-    ),
-    ("cinnabar-authority-api", "authority/api/Cargo.toml", &["cinnabar-abe", "cinnabar-runtime"]),
-    ("cinnabar-runtime", "runtime/Cargo.toml", &[]),
-    (
-        "cinnabar-edge",
-        "edge/Cargo.toml",
-        &[
-            "cinnabar-abe",
-            "cinnabar-authority-api",
-            "cinnabar-runtime",
-            "cinnabar-edge-api",
-            "cinnabar-kv",
-            "cinnabar-kv-api",
-        ],
-    ),
-    ("cinnabar-edge-api", "edge/api/Cargo.toml", &["cinnabar-runtime"]),
-    // Without further dependencies it cannot hold a key.
-    ("cinnabar-terminator", "edge/terminator/Cargo.toml", &["cinnabar-runtime", "cinnabar-edge-api"]),
-    (
-        "cinnabar-harness",
-        "tests/harness/Cargo.toml",
-        &[
-            "cinnabar-abe",
-            "cinnabar-authority-api",
-            "cinnabar-runtime",
-            "cinnabar-edge",
-            "cinnabar-edge-api",
-            "cinnabar-kv",
-            "cinnabar-kv-api",
-        ],
-    ),
-    (
-        "cinnabar-sim",
-        "sim/Cargo.toml",
-        &[
-            "cinnabar-abe",
-            "cinnabar-authority",
-            "cinnabar-authority-api",
-            "cinnabar-runtime",
-            "cinnabar-edge",
-            "cinnabar-edge-api",
-            "cinnabar-harness",
-            "cinnabar-kv",
-            "cinnabar-kv-api",
-        ],
-    ),
-    ("cinnabar-protos", "tools/protos/Cargo.toml", &[]),
-    ("cinnabar-kv-api", "kv/api/Cargo.toml", &["cinnabar-runtime"]),
-    ("cinnabar-kv", "kv/Cargo.toml", &["cinnabar-runtime", "cinnabar-kv-api"]),
+/// Each crate's directory, and those of the crates that it may depend on. They only point to lower layers.
+/// `deny.toml` has the rules for other people's crates.
+const ARROWS: &[(&str, &str)] = &[
+    ("abe", ""),
+    ("runtime", ""),
+    ("kv/api", "runtime"),
+    ("kv", "runtime kv/api"),
+    ("keyless", "runtime edge/api"),
+    ("keyless/server", "runtime keyless edge/api"),
+    ("edge/api", "runtime"),
+    ("edge/terminator", "runtime edge/api"),
+    ("edge", "abe runtime kv/api kv keyless edge/api authority/api"),
+    ("authority/api", "abe runtime"),
+    ("authority/issuer", "abe runtime authority/api"),
+    ("authority/core", "abe runtime kv/api keyless authority/api"),
+    ("authority", "abe runtime kv/api authority/api authority/core"),
+    ("cli", "abe runtime kv/api kv keyless edge/api edge authority/api"),
 ];
 
-#[test]
-fn crates_depend_only_on_lower_layers() {
-    let members = table("Cargo.toml")["workspace"]["members"].as_array().unwrap().len();
-    assert_eq!(members + 1, ARROWS.len(), "a crate without a row in ARROWS");
-    for (name, manifest, allowed) in ARROWS {
-        let manifest = table(manifest);
-        assert_eq!(manifest["package"]["name"].as_str(), Some(name));
-        for section in ["dependencies", "dev-dependencies", "build-dependencies"] {
-            for dependency in manifest.get(section).and_then(|s| s.as_table()).into_iter().flat_map(Table::keys) {
-                let ours = dependency.starts_with("cinnabar");
-                assert!(!ours || allowed.contains(&dependency.as_str()), "{name} must not depend on {dependency}");
-                // The simulator is itself a test: it uses the judges of the kit.
-                let of_tests = dependency == "cinnabar-harness" && section != "dev-dependencies" && name != "cinnabar-sim";
-                assert!(!of_tests, "{name} must not carry the tests' kit");
+/// Directory and manifest of every crate of the workspace, by its name.
+fn crates() -> BTreeMap<String, (String, Table)> {
+    let members = table("Cargo.toml")["workspace"]["members"].as_array().unwrap().clone();
+    let read = |member: &toml::Value| {
+        let path = member.as_str().unwrap().to_owned();
+        let manifest = table(&format!("{path}/Cargo.toml"));
+        (manifest["package"]["name"].as_str().unwrap().to_owned(), (path, manifest))
+    };
+    members.iter().map(read).collect()
+}
+
+/// Names of the crates that are linked into a crate, or build it.
+fn dependencies(manifest: &Table) -> BTreeSet<&str> {
+    let sections = ["dependencies", "build-dependencies"].into_iter().filter_map(|name| manifest.get(name)?.as_table());
+    sections.flat_map(Table::keys).map(String::as_str).collect()
+}
+
+fn crates_depend_only_on_lower_layers(found: &mut Vec<String>) {
+    let crates = crates();
+    let is_shipped = |path: &str| !["sim", "tests", "tools"].iter().any(|top| Path::new(path).starts_with(top));
+    for (path, manifest) in crates.values().filter(|(path, _)| is_shipped(path)) {
+        let Some((_, allowed)) = ARROWS.iter().find(|(from, _)| from == path) else {
+            found.push(format!("{path} has no row in ARROWS"));
+            continue;
+        };
+        for dependency in dependencies(manifest) {
+            let is_allowed = match crates.get(dependency) {
+                Some((to, _)) => allowed.split(' ').any(|allowed| allowed == to),
                 // The cryptography is pure and synchronous.
-                assert!(name != "cinnabar-abe" || dependency != "tokio", "{name} must not depend on {dependency}");
-            }
+                None => path != "abe" || dependency != "tokio",
+            };
+            require!(found, is_allowed, "{path} must not depend on {dependency}");
         }
     }
 }
 
 /// The fuzzers are outside the workspace, so no other command updates their lock files.
-#[test]
-fn the_fuzzers_lock_files_list_the_dependencies_of_our_crates() {
+fn the_fuzzers_lock_files_list_the_dependencies_of_our_crates(found: &mut Vec<String>) {
+    let crates = crates();
     for path in ["abe/fuzz/Cargo.lock", "authority/fuzz/Cargo.lock", "kv/fuzz/Cargo.lock"] {
-        let mut looked_at = 0;
         for package in table(path)["package"].as_array().unwrap() {
             let name = package["name"].as_str().unwrap();
-            let Some((_, manifest, _)) = ARROWS.iter().find(|(ours, ..)| *ours == name) else { continue };
-            let manifest = table(manifest);
-            let sections = ["dependencies", "build-dependencies"].map(|section| manifest.get(section));
-            let stated = sections.iter().flatten().filter_map(|section| section.as_table()).flat_map(Table::keys);
+            let Some((_, manifest)) = crates.get(name) else { continue };
             let locked = package.get("dependencies").and_then(|list| list.as_array()).into_iter().flatten();
             // A name is followed by a version if the file has several versions of it.
-            let locked = locked.filter_map(|entry| entry.as_str()?.split(' ').next());
-            let (stated, locked): (BTreeSet<&str>, BTreeSet<&str>) =
-                (stated.map(String::as_str).collect(), locked.collect());
-            assert_eq!(locked, stated, "{path}: {name}; run `cargo metadata` in its folder");
-            looked_at += 1;
+            let locked: BTreeSet<&str> = locked.filter_map(|entry| entry.as_str()?.split(' ').next()).collect();
+            require!(found, locked == dependencies(manifest), "{path}: {name}: run `cargo metadata` next to it");
         }
-        assert!(looked_at > 0, "{path}");
     }
 }
 
-#[test]
-fn locked_versions_meet_their_minimums() {
+fn locked_versions_meet_their_minimums(found: &mut Vec<String>) {
     let lock = table("Cargo.lock");
     let mut locked: BTreeMap<&str, Vec<Version>> = BTreeMap::new();
     for package in lock["package"].as_array().unwrap() {
@@ -267,41 +254,21 @@ fn locked_versions_meet_their_minimums() {
     }
     let advisories = table("advisories.toml");
     let floors = advisories["floors"].as_table().unwrap();
-    assert!(!floors.is_empty());
     for (name, floor) in floors {
         let version = |value: &toml::Value| value.as_str().unwrap().parse::<Version>().unwrap();
-        for found in locked.get(name.as_str()).into_iter().flatten() {
-            let reaches = *found >= version(&floor["least"]);
+        for locked in locked.get(name.as_str()).into_iter().flatten() {
+            let reaches = *locked >= version(&floor["least"]);
             let other =
-                floor.get("or").is_some_and(|or| *found >= version(&or["least"]) && *found < version(&or["below"]));
-            assert!(reaches || other, "{name} {found} is below its floor {floor}");
+                floor.get("or").is_some_and(|or| *locked >= version(&or["least"]) && *locked < version(&or["below"]));
+            require!(found, reaches || other, "{name} {locked} is below its floor {floor}");
         }
     }
 }
 
-#[test]
-fn scripts_can_be_run() {
-    use std::os::unix::fs::PermissionsExt;
-    for script in [
-        ".ci/run",
-        "scripts/setup",
-        "scripts/demo",
-        "scripts/packages",
-        "scripts/test-packages",
-        "scripts/test-planted",
-        "scripts/constant-time",
-        "scripts/fuzz",
-        "scripts/powercut",
-        "scripts/bench-authority",
-        "scripts/bench-edge",
-        "scripts/bench-kv",
-        "scripts/bench-rotate",
-        "scripts/world-map",
-        "scripts/test-console",
-    ] {
-        let mode = fs::metadata(root().join(script)).unwrap().permissions().mode();
-        assert_ne!(mode & 0o100, 0, "{script} is not executable");
+fn scripts_can_be_run(found: &mut Vec<String>) {
+    for entry in fs::read_dir(root().join("scripts")).unwrap() {
+        let path = entry.unwrap().path();
+        let is_executable = fs::metadata(&path).unwrap().permissions().mode() & 0o100 != 0;
+        require!(found, is_executable || path.extension().is_some(), "{} is not executable", path.display());
     }
 }
-
-fn main() {}

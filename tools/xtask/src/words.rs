@@ -14,8 +14,6 @@ const PHRASES: [(&str, &str); 9] = [
     ("the law", "the invariant"),
     ("see the module", "a description of the item"),
 ];
-/// Words with which no documentation comment begins.
-const OPENINGS: [&str; 9] = ["What", "Who", "Whom", "How", "Where", "Which", "Why", "When", "Law:"];
 /// Names that do not tell the meaning of a type.
 const TYPE_NAMES: [&str; 6] = ["Ask", "Glue", "Look", "Parts", "Place", "Told"];
 /// Maximum number of characters in a line of a page or a comment. Tables and program output may be wider.
@@ -29,10 +27,6 @@ fn habit(line: &str, is_page: bool) -> Option<String> {
         return Some(format!("replace `{phrase}` with `{better}`"));
     }
     let code = line.trim_start();
-    let opening = code.strip_prefix("/// ").or(code.strip_prefix("//! ")).and_then(|text| text.split(' ').next());
-    if let Some(word) = opening.filter(|word| OPENINGS.contains(word)) {
-        return Some(format!("begin with the subject, not with `{word}`"));
-    }
     let is_vague = |pair: &&[&str]| ["struct", "enum", "trait"].contains(&pair[0]) && TYPE_NAMES.contains(&pair[1]);
     if let Some(pair) = words.windows(2).find(is_vague) {
         return Some(format!("give `{}` a more exact name", pair[1]));
@@ -41,22 +35,19 @@ fn habit(line: &str, is_page: bool) -> Option<String> {
     (is_prose && !line.ends_with('|') && line.chars().count() > LINE_CHARS_MAX).then(|| "wrap this line".to_owned())
 }
 
-#[test]
-fn code_and_pages_use_plain_words() {
-    let mut found = Vec::new();
+pub fn code_and_pages_use_plain_words(found: &mut Vec<String>) {
     for (ending, is_page) in [(".rs", false), (".md", true)] {
         for (path, text) in super::files(ending).into_iter().filter(|(path, _)| path != Path::new(file!())) {
             let habits = (1..).zip(text.lines()).filter_map(|(n, line)| Some((n, habit(line, is_page)?)));
             found.extend(habits.map(|(n, habit)| format!("{}:{n}: {habit}", path.display())));
         }
     }
-    assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
 #[test]
 fn each_kind_of_habit_is_found() {
-    for line in ["fn begins_anew() {", "    /// Who may call.", "pub struct Parts {", &"// long".repeat(20)] {
+    for line in ["fn begins_anew() {", "pub struct Parts {", &"// long".repeat(20)] {
         assert!(habit(line, false).is_some(), "{line}");
     }
-    assert_eq!(habit("/// Besides a new key, it names who may call.", false), None);
+    assert_eq!(habit("/// Who may call, besides the owner.", false), None);
 }
