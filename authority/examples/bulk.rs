@@ -24,9 +24,9 @@ use cinnabar_authority_api::records::{
     PolicyRecord, PolicyRef, Signer, Sni, SniCert, State, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{DataCenterId, Generation, Hostname, PolicyKeyVersion, Schema, SchemaVersion, ZoneId};
+use cinnabar_kv_api::{Client, ClientConfig, Key, Op, Target, VOTER_ROLES, WriteOutcome};
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{ClusterId, Env, Tls, TlsFiles};
-use cinnabar_kv_api::{Client, ClientConfig, Key, Op, Target, VOTER_ROLES, WriteOutcome};
 use clap::Parser;
 use futures::{StreamExt, TryStreamExt};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_RSA_SHA256, RsaKeySize};

@@ -14,6 +14,7 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
+use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::health::{self, Health};
 use cinnabar_runtime::process::{config, failed};
@@ -22,7 +23,6 @@ use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{
     Acceptor, Admin, Env, Hangup, ProcessError, Role, Shutdown, Tls, descriptors, memory, scrape, systemd, telemetry,
 };
-use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, watch};
 use tonic::service::Routes;

@@ -17,11 +17,11 @@ use std::time::Duration;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::canary::{self, Profile};
-use cinnabar_runtime::{Env, Shutdown};
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest};
+use cinnabar_runtime::{Env, Shutdown};
 use futures::future::{BoxFuture, join_all};
 use x509_parser::prelude::{FromDer, X509Certificate};
 

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cinnabar_runtime::config::{DurationMs, Invalid};
 use cinnabar_kv::config::ReplicaConfig;
+use cinnabar_runtime::config::{DurationMs, Invalid};
 use serde::{Deserialize, Serialize};
 
 pub use self::keyless::KeylessConfig;

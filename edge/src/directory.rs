@@ -45,11 +45,11 @@ use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, Hostname, MachineId, RecordError, RecordKey, Schema, SchemaVersion,
     SecretName, Verifier, ZoneId,
 };
-use cinnabar_runtime::{Clock, ClusterId};
 use cinnabar_edge_api::refusal::{Refusal, RefusalCode};
 use cinnabar_kv::local::Local;
 use cinnabar_kv::state::{Record, State as StoreState};
 use cinnabar_kv_api::ChainHead;
+use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::watch;

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::DataCenterId;
+use cinnabar_edge_api::limits::DISTANCE_MAX;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::{Clock, Net, file};
-use cinnabar_edge_api::limits::DISTANCE_MAX;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use serde::Deserialize;

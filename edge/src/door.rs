@@ -17,16 +17,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_authority_api::{CertId, DataCenterId};
+use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
+use cinnabar_edge_api::limits::BUDGET_DEFAULT;
+use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::{Refusal, SignRequest};
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::local::{LocalListener, bind};
 use cinnabar_runtime::mtls::is_of_the_peer;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::rates::LimiterClock;
 use cinnabar_runtime::{Admission, Clock, Env, Permit, ProcessError, Shutdown, Source};
-use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
-use cinnabar_edge_api::limits::BUDGET_DEFAULT;
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, SignRequest};
 use tokio::time::{sleep, timeout};
 
 use self::tls::DoorTls;

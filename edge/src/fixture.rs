@@ -16,11 +16,11 @@ use cinnabar_authority_api::records::{
     PolicyRecord, PolicyRef, Revoked, Signer, Sni, SniCert, State, System,
 };
 use cinnabar_authority_api::{Generation, Hostname, PolicyKeyVersion, RecordKey, SchemaVersion, Verifier};
-use cinnabar_runtime::{Clock, ClusterId, random};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::replica::Reader;
 use cinnabar_kv_api::{ChainHead, ClientId, Command, Key, Op, StoreId, Write};
+use cinnabar_runtime::{Clock, ClusterId, random};
 use parking_lot::Mutex;
 use rcgen::PublicKeyData;
 

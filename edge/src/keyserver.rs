@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::pki::PEM_BYTES_MAX;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::threads::{self, blocking};
 use cinnabar_runtime::{Admission, Permit, ProcessError, Shutdown, Source, descriptors, file};
-use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};

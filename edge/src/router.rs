@@ -29,14 +29,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_runtime::admission::Admission;
-use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
-use cinnabar_runtime::{Env, Shutdown, Tls};
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::proto::relay::Hop;
 use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
 use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Refusal, SignRequest, micros};
+use cinnabar_runtime::admission::Admission;
+use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
+use cinnabar_runtime::{Env, Shutdown, Tls};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

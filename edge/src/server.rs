@@ -12,15 +12,15 @@ pub mod tickets;
 
 use std::sync::Arc;
 
-use cinnabar_runtime::env::BoxListener;
-use cinnabar_runtime::grpc::{self, AccessLayer};
-use cinnabar_runtime::local::LocalListener;
-use cinnabar_runtime::{Acceptor, AcceptorLimits, Shutdown, Tls};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_server::PeerServer;
 use cinnabar_edge_api::proto::signer_server::SignerServer;
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::grpc::{self, AccessLayer};
+use cinnabar_runtime::local::LocalListener;
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Shutdown, Tls};
 use tonic::Status;
 use tonic::service::{InterceptorLayer, Routes};
 

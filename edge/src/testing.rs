@@ -21,14 +21,14 @@ use cinnabar_authority_api::records::{
 use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, MachineId, PolicyKeyVersion, Verifier, ZoneId,
 };
-use cinnabar_runtime::env::{SystemClock, SystemRng};
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Clock, Env, Net, Role, Shutdown, Tls, TlsFiles};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest};
+use cinnabar_runtime::env::{SystemClock, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Clock, Env, Net, Role, Shutdown, Tls, TlsFiles};
 use futures::future::BoxFuture;
 use metrics::Counter;
 use parking_lot::RwLock;

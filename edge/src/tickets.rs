@@ -14,10 +14,10 @@ mod tests;
 use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
-use cinnabar_runtime::{Backoff, Env, Role, Shutdown, Tls};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, proto};
+use cinnabar_runtime::{Backoff, Env, Role, Shutdown, Tls};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

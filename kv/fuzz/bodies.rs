@@ -8,7 +8,6 @@ use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 use cinnabar_kv::config::{ReplicaConfig, VoterConfig};
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::server::resp::Parser;
@@ -17,6 +16,7 @@ use cinnabar_kv::state::{Item, Outcome, State, StateOptions};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv::upgrade::Formats;
 use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
+use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 
 /// Bytes of a log record before its payload, as docs/formats.md has it.
 pub const RECORD_HEADER_BYTES: usize = 64;

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cinnabar_kv_api::StoreId;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles};
-use cinnabar_kv_api::StoreId;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOG_KEEP_BYTES_DEFAULT, UPSTREAMS_MAX};

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::admission::Full;
-use cinnabar_runtime::{Caller, Clock, Members, Permit, Shutdown, simulation};
 use cinnabar_kv_api::limits::{FRAME_BYTES_TARGET, FRAME_ENTRIES_MAX};
 use cinnabar_kv_api::{ChainHead, Entry, Frame, SignedCheckpoint, StoreId};
+use cinnabar_runtime::admission::Full;
+use cinnabar_runtime::{Caller, Clock, Members, Permit, Shutdown, simulation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -1,7 +1,7 @@
 //! Every limit of this crate that is not part of the contract; units last. Relations are asserted at the end.
 
-use cinnabar_runtime::MemberLimits;
 use cinnabar_kv_api::limits::{FRAME_BYTES_MAX, FRAME_BYTES_TARGET, PAYLOAD_BYTES_MAX, RECORD_BYTES_MAX, VOTERS_MAX};
+use cinnabar_runtime::MemberLimits;
 
 /// Size after which a log segment is closed and the next one begins.
 pub const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;

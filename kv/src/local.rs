@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cinnabar_runtime::mtls::certificate_validity_s;
-use cinnabar_runtime::{Tls, VerifyError, fs};
 use cinnabar_kv_api::limits::KEY_BYTES_MAX;
 use cinnabar_kv_api::{SignedCheckpoint, StateHash};
+use cinnabar_runtime::mtls::certificate_validity_s;
+use cinnabar_runtime::{Tls, VerifyError, fs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -531,9 +531,9 @@ impl CheckpointFile {
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_kv_api::{ChainHead, Checkpoint, StoreId};
     use cinnabar_runtime::pki::{CertificateAuthority, Validity};
     use cinnabar_runtime::{Env, TlsFiles};
-    use cinnabar_kv_api::{ChainHead, Checkpoint, StoreId};
 
     use super::*;
 

@@ -21,11 +21,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{SendError, SyncSender, sync_channel};
 
 use bytes::Bytes;
+use cinnabar_kv_api::ChainHead;
+use cinnabar_kv_api::limits::PAYLOAD_BYTES_MAX;
 use cinnabar_runtime::fs::{self, File, Mode, sync_dir};
 use cinnabar_runtime::threads::{self, Worker};
 use cinnabar_runtime::{Clock, simulation};
-use cinnabar_kv_api::ChainHead;
-use cinnabar_kv_api::limits::PAYLOAD_BYTES_MAX;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use cinnabar_kv_api::{Checkpoint, NodeId, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::threads::exit;
 use cinnabar_runtime::{ClusterId, Env, NodeName, Shutdown, Tls};
-use cinnabar_kv_api::{Checkpoint, NodeId, SignedCheckpoint, StateHash, StoreId, codec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tonic::transport::Channel;

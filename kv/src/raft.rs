@@ -25,8 +25,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Env, NodeName, Tls};
 use cinnabar_kv_api::{NodeId, StoreId};
+use cinnabar_runtime::{Env, NodeName, Tls};
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};

@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::mtls::{certificate_refusal, is_same_fault};
-use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls};
 use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, SCAN_BYTES_MAX};
 use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::{COPY_ROLES, Checkpoint, Frame, SignedCheckpoint, StoreId, VOTER_ROLES};
+use cinnabar_runtime::mtls::{certificate_refusal, is_same_fault};
+use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::fs::{self, File, sync_dir};
-use cinnabar_runtime::{Clock, ClusterId, Identity, Tls};
 use cinnabar_kv_api::limits::SNAPSHOT_CHUNK_BYTES;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{BackupPoint, RestoreRequest, RestoreResponse};
 use cinnabar_kv_api::{StoreId, codec};
+use cinnabar_runtime::fs::{self, File, sync_dir};
+use cinnabar_runtime::{Clock, ClusterId, Identity, Tls};
 use futures::{StreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_kv_api::{StateHash, revocations};
 use cinnabar_runtime::Revocation;
 use cinnabar_runtime::threads::blocking;
-use cinnabar_kv_api::{StateHash, revocations};
 
 use crate::local::Local;
 use crate::node::Node;

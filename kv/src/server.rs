@@ -16,15 +16,15 @@ mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_runtime::env::BoxListener;
-use cinnabar_runtime::grpc::{self, AccessLayer};
-use cinnabar_runtime::local::{self, LocalListener};
-use cinnabar_runtime::{Acceptor, AcceptorLimits, Admission, Shutdown};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_server::ClusterServer;
 use cinnabar_kv_api::proto::kv_server::KvServer;
 use cinnabar_kv_api::proto::replication_server::ReplicationServer;
 use cinnabar_kv_api::proto::writes_server::WritesServer;
+use cinnabar_runtime::env::BoxListener;
+use cinnabar_runtime::grpc::{self, AccessLayer};
+use cinnabar_runtime::local::{self, LocalListener};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Admission, Shutdown};
 use tokio::net::UnixListener;
 use tonic::Status;
 

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::fs::{self, File, sync_dir};
-use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, SignedCheckpoint, StateHash, StoreId, codec};
+use cinnabar_runtime::fs::{self, File, sync_dir};
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX};

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use cinnabar_runtime::fs::{self, File, Mode};
-use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Caller, Clock, Identity, Members, Permit, Role, simulation};
 use cinnabar_kv_api::limits::SNAPSHOT_CHUNK_BYTES;
 use cinnabar_kv_api::proto::SnapshotChunk;
 use cinnabar_kv_api::{SignedCheckpoint, StoreId};
+use cinnabar_runtime::fs::{self, File, Mode};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Caller, Clock, Identity, Members, Permit, Role, simulation};
 use tonic::Status;
 
 pub use fetch::{Fetch, client};

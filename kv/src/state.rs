@@ -29,9 +29,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::{StateHash, StoreId};
+use cinnabar_runtime::id::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder};

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use cinnabar_runtime::Allocator;
 use cinnabar_kv::limits::INSTALL_MEMORY_BYTES_MAX;
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::store::{Engine, SledEngine};
 use cinnabar_kv_api::{ClientId, Command as Entry, Key, Op, StoreId, Write};
+use cinnabar_runtime::Allocator;
 
 /// The same allocator as in the processes that run the store.
 #[global_allocator]

@@ -7,14 +7,14 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cinnabar_runtime::config::load_with;
-use cinnabar_runtime::env::{BoxIo, BoxListener, Listener, SystemRng};
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Clock, Env, Net, Role, Tls, TlsFiles, simulation};
 use cinnabar_kv::process::run_voter;
 use cinnabar_kv_api::proto::InitRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, Key, Op, Target};
+use cinnabar_runtime::config::load_with;
+use cinnabar_runtime::env::{BoxIo, BoxListener, Listener, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Clock, Env, Net, Role, Tls, TlsFiles, simulation};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

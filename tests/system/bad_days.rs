@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use cinnabar_edge::identity::{Sealing, TLS_PURPOSE};
 use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, NewKey, San, Validity};
 use cinnabar_runtime::{Env, Identity, Role};
-use cinnabar_edge::identity::{Sealing, TLS_PURPOSE};
 
 use self::desk::{DISK, SPARE, Workstation};
 use cinnabar_harness::cluster::NODE_MAX;

@@ -6,13 +6,13 @@
 use std::fs;
 use std::time::Duration;
 
+use crate::run::Run;
 use cinnabar_harness::cluster::{Cluster, NODE_MAX};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::disk::Disk;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::process::skipped;
 use cinnabar_harness::scale::seed;
-use crate::run::Run;
 
 /// First size of the disks. A voter refuses writes below 64 MiB of free space, so half of this can be filled.
 const SMALL: &str = "128m";

@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cinnabar_runtime::TlsFiles;
-use cinnabar_runtime::config::{self, ENV_PREFIX};
-use cinnabar_runtime::descriptors;
-use cinnabar_runtime::mtls::metrics as tls;
 use cinnabar_edge::config::{
     AuthorityConfig, EdgeConfig, KeylessConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
 };
 use cinnabar_edge_api::refusal;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use cinnabar_kv::metrics::METRICS;
+use cinnabar_runtime::TlsFiles;
+use cinnabar_runtime::config::{self, ENV_PREFIX};
+use cinnabar_runtime::descriptors;
+use cinnabar_runtime::mtls::metrics as tls;
 use cinnabar_terminator::TerminatorConfig;
 use cinnabar_terminator::config::LimitsConfig;
 use serde::Serialize;

@@ -3,17 +3,17 @@
 
 mod abe;
 mod access;
-mod docs;
-mod memory;
 mod authority;
 mod bad_days;
 mod ca;
 mod disk_full;
+mod docs;
 mod edge;
 mod folders;
 mod joiner;
 mod large;
 mod lost;
+mod memory;
 mod output;
 mod partition;
 mod production;
@@ -27,4 +27,3 @@ mod siege;
 mod snapshot;
 mod storm;
 mod upgrade;
-

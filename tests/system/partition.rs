@@ -8,12 +8,12 @@ use std::env;
 use std::thread;
 use std::time::Duration;
 
+use crate::run::{Run, tree};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::netns::Net;
 use cinnabar_harness::random::Random;
 use cinnabar_harness::scale::{scale, seed};
-use crate::run::{Run, tree};
 
 /// Duration of a fault: one or two elections.
 const BREAK_MS_MIN: u64 = 2_500;

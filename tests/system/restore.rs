@@ -4,8 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, Tls, TlsFiles};
 use cinnabar_kv_api::{Client, ClientConfig, History, SignedHistory, Target, VOTER_ROLES};
+use cinnabar_runtime::{Env, Tls, TlsFiles};
 use serde_json::Value;
 
 use cinnabar_harness::cluster::{Cluster, NODE_MAX};

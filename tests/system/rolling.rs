@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use crate::run::{Run, tree};
 use cinnabar_harness::cluster::{Cluster, NODE_MAX};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::scale::{scale, seed};
-use crate::run::{Run, tree};
 
 /// Time limit of a write with its retries.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -5,12 +5,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::run::Run;
 use cinnabar_harness::cluster::{Cluster, NODE_MAX, Wiring};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::proxy::{Flow, Link};
 use cinnabar_harness::scale::seed;
-use crate::run::Run;
 
 /// Maximum time until clients have written so much that the first file of the log is deleted.
 const PURGE_MAX: Duration = Duration::from_secs(240);

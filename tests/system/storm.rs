@@ -5,11 +5,11 @@
 use std::thread;
 use std::time::Duration;
 
+use crate::run::{Run, tree};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::random::Random;
 use cinnabar_harness::scale::{scale, seed};
-use crate::run::{Run, tree};
 
 /// Maximum time for which a killed process stays down.
 const DOWN_MS_MAX: usize = 1_500;

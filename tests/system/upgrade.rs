@@ -8,19 +8,19 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cinnabar_runtime::Env;
-use cinnabar_runtime::config::{self, ENV_PREFIX};
 use cinnabar_kv::process;
 use cinnabar_kv::upgrade::Build;
 use cinnabar_kv_api::COMMAND_FORMAT;
+use cinnabar_runtime::Env;
+use cinnabar_runtime::config::{self, ENV_PREFIX};
 use serde::de::DeserializeOwned;
 
+use crate::run::{Run, tree};
 use cinnabar_harness::cluster::{Cluster, NODE_MAX};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::process::Program;
 use cinnabar_harness::scale::seed;
-use crate::run::{Run, tree};
 
 /// Environment variable with the role that this program starts as: `voter` or `replica`.
 const ROLE: &str = "NEWER_ROLE";

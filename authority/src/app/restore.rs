@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::{Client as KeylessClient, History, TokenScope};
 use cinnabar_authority_api::{CertId, MachineId, RecordKey};
-use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
+use cinnabar_runtime::threads::blocking;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};

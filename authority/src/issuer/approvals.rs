@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use cinnabar_abe::seal::{Fingerprint, RecipientInfo};
 use cinnabar_authority_api::Generation;
+use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
-use cinnabar_kv_api::StoreId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

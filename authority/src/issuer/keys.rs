@@ -8,10 +8,10 @@ use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_abe::{Ciphertext, PublicKey, SecretBytes, SystemSecretKey};
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
+use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::threads::blocking;
-use cinnabar_kv_api::StoreId;
 use tokio::sync::Semaphore;
 
 use super::Access;

@@ -19,8 +19,8 @@ use cinnabar_authority_api::records::{
     SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{CertId, Checked, Kind, MachineId, RecordKey, ZoneId};
-use cinnabar_runtime::Clock;
 use cinnabar_kv_api::ClientError;
+use cinnabar_runtime::Clock;
 
 use crate::audit::Audit;
 use crate::audit::acts::tell;

@@ -29,8 +29,8 @@ use cinnabar_authority_api::{
     CertId, Checked, Fingerprint, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey,
     Schema, SchemaVersion, SecretName, Verifier, ZoneId, canary,
 };
-use cinnabar_runtime::Revocations;
 use cinnabar_kv_api::StoreId;
+use cinnabar_runtime::Revocations;
 use tokio::sync::Notify;
 
 pub use self::machines::MachineInfo;

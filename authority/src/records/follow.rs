@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::{Kind, RecordKey};
-use cinnabar_runtime::{Backoff, Env, Tls};
 use cinnabar_kv_api::limits::{CHECKPOINT_AHEAD_MS_MAX, MESSAGE_BYTES_MAX};
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::{GetRequest, ScanRequest, TailRequest};
 use cinnabar_kv_api::{ChainHead, Checkpoint, Client, ClientError, Command, Frame, StoreId, Write};
+use cinnabar_runtime::{Backoff, Env, Tls};
 use futures::future::try_join_all;
 use parking_lot::RwLock;
 use tokio::sync::watch;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::Revocations;
 use cinnabar_kv_api::{Client, ClientError, revocations};
+use cinnabar_runtime::Revocations;
 
 use crate::records::store_guard::StoreGuard;
 

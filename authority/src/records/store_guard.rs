@@ -13,9 +13,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::records::History;
+use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
 use cinnabar_runtime::{NodeName, Revocation, Role};
-use cinnabar_kv_api::StoreId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -14,9 +14,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::codec;
 use cinnabar_kv_api::proto::ScanRequest;
 use cinnabar_kv_api::{Client, ClientError, Key, Op, WriteOutcome};
+use cinnabar_runtime::codec;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

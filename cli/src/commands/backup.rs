@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cinnabar_runtime::mtls::FILE_BYTES_MAX;
-use cinnabar_runtime::{Env, Tls, TlsFiles, file};
 use cinnabar_kv::config::VoterConfig;
 use cinnabar_kv::replica::verify::Rejection;
 use cinnabar_kv::restore::RestoreError;
 use cinnabar_kv::snapshot::{self, Header};
 use cinnabar_kv::snapshot_files::{Fetch, client};
 use cinnabar_kv_api::{COPY_ROLES, StoreId};
+use cinnabar_runtime::mtls::FILE_BYTES_MAX;
+use cinnabar_runtime::{Env, Tls, TlsFiles, file};
 use serde_json::{Value, json};
 
 use super::connect::{Connect, block_on};

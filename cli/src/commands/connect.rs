@@ -5,8 +5,8 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, ClientError, Target};
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use tonic::transport::Channel;
 
 use super::authority::AuthorityArgs;

@@ -6,13 +6,13 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, file};
 use cinnabar_edge::app;
 use cinnabar_edge::config::EdgeConfig;
 use cinnabar_edge::identity::Sealing;
 use cinnabar_edge::identity::enrol::Enrolment;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto;
+use cinnabar_runtime::{Env, file};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use tonic::Status;

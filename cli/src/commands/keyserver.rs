@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cinnabar_edge::keyserver::keys::Keys;
+use cinnabar_edge::keyserver::{self, TlsPaths};
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::telemetry;
 use cinnabar_runtime::{Env, LogFormat, ProcessError, Shutdown};
-use cinnabar_edge::keyserver::keys::Keys;
-use cinnabar_edge::keyserver::{self, TlsPaths};
 
 use super::connect::block_on;
 use super::error::CliError;

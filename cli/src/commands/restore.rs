@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use cinnabar_runtime::Env;
 use cinnabar_kv_api::proto::AddVoterRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::{COPY_ROLES, Target, VOTER_ROLES};
+use cinnabar_runtime::Env;
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;

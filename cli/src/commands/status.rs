@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use cinnabar_authority_api::{MachineId, RecordKey};
-use cinnabar_runtime::mtls::{REVOKED, certificate_refusal};
-use cinnabar_runtime::{Env, file};
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{StatusRequest, StatusResponse};
 use cinnabar_kv_api::{COPY_ROLES, Client};
+use cinnabar_runtime::mtls::{REVOKED, certificate_refusal};
+use cinnabar_runtime::{Env, file};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::canary::{COUNTED_MAX, HOURS_KEPT, PROBES_PER_HOUR_MAX, WINDOW_HOURS};
 use cinnabar_authority_api::proto::{CanaryCounts, ProbeCount};
+use cinnabar_kv::files;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Shutdown, codec};
-use cinnabar_kv::files;
 use parking_lot::Mutex;
 
 use crate::limits::CANARY_SAVE_EVERY;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use cinnabar_abe::envelope;
 use cinnabar_authority_api::records::{Cert, Content, KeyServer, Mode};
-use cinnabar_runtime::Env;
 use cinnabar_edge_api::Input;
 use cinnabar_edge_api::keyless::{self, Limits};
+use cinnabar_runtime::Env;
 use futures::FutureExt;
 use rcgen::KeyPair;
 use tokio_rustls::TlsAcceptor;

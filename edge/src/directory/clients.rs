@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::{Cert, Client};
 use cinnabar_authority_api::{CertId, Kind, RecordKey, ZoneId};
-use cinnabar_runtime::threads::blocking;
 use cinnabar_edge_api::keyless::Ski;
 use cinnabar_kv::replica::Reader;
+use cinnabar_runtime::threads::blocking;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 

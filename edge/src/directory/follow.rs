@@ -12,11 +12,11 @@ use bytes::Bytes;
 use cinnabar_authority_api::records::{Content, PolicyIdField, PolicyRef, State as SystemState};
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, Fingerprint, Generation, Kind, RecordError, RecordKey, Verifier};
-use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Shutdown, simulation};
 use cinnabar_kv::changes::After;
 use cinnabar_kv::replica::Reader;
 use cinnabar_kv::state::{Changes, Record, State};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Shutdown, simulation};
 
 use super::history;
 use super::kept::KeptHistory;

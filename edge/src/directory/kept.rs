@@ -10,8 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::{Fingerprint, Verifier};
-use cinnabar_runtime::codec::{self, CodecError};
 use cinnabar_kv::files;
+use cinnabar_runtime::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 
 use super::standing::{KeyHash, Refused};

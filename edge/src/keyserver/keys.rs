@@ -11,10 +11,10 @@ use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
 };
 use bytes::Bytes;
+use cinnabar_edge_api::keyless::{ErrorCode, KeyKind, Operation, Ski};
 use cinnabar_runtime::pki::PEM_BYTES_MAX;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::{ProcessError, file};
-use cinnabar_edge_api::keyless::{ErrorCode, KeyKind, Operation, Ski};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use zeroize::Zeroizing;

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use cinnabar_runtime::Env;
 use cinnabar_edge_api::keyless::{Client, Header, Message, Operation, Ski, opcode};
 use cinnabar_edge_api::{Input, Scheme};
+use cinnabar_runtime::Env;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::version::{TLS12, TLS13};

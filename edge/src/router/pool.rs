@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_runtime::{Net, Role, Tls};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_client::PeerClient;
 use cinnabar_edge_api::proto::{ProbeRequest, ProbeResponse, Route, SignRequest, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_runtime::{Net, Role, Tls};
 use metrics::Histogram;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;

@@ -5,9 +5,9 @@ mod pods;
 
 use std::time::Duration;
 
+use cinnabar_edge_api::Scheme;
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::env::{SystemClock, SystemNet};
-use cinnabar_edge_api::Scheme;
 use futures::future::join_all;
 
 use super::*;

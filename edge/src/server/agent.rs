@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::{KeyKind, TlsVersion};
 use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
-use cinnabar_runtime::Shutdown;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, micros};
 use cinnabar_kv::replica::Replica;
+use cinnabar_runtime::Shutdown;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};

@@ -4,10 +4,10 @@
 //! so connections are counted for each user. Those of users that the configuration does not list are also counted
 //! together. Above a limit, the newest connection is closed.
 
-use cinnabar_runtime::admission::{Admission, Full, Permit};
-use cinnabar_runtime::local::LocalPeer;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_runtime::admission::{Admission, Full, Permit};
+use cinnabar_runtime::local::LocalPeer;
 use tonic::Request;
 
 use crate::limits::{LISTED_CONNECTIONS_MAX, LOCAL_CONNECTIONS_MAX, LOCAL_CONNECTIONS_PER_USER_MAX};

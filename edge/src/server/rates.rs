@@ -9,9 +9,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_runtime::rates::LimiterClock;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_runtime::rates::LimiterClock;
 use governor::middleware::NoOpMiddleware;
 use governor::nanos::Nanos;
 use governor::state::keyed::HashMapStateStore;

@@ -26,13 +26,13 @@ use std::sync::{Arc, Weak};
 
 use cinnabar_authority_api::records::{Client, KeyType, TlsVersion};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
-use cinnabar_runtime::admission::{Admission, Full, Permit};
-use cinnabar_runtime::{Clock, PeerInfo, Role, Shutdown, simulation};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::trace::Kind;
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake, micros};
+use cinnabar_runtime::admission::{Admission, Full, Permit};
+use cinnabar_runtime::{Clock, PeerInfo, Role, Shutdown, simulation};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
-use cinnabar_runtime::{Admission, PeerInfo, Role, Shutdown};
 use cinnabar_edge_api::limits::{MESSAGE_BYTES_MAX, TICKET_KEYS_EVERY};
 use cinnabar_edge_api::proto::tickets_server::{Tickets as TicketsRpc, TicketsServer};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, proto};
+use cinnabar_runtime::{Admission, PeerInfo, Role, Shutdown};
 use futures::stream::{BoxStream, unfold};
 use tonic::{Request, Response, Status};
 

@@ -15,10 +15,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use cinnabar_runtime::Clock;
-use cinnabar_runtime::threads::{Turn, Worker};
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme};
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::threads::{Turn, Worker};
 use metrics::Histogram;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Semaphore, oneshot};

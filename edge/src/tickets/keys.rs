@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use cinnabar_runtime::Rng;
-use cinnabar_runtime::env::RngError;
 use cinnabar_edge_api::limits::{TICKET_KEY_BYTES, TICKET_KEYS_MAX};
 use cinnabar_edge_api::proto;
+use cinnabar_runtime::Rng;
+use cinnabar_runtime::env::RngError;
 use zeroize::Zeroizing;
 
 use crate::limits::{TICKET_AHEAD_MS, TICKET_HOUR_MS, TICKET_KEYS_PER_HOUR_MAX};

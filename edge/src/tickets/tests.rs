@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use cinnabar_authority_api::records::{Machine, MachineState, Mode};
+use cinnabar_edge_api::limits::TICKET_KEYS_MAX;
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Revocation, grpc};
-use cinnabar_edge_api::limits::TICKET_KEYS_MAX;
 use tonic::Code;
 use tonic::service::Routes;
 

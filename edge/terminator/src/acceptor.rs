@@ -12,11 +12,11 @@ use std::io;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use cinnabar_runtime::Env;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use cinnabar_runtime::Env;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::server::{Acceptor, NoServerSessionStorage, ResolvesServerCertUsingSni};

@@ -7,12 +7,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_runtime::env::listen_shared;
 use cinnabar_runtime::health::{self, Health};
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::shutdown::Drained;
 use cinnabar_runtime::{Admin, Env, ProcessError, Shutdown, descriptors, memory, systemd, telemetry};
-use cinnabar_edge_api::client::EdgeClient;
 use tokio::net::TcpListener;
 
 use crate::acceptor::TlsServer;

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use cinnabar_edge_api::limits::BUDGET_MAX;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 pub use cinnabar_runtime::telemetry::LogConfig;
-use cinnabar_edge_api::limits::BUDGET_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::limits;

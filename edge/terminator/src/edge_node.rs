@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cinnabar_runtime::ProcessError;
-use cinnabar_runtime::process::config;
 use cinnabar_edge_api::client::{CALL_MAX, EdgeClient};
 use cinnabar_edge_api::proto::{StatusRequest, StatusResponse};
+use cinnabar_runtime::ProcessError;
+use cinnabar_runtime::process::config;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -9,9 +9,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cinnabar_runtime::Env;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::WatchCertificatesRequest;
+use cinnabar_runtime::Env;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::time::{Instant, sleep};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_runtime::{Clock, Env, NodeName, Role, Tls};
 use cinnabar_kv_api::{NodeId, StoreId, VOTER_ROLES, codec};
+use cinnabar_runtime::{Clock, Env, NodeName, Role, Tls};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};

@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cinnabar_kv_api::limits::FRAME_BYTES_TARGET;
 use cinnabar_runtime::fs;
 use cinnabar_runtime::threads::blocking;
-use cinnabar_kv_api::limits::FRAME_BYTES_TARGET;
 use futures::StreamExt;
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};

@@ -1,9 +1,9 @@
 //! Snapshots: fetched from an upstream, verified, and served in place of the old state.
 
-use cinnabar_runtime::fs;
-use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::Checkpoint;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
+use cinnabar_runtime::fs;
+use cinnabar_runtime::threads::blocking;
 use tonic::transport::Channel;
 
 use super::verify::Rejection;

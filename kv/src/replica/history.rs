@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Clock, Tls};
 use cinnabar_kv_api::proto::HistoryRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::{History, HistoryError, SignedHistory, history};
+use cinnabar_runtime::{Clock, Tls};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, NodeName};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::kv_client::KvClient;
+use cinnabar_runtime::{Env, NodeName};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use cinnabar_runtime::{Clock, Tls, VerifyError, simulation};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Frame, History, SignedCheckpoint, StoreId};
+use cinnabar_runtime::{Clock, Tls, VerifyError, simulation};
 use parking_lot::Mutex;
 
 use crate::log::{LogEntry, LogPoint};

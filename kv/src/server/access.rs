@@ -1,9 +1,9 @@
 //! Access control: one table of calls and roles. Calls that are not in it are refused.
 
-use cinnabar_runtime::grpc::{self, rule};
-use cinnabar_runtime::{Identity, PeerInfo, Role};
 use cinnabar_kv_api::limits::{CLUSTER_PREFIX, KEY_BYTES_MAX, OPERATOR_PREFIX, SERVICE_PREFIX};
 use cinnabar_kv_api::{Op, Write};
+use cinnabar_runtime::grpc::{self, rule};
+use cinnabar_runtime::{Identity, PeerInfo, Role};
 use tonic::Status;
 
 pub use cinnabar_runtime::grpc::Rule;

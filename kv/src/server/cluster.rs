@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_runtime::{ClusterId, Identity, Role};
 use cinnabar_kv_api::limits::{ADDRESS_BYTES_MAX, VOTERS_MAX};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::cluster_server::Cluster;
 use cinnabar_kv_api::{Command, NodeId, StoreId};
+use cinnabar_runtime::{ClusterId, Identity, Role};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 

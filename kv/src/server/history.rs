@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::Identity;
 use cinnabar_kv_api::{Condition, Op, SignedHistory, history};
+use cinnabar_runtime::Identity;
 use tonic::Status;
 
 use super::kv::unassigned;

@@ -6,8 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
 use cinnabar_kv_api::limits::{
     AT_LEAST_WAIT_MS_DEFAULT, AT_LEAST_WAIT_MS_MAX, KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX,
 };
@@ -15,6 +13,8 @@ use cinnabar_kv_api::proto::kv_server::Kv;
 use cinnabar_kv_api::proto::watch_response::Message;
 use cinnabar_kv_api::proto::{self, Stamp};
 use cinnabar_kv_api::{Command, StoreId, Write, codec};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
 use futures::Stream;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};

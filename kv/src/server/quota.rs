@@ -9,12 +9,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Clock, Identity, NodeName};
 use cinnabar_kv_api::limits::{
     SERVICE_BYTES_MAX, SERVICE_BYTES_PER_SECOND, SERVICE_RECORD_OVERHEAD_BYTES, SERVICE_WRITE_OVERHEAD_BYTES,
 };
 use cinnabar_kv_api::{Op, Write};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Clock, Identity, NodeName};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;

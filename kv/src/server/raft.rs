@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Identity, simulation};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{Command, Entry, NodeId, VOTER_ROLES, proto};
+use cinnabar_runtime::{Identity, simulation};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;

@@ -4,12 +4,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Caller, Role};
 use cinnabar_kv_api::proto::replication_server::Replication;
 use cinnabar_kv_api::proto::{
     HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{ChainHead, StoreId, history};
+use cinnabar_runtime::{Caller, Role};
 use futures::Stream;
 use tonic::{Request, Response, Status};
 

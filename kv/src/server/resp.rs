@@ -34,8 +34,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Clock, Shutdown};
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
+use cinnabar_runtime::{Clock, Shutdown};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_kv_api::StoreId;
+use cinnabar_kv_api::proto::{BackupPoint, RestoreRequest, RestoreResponse};
 use cinnabar_runtime::Tls;
 use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::threads::blocking;
-use cinnabar_kv_api::StoreId;
-use cinnabar_kv_api::proto::{BackupPoint, RestoreRequest, RestoreResponse};
 use prost::Message;
 use tonic::{Status, Streaming};
 

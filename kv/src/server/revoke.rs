@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_runtime::pki::BACKDATE_S;
-use cinnabar_runtime::{ClusterId, Identity, PeerInfo, Revocation, Role};
 use cinnabar_kv_api::limits::REVOCATIONS_MAX;
 use cinnabar_kv_api::{ClientId, Condition, Op, Write, proto, revocations};
+use cinnabar_runtime::pki::BACKDATE_S;
+use cinnabar_runtime::{ClusterId, Identity, PeerInfo, Revocation, Role};
 use futures::future::join_all;
 use tonic::{Request, Status};
 

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use cinnabar_runtime::{Caller, Members};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_server::Writes;
 use cinnabar_kv_api::proto::{WriteAnswer, WriteRequest};
+use cinnabar_runtime::{Caller, Members};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status, Streaming};

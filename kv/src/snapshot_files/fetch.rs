@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::fs::{self, File, Mode};
 use cinnabar_kv_api::StoreId;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::{SnapshotChunk, SnapshotRequest};
+use cinnabar_runtime::fs::{self, File, Mode};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

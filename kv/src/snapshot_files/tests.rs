@@ -2,8 +2,8 @@
 
 use std::sync::atomic::AtomicU64;
 
-use cinnabar_runtime::{Identity, Role};
 use cinnabar_kv_api::Entry;
+use cinnabar_runtime::{Identity, Role};
 use tempfile::TempDir;
 
 use super::*;

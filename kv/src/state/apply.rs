@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{ClientId, Command, Entry, Op, StateHash, StoreId, Write};
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::flusher::{Range, Stored};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::allocator::give_back;
 use cinnabar_kv_api::ClientId;
+use cinnabar_runtime::allocator::give_back;
 
 use super::hash::{Space, Sum, digest};
 use super::meta::Meta;

@@ -4,8 +4,8 @@
 //! bit in the sum, and so in the hash that a voter signs.
 
 use bytes::Bytes;
-use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{StoreId, codec};
+use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::values::Table;

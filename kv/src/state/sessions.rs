@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use cinnabar_runtime::Identity;
 use cinnabar_kv_api::limits::{SESSION_ANSWERS_MAX, SESSIONS_MAX};
 use cinnabar_kv_api::{ClientId, Error, codec};
+use cinnabar_runtime::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use cinnabar_runtime::id::ClusterId;
 use cinnabar_kv_api::{ClientId, Command, Condition, Entry, Key, Op, StateHash, StoreId, Write};
+use cinnabar_runtime::id::ClusterId;
 
 use super::hash::{Space, Sum, digest};
 use super::meta::META_KEY;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::server::access::{ACCESS, Rule, allowed};
 use cinnabar_kv_api::proto::WriteRequest;
 use cinnabar_kv_api::{Condition, Key, Op};
+use cinnabar_runtime::Role;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 

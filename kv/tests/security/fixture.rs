@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
 use cinnabar_kv::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};
@@ -30,6 +28,8 @@ use cinnabar_kv_api::proto::{InitRequest, TailRequest};
 use cinnabar_kv_api::{
     COPY_ROLES, Client, ClientConfig, Frame, Key, Op, SignedCheckpoint, StoreId, Target, WriteOutcome,
 };
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
-use cinnabar_runtime::mtls::CONTEXT;
 use cinnabar_kv::limits::SNAPSHOT_HEADER_BYTES_MAX;
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::snapshot::Header;
 use cinnabar_kv_api::proto::SnapshotChunk;
 use cinnabar_kv_api::{Checkpoint, Entry, Frame, SignedCheckpoint, StateHash, StoreId, codec};
+use cinnabar_runtime::Role;
+use cinnabar_runtime::mtls::CONTEXT;
 use rcgen::{CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 use rcgen::{KeyUsagePurpose, PKCS_ECDSA_P256_SHA256};
 use rustls::SignatureScheme;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cinnabar_runtime::Role;
 use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::Frame;
+use cinnabar_runtime::Role;
 
 use crate::fixture::{Pki, Recording, Storage, TestNode, TestReplica, until, voter, write_many};
 use crate::forge::{Attack, Forger, Kind, StreamPrefix, join_all};

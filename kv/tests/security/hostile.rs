@@ -4,12 +4,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Acceptor, AcceptorLimits, Role, Shutdown, Tls};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_server::{Replication, ReplicationServer};
 use cinnabar_kv_api::proto::{
     HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
 };
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Role, Shutdown, Tls};
 use futures::{Stream, StreamExt, stream};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};

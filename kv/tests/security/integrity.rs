@@ -2,13 +2,13 @@
 //! recovers from another upstream.
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::local::ReadError;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv::state::hash::{Space, digest};
 use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::{Entry, Frame, StateHash};
+use cinnabar_runtime::Role;
 use futures::StreamExt;
 use tokio::sync::watch;
 

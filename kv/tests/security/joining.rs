@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cinnabar_runtime::Role;
 use cinnabar_kv::raft::proto::InstallSnapshotRequest;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
 use cinnabar_kv::raft::{Voter, addressed, encode};
 use cinnabar_kv_api::proto::AddVoterRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
+use cinnabar_runtime::Role;
 use futures::StreamExt;
 use tonic::{Code, Status};
 

@@ -1,7 +1,6 @@
 //! Callers that ask for too much: every limit of the contract accepts what it allows, and refuses one more.
 
 use bytes::Bytes;
-use cinnabar_runtime::{Caller, Role};
 use cinnabar_kv::limits::{DOWNSTREAMS, RAFT_MESSAGE_BYTES_MAX, WATCHES};
 use cinnabar_kv::raft::proto::Body;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
@@ -12,6 +11,7 @@ use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{
     Condition, GetRequest, Op, ScanRequest, TailRequest, TailResponse, WatchRequest, WriteRequest, op::Kind,
 };
+use cinnabar_runtime::{Caller, Role};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Status};
 

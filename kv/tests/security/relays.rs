@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::{TailRequest, TailResponse};
 use cinnabar_kv_api::{Client, Frame};
+use cinnabar_runtime::Role;
 use futures::{SinkExt, StreamExt};
 use tonic::Status;
 use tonic::transport::Channel;

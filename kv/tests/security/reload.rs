@@ -1,9 +1,9 @@
 //! Certificates are replaced while a voter runs: new connections and new checkpoints use the new key, old checkpoints
 //! are still accepted, and no open connection is cut.
 
+use cinnabar_kv_api::proto::StatusRequest;
 use cinnabar_runtime::Role;
 use cinnabar_runtime::mtls::Reload;
-use cinnabar_kv_api::proto::StatusRequest;
 
 use crate::fixture::{Pki, Recording, Storage, TestReplica, until, voter, write, write_many};
 use crate::outsider::server_certificate;

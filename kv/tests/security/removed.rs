@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cinnabar_runtime::env::{BoxIo, BoxListener};
-use cinnabar_runtime::{Clock, Env, Net, Role};
 use cinnabar_kv::limits::VOTERS_AFTER_MS;
 use cinnabar_kv::raft::addressed;
 use cinnabar_kv::raft::proto::Body;
@@ -18,6 +16,8 @@ use cinnabar_kv_api::proto::{
     AddVoterRequest, RemoveVoterRequest, ReplaceVoterRequest, TransferLeaderRequest, WriteRequest,
 };
 use cinnabar_kv_api::{ClientId, Command, Key, Op, Write};
+use cinnabar_runtime::env::{BoxIo, BoxListener};
+use cinnabar_runtime::{Clock, Env, Net, Role};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::transport::Channel;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Role, Tls};
 use cinnabar_kv::restore;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{AddVoterRequest, BackupPoint, RestoreRequest, RestoreResponse};
 use cinnabar_kv_api::{ClientError, History, SignedHistory, StoreId};
+use cinnabar_runtime::{Role, Tls};
 use futures::stream;
 use tonic::{Code, Status};
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use cinnabar_runtime::{Revocation, Role, Tls};
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{
     RemoveVoterRequest, RevokeRequest, RevokeResponse, StatusRequest, WatchRequest, WatchResponse,
 };
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES, revocations};
+use cinnabar_runtime::{Revocation, Role, Tls};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 

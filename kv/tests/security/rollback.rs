@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::limits::TICK_MS;
 use cinnabar_kv::replica::TailEnd;
 use cinnabar_kv_api::{Frame, SignedCheckpoint};
+use cinnabar_runtime::Role;
 
 use crate::fixture::{Pki, Recording, Storage, TestNode, TestReplica, until, voter, write, write_many};
 use crate::forge::{Signer, SnapshotFile, chunks, join};

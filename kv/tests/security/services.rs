@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv_api::limits::{SERVICE_BYTES_MAX, SERVICE_RECORD_OVERHEAD_BYTES};
 use cinnabar_kv_api::proto::{GetRequest, ScanRequest, WatchRequest, WriteRequest};
 use cinnabar_kv_api::{Client, ClientError, ClientId, Command, Condition, Key, Op, Write};
+use cinnabar_runtime::Role;
 use tonic::Code;
 
 use crate::fixture::{Pki, cluster, put, soon, voter, write};

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, Role};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::state::Outcome;
@@ -14,6 +13,7 @@ use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::kv_server::{Kv, KvServer};
 use cinnabar_kv_api::proto::{self, WatchResponse, WriteRequest, WriteResponse};
 use cinnabar_kv_api::{Client, ClientConfig, ClientId, Command, StoreId, Target, Write};
+use cinnabar_runtime::{Env, Role};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;

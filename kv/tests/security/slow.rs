@@ -1,7 +1,6 @@
 //! Clients that do not read: no data accumulates for them, nothing waits for them, and they learn what they missed.
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::limits::{CHANGES_BYTES_MAX, FEED_BYTES_MAX};
 use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use cinnabar_kv_api::proto::kv_client::KvClient;
@@ -9,6 +8,7 @@ use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::watch_response::Message;
 use cinnabar_kv_api::proto::{TailRequest, TailResponse, WatchRequest};
 use cinnabar_kv_api::{Client, Op, WriteOutcome};
+use cinnabar_runtime::Role;
 use tonic::{Code, Streaming};
 
 use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, put, soon, until, voter};

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Identity, Revocation, Role};
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv_api::{ChainHead, Frame, StateHash, StoreId};
+use cinnabar_runtime::{Identity, Revocation, Role};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;

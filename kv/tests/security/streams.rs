@@ -1,12 +1,12 @@
 //! Streams of writes: a bad write ends no stream, and a client that reads no answers delays nobody else.
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::limits::{CALLER_WRITE_BYTES_MAX, WRITE_OVERHEAD_BYTES, WRITE_STREAMS};
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::writes_client::WritesClient;
 use cinnabar_kv_api::proto::{WriteAnswer, WriteRequest};
 use cinnabar_kv_api::{ClientId, Write};
+use cinnabar_runtime::Role;
 use futures::StreamExt;
 use tonic::Code;
 

@@ -1,7 +1,6 @@
 //! A call that reaches another node than the intended one, or a node that lost its folder, gets no answer in its place.
 
 use bytes::Bytes;
-use cinnabar_runtime::Role;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
 use cinnabar_kv::raft::proto::{Body, InstallSnapshotRequest};
 use cinnabar_kv::raft::{STORE_METADATA, TO_METADATA};
@@ -11,6 +10,7 @@ use cinnabar_kv_api::proto::{
     AddVoterRequest, AssignRequest, GetRequest, RemoveVoterRequest, ReplaceVoterRequest, ScanRequest, SnapshotRequest,
     StatusRequest, TailRequest, WatchRequest, WriteRequest,
 };
+use cinnabar_runtime::Role;
 use futures::stream;
 use tonic::{Code, Request, Status};
 

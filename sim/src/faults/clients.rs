@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, Role, Tls};
 use cinnabar_harness::client::{Store, StoreRequest};
 use cinnabar_harness::history::{Outcome, Recorder};
 use cinnabar_harness::load::{LocalCopy, PREFIXES};
@@ -16,6 +15,7 @@ use cinnabar_harness::streams::Watch;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{AddVoterRequest, InitRequest, RemoveVoterRequest, TransferLeaderRequest};
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, Target, VOTER_ROLES};
+use cinnabar_runtime::{Env, Role, Tls};
 use tokio::sync::{mpsc, watch};
 
 use super::input::{Config, Question};

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use cinnabar_harness::random::Random;
 use cinnabar_runtime::env::RngError;
 use cinnabar_runtime::fs::Disk;
 use cinnabar_runtime::simulation::{self, Machine, SimulationGuard};
 use cinnabar_runtime::{Clock, Env, Rng};
-use cinnabar_harness::random::Random;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use cinnabar_runtime::{Acceptor, AcceptorLimits, Env, Tls, grpc};
 use cinnabar_harness::random::Random;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
@@ -17,6 +16,7 @@ use cinnabar_kv_api::proto::{
     HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{Entry, Frame, VOTER_ROLES};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Env, Tls, grpc};
 use futures::{Stream, StreamExt};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};

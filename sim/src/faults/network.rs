@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use cinnabar_runtime::env::{BoxIo, BoxListener, DIAL_TIMEOUT, Listener, Net};
 use cinnabar_harness::random::Random;
+use cinnabar_runtime::env::{BoxIo, BoxListener, DIAL_TIMEOUT, Listener, Net};
 use futures::future::BoxFuture;
 
 use connection::{Body, Connection, ConnectionId, Segment, Side, Stream};

@@ -8,9 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cinnabar_runtime::config::Bytes;
-use cinnabar_runtime::fs::Disk;
-use cinnabar_runtime::{Role, TlsFiles};
 use cinnabar_harness::load::LocalCopy;
 use cinnabar_harness::random::Random;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
@@ -18,6 +15,9 @@ use cinnabar_kv::node::Node;
 use cinnabar_kv::process::{EmbeddedReplica, run_voter_with};
 use cinnabar_kv::raft::{Voter, stored_membership};
 use cinnabar_kv::state::Point;
+use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::fs::Disk;
+use cinnabar_runtime::{Role, TlsFiles};
 
 use super::certificates::{CLUSTER, Certificates};
 use super::host::{Crash, Hosts};

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cinnabar_runtime::{ClusterId, Env, Tls, TlsFiles};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::op::Kind;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
@@ -17,6 +16,7 @@ use cinnabar_kv_api::proto::{GetRequest, TailRequest, WatchRequest};
 use cinnabar_kv_api::{
     COPY_ROLES, ChainHead, Client, ClientConfig, ClientError, Condition, Frame, Key, Op, Target, WriteOutcome,
 };
+use cinnabar_runtime::{ClusterId, Env, Tls, TlsFiles};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;

@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use cinnabar_authority_api::Verifier;
-use cinnabar_runtime::Env;
 use cinnabar_edge::identity::Pins;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto;
+use cinnabar_runtime::Env;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256};
 use serde_json::Value as Json;
 

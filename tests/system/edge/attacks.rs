@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use cinnabar_edge::identity::{KeyFile, Sealing};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_edge::identity::{KeyFile, Sealing};
 
 use super::rig::{Edge, EdgeRig, READY_MAX, ZONE};
 use super::visits::POLICY;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_edge::app;
+use cinnabar_kv::process;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
 use cinnabar_runtime::env::SystemClock;
 use cinnabar_runtime::{Clock, Env};
-use cinnabar_edge::app;
-use cinnabar_kv::process;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 

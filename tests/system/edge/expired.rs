@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use cinnabar_edge::identity::{Sealing, TlsKey};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, NewKey, Validity};
-use cinnabar_edge::identity::{Sealing, TlsKey};
 
 use super::attacks::SOUND;
 use super::rig::{Edge, EdgeRig, READY_MAX};

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use cinnabar_runtime::{Env, file};
 use cinnabar_edge::dialler::verifies;
 use cinnabar_edge_api::keyless::{Client, Operation, Ski};
 use cinnabar_edge_api::{Input, Scheme};
+use cinnabar_runtime::{Env, file};
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

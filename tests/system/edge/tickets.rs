@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::{FetchTicketKeysRequest, WatchTicketKeysRequest};
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use tonic::{Code, Response};
 
 use super::rig::{Edge, EdgeRig, PATIENT, READY_MAX, ZONE};

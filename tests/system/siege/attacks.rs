@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_kv_api::VOTER_ROLES;
 use cinnabar_kv_api::proto::WriteRequest;
 use cinnabar_kv_api::proto::writes_client::WritesClient;
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use cinnabar_abe::envelope::{Context, Kind, PolicySecretKey, wrap};
 use cinnabar_abe::{Attributes, Policy, setup};
-use cinnabar_runtime::Env;
-use cinnabar_runtime::random::generator;
 use cinnabar_harness::deadline::{Deadline, Stopwatch};
 use cinnabar_harness::machine::{Usage, Watched};
 use cinnabar_harness::network::{Network, Size};
 use cinnabar_harness::ports::Folder;
 use cinnabar_harness::report::{hundredths, require};
 use cinnabar_harness::{Fallible, machine, report};
+use cinnabar_runtime::Env;
+use cinnabar_runtime::random::generator;
 use clap::Parser;
 use serde_json::{Value, json};
 

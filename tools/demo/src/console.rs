@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cinnabar_runtime::file;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::process::Program;
 use cinnabar_harness::{Fallible, http};
+use cinnabar_runtime::file;
 
 use crate::say;
 use crate::world::World;

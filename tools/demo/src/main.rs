@@ -20,11 +20,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use cinnabar_runtime::config::ENV_PREFIX;
 use cinnabar_harness::Fallible;
 use cinnabar_harness::deadline::Stopwatch;
 use cinnabar_harness::process::start_apart;
 use cinnabar_harness::sites::SITES;
+use cinnabar_runtime::config::ENV_PREFIX;
 use clap::Parser;
 use probe::Visitor;
 use world::World;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use cinnabar_abe::{AttributeKey, Ciphertext};
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::PolicyCiphertext;
-use cinnabar_runtime::Env;
 use cinnabar_edge::identity::{KeyFile, Pins, Sealing};
 use cinnabar_harness::Fallible;
 use cinnabar_harness::intruder::attack;
 use cinnabar_harness::process::{BINARY, run};
+use cinnabar_runtime::Env;
 use serde_json::Value;
 
 use crate::customer::POLICY;

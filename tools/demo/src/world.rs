@@ -10,7 +10,6 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use cinnabar_runtime::file;
 use cinnabar_harness::Fallible;
 use cinnabar_harness::authority::{Rig, Setup};
 use cinnabar_harness::cluster::Cluster;
@@ -19,6 +18,7 @@ use cinnabar_harness::edge::{EdgeRig, PATIENT};
 use cinnabar_harness::ports::Folder;
 use cinnabar_harness::process::{BINARY, Child, installed, run};
 use cinnabar_harness::sites::{self, SITES};
+use cinnabar_runtime::file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 

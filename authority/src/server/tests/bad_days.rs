@@ -8,8 +8,8 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cinnabar_authority_api::records::{Cert, Content, Enrolled, FORMAT, History, Machine, Signer, Sni, System, Zone};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
-use cinnabar_runtime::ClusterId;
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, Key, Op, StateHash, StoreId, Write};
+use cinnabar_runtime::ClusterId;
 use serde_json::json;
 
 use super::key_servers::at_home;

@@ -17,10 +17,10 @@ use cinnabar_authority_api::records::{
     Content, FORMAT, Head, Issued, Machine, MachineState, Mode, SchemaRecord, Signer, State, System, Zone,
 };
 use cinnabar_authority_api::{Generation, Hostname, RecordKey, Schema, SchemaVersion, Verifier};
+use cinnabar_kv_api::{Client, ClientConfig, Target};
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 use cinnabar_runtime::pki::Validity;
 use cinnabar_runtime::{Clock, ClusterId, Env, PeerInfo};
-use cinnabar_kv_api::{Client, ClientConfig, Target};
 use parking_lot::RwLock;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use serde_json::Value;

@@ -8,9 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_edge::config::EdgeConfig;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
 use cinnabar_runtime::{ClusterId, file, users};
-use cinnabar_edge::config::EdgeConfig;
 use cinnabar_terminator::TerminatorConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,9 +1,9 @@
 //! A pod of three machines over real connections: its owners, their failures, and attacks with relayed requests.
 
-use cinnabar_runtime::{Acceptor, grpc};
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::signer_server::{Signer, SignerServer};
 use cinnabar_edge_api::proto::{self, SignAnswer};
+use cinnabar_runtime::{Acceptor, grpc};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};

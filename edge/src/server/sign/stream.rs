@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use cinnabar_runtime::admission::Permit;
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::limits::STREAM_OPEN_MAX;
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::{self, SignAnswer, Signature};
 use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_runtime::admission::Permit;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, RSA_PSS_2048_8192_SHA256, UnparsedPublicKey};
 use bytes::Bytes;
-use cinnabar_runtime::Revocation;
 use cinnabar_edge_api::Input;
 use cinnabar_edge_api::limits::STREAM_OPEN_MAX;
 use cinnabar_edge_api::proto::SignAnswer;
 use cinnabar_edge_api::proto::peer_client::PeerClient;
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::signer_client::SignerClient;
+use cinnabar_runtime::Revocation;
 use metrics::Counter;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

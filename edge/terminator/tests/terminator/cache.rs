@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use cinnabar_runtime::{Clock, Env};
 use cinnabar_edge_api::client::EdgeClient;
+use cinnabar_runtime::{Clock, Env};
 use cinnabar_terminator::config::LimitsConfig;
 use cinnabar_terminator::metrics::Metrics;
 use cinnabar_terminator::resolver::Resolver;

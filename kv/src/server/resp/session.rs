@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::threads::blocking;
 use cinnabar_kv_api::limits::KEY_BYTES_MAX;
+use cinnabar_runtime::threads::blocking;
 
 use super::commands::{self, Kind};
 use super::failure::{Failure, Unknown};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use cinnabar_runtime::simulation::EXIT_ABORTED;
 use cinnabar_harness::random::Random;
+use cinnabar_runtime::simulation::EXIT_ABORTED;
 
 use super::{Run, Step};
 use crate::faults::host::Crash;

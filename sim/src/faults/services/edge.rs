@@ -9,8 +9,6 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use cinnabar_authority::digest::sha256;
 use cinnabar_authority_api::MachineId;
-use cinnabar_runtime::config::Bytes;
-use cinnabar_runtime::{Env, Tls, TlsFiles};
 use cinnabar_edge::app::{Running, run_seen};
 use cinnabar_edge::config::{
     AuthorityConfig, EdgeConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
@@ -19,6 +17,8 @@ use cinnabar_edge::identity::enrol::Enrolment;
 use cinnabar_edge::identity::{Pins, Sealing, TLS_PURPOSE};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_kv::config::{LogConfig, ReplicaConfig};
+use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::{Env, Tls, TlsFiles};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;

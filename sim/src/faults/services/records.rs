@@ -8,9 +8,9 @@ use cinnabar_authority::records::directory::names::{Candidate, listed};
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, Generation, Hostname, Kind, RecordKey, Verifier};
-use cinnabar_runtime::Clock;
 use cinnabar_kv::local::Local;
 use cinnabar_kv::replica::Reader;
+use cinnabar_runtime::Clock;
 
 use super::moment::Name;
 

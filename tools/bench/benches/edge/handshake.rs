@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_runtime::Env;
 use cinnabar_harness::closed_loop::histogram;
 use cinnabar_harness::ports::free_address;
 use cinnabar_harness::process::{Child, Program};
 use cinnabar_harness::report::{hundredths, median_of, number};
+use cinnabar_runtime::Env;
 use hdrhistogram::Histogram;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};

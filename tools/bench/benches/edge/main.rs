@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cinnabar_runtime::Allocator;
 use cinnabar_harness::{Fallible, machine};
+use cinnabar_runtime::Allocator;
 use clap::Parser;
 use serde_json::{Value, json};
 

@@ -13,14 +13,14 @@ use cinnabar_authority_api::records::{
     Cert, Content, Issued, KeyType, Machine, MachineState, PolicyIdField, PolicyRef, Signer as RecordSigner,
 };
 use cinnabar_authority_api::{CertId, Checked, Generation, MachineId, PolicyKeyVersion, Verifier};
-use cinnabar_runtime::env::{SystemClock, SystemRng};
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Clock, ClusterId, Env, Tls, TlsFiles};
 use cinnabar_edge::directory::{CertRef, CertView, MachineView};
 use cinnabar_edge::signer::SigningKey;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::{Certificate, KeyKind};
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use cinnabar_runtime::env::{SystemClock, SystemRng};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Clock, ClusterId, Env, Tls, TlsFiles};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ECDSA_P256_SHA256,
     PKCS_RSA_SHA256, PublicKeyData, RsaKeySize,

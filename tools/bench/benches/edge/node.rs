@@ -10,7 +10,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_runtime::{Env, Shutdown, telemetry};
 use cinnabar_edge::directory::{CertRef, CertView, Holder, Holders, MachineView};
 use cinnabar_edge::distance::{Distances, DistantNet};
 use cinnabar_edge::limits::PEER_CONNECTIONS_MAX;
@@ -26,6 +25,7 @@ use cinnabar_edge_api::proto::{self, Certificate, CertificatesRequest, Certifica
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::cpus;
+use cinnabar_runtime::{Env, Shutdown, telemetry};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use cinnabar_runtime::Env;
 use cinnabar_edge_api::Input;
 use cinnabar_harness::closed_loop::closed_loop;
 use cinnabar_harness::deadline::eventually;
@@ -19,6 +18,7 @@ use cinnabar_harness::machine::{Usage, cpus};
 use cinnabar_harness::ports::free_address;
 use cinnabar_harness::process::{Child, Program, installed};
 use cinnabar_harness::report::{hundredths, median_of, number, require};
+use cinnabar_runtime::Env;
 use rustls::client::Resumption;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::pki_types::pem::PemObject;

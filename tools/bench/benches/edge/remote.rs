@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::DataCenterId;
-use cinnabar_runtime::env::{BoxIo, SystemClock, SystemNet};
-use cinnabar_runtime::{Clock, Env, Net};
 use cinnabar_edge::distance::{Distances, DistantNet};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_harness::closed_loop::{Load, histogram, scatter};
 use cinnabar_harness::report::{hundredths, median_of, number, require};
+use cinnabar_runtime::env::{BoxIo, SystemClock, SystemNet};
+use cinnabar_runtime::{Clock, Env, Net};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

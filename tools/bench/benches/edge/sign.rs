@@ -9,11 +9,11 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKey, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use cinnabar_authority_api::records::KeyType;
-use cinnabar_runtime::Clock;
-use cinnabar_runtime::env::SystemClock;
 use cinnabar_edge::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
 use cinnabar_edge_api::{Input, Refusal, Scheme};
 use cinnabar_harness::machine::cpus;
+use cinnabar_runtime::Clock;
+use cinnabar_runtime::env::SystemClock;
 use serde_json::{Value, json};
 
 use crate::tables::at_least;

@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Env, Shutdown, Tls, TlsFiles};
 use cinnabar_harness::closed_loop::{histogram, scatter};
 use cinnabar_harness::machine::{rss_mib, thread_ns};
 use cinnabar_harness::report::{hundredths, row};
@@ -24,6 +22,8 @@ use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::milestones::Milestones;
 use cinnabar_kv::node::log_options;
 use cinnabar_kv::replica::{Reader, Replica, ReplicaParams};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::{Env, Shutdown, Tls, TlsFiles};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::env::SystemClock;
-use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
 
 use super::talk;
 use crate::local::{Local, LocalOptions};
