@@ -14,7 +14,7 @@ use tonic::transport::Server;
 use tower::{Layer, Service};
 
 use crate::id::Role;
-use crate::mtls::PeerInfo;
+use crate::members::PeerInfo;
 
 /// Streams of one connection.
 pub const STREAMS_MAX: u32 = 1024;

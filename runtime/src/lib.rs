@@ -6,7 +6,7 @@
 //! byte and socket comes from [`mod@env`]. [`pki`] makes the certificates, [`mod@file`] writes files safely to disk.
 //! [`mod@codec`] turns values into bytes, [`process`] names the reason why a process ends. [`mod@allocator`] allocates
 //! the memory, [`memory`] keeps it out of swap and core files; [`random`] gives random numbers to the code that makes
-//! keys. [`revocations`] are certificates that were withdrawn. [`timestamp`] writes times for people. [`admission`],
+//! keys. [`Revocations`] are certificates that were withdrawn. [`timestamp`] writes times for people. [`admission`],
 //! [`members`] and [`local`] bound callers' open resources, [`descriptors`] those of the process; [`scrape`] serves
 //! metrics to another host. [`mod@fs`] stores files that must survive a crash, [`threads`] runs work that must not
 //! delay other tasks: on the machine, or on a simulated one ([`simulation`]). [`systemd`] gets a report that the
@@ -20,6 +20,7 @@ pub mod backoff;
 pub mod codec;
 pub mod config;
 pub mod descriptors;
+pub mod disk;
 pub mod env;
 pub mod file;
 pub mod fs;
@@ -27,6 +28,7 @@ pub mod grpc;
 pub mod health;
 pub mod id;
 pub mod local;
+mod log_writer;
 pub mod members;
 pub mod memory;
 pub mod mtls;
@@ -34,7 +36,6 @@ pub mod pki;
 pub mod process;
 pub mod random;
 pub mod rates;
-pub mod revocations;
 pub mod scrape;
 pub mod shutdown;
 pub mod simulation;
@@ -57,11 +58,11 @@ pub use config::ConfigError;
 pub use env::{Clock, Env, Net, Rng};
 pub use health::{Admin, Health};
 pub use id::{ClusterId, Identity, NodeName, Role};
-pub use members::{Caller, MemberLimits, Members};
+pub use members::{Caller, MemberLimits, Members, PeerInfo};
 pub use mtls::{
-    Acceptor, AcceptorLimits, AuthoritiesCheck, PeerInfo, Signature, Tls, TlsError, TlsFiles, TlsIo, VerifyError,
+    Acceptor, AcceptorLimits, AuthoritiesCheck, Revocation, Revocations, Signature, Tls, TlsError, TlsFiles, TlsIo,
+    VerifyError,
 };
 pub use process::ProcessError;
-pub use revocations::{Revocation, Revocations};
 pub use shutdown::{Hangup, Shutdown};
 pub use telemetry::LogFormat;

@@ -4,10 +4,23 @@
 //! scan, a watch, a stream. Invariant: replicas, edge nodes and local services can never use the core's slots; and no
 //! caller, of the core or not, has more than its share.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use crate::admission::{Admission, Full, Permit};
 use crate::id::{Identity, Role};
 use crate::local::LocalPeer;
-use crate::mtls::PeerInfo;
+
+/// Identity and address of the peer. Cheap to clone; found in `request.extensions()` of every request.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerInfo {
+    /// Verified identity; `None` where the transport has none (a Unix socket, a test).
+    pub identity: Option<Identity>,
+    /// Address of the other end, as the kernel names it.
+    pub peer_addr: Option<SocketAddr>,
+    /// The peer's leaf certificate, DER.
+    pub certificate: Option<Arc<[u8]>>,
+}
 
 /// Source of a request or connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -16,9 +16,11 @@ mod io;
 pub mod metrics;
 mod refusal;
 pub mod renewal;
+mod revocations;
 mod signed;
 #[cfg(test)]
 mod tests;
+mod verifier;
 mod verify;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -44,21 +46,21 @@ use tokio::sync::Notify;
 #[cfg(test)]
 use self::acceptor::PREFACE;
 pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result, is_of_the_peer};
-pub use self::authorities::IsKnown;
-use self::authorities::ReplacedCa;
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
-pub use self::io::{PeerInfo, RevocableIo, TlsIo};
+pub use self::io::{RevocableIo, TlsIo};
 pub use self::refusal::{REVOKED, certificate_refusal, is_refused_as_revoked, is_same_fault, server_refusal};
+pub use self::revocations::{OpenCertificate, Revocation, Revocations};
 pub use self::signed::{CONTEXT, SIGNATURE_BYTES_MAX, Signature, VERIFIED_CERTIFICATES_MAX, VerifiedCertificates};
-use self::verify::{Accept, PeerVerifier, Purpose, Roots};
+pub use self::verifier::IsKnown;
+use self::verifier::{PeerVerifier, ReplacedCa};
+use self::verify::{Accept, Purpose, Roots};
 pub use self::verify::{
     AuthorityError, CERTIFICATE_BYTES_MAX, INTERMEDIATES_MAX, VerifyError, certificate_validity_s, issued_ms,
 };
 use crate::env::Clock;
 use crate::file;
 use crate::id::{ClusterId, Identity, NodeName, Role};
-use crate::revocations::Revocations;
 use crate::shutdown::Shutdown;
 use crate::threads::blocking;
 use crate::timestamp::rfc3339;

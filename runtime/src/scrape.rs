@@ -153,12 +153,12 @@ mod tests {
     use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
+    use crate::Revocation;
     use crate::env::{SystemClock, SystemNet, SystemRng};
     use crate::health::{Health, router};
     use crate::id::Role;
     use crate::mtls::TlsFiles;
     use crate::pki::{CertificateAuthority, Validity};
-    use crate::revocations::Revocation;
     use crate::shutdown::Shutdown;
 
     const SERVERS: &[Role] = &[Role::Edge];

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::log_writer::end_log;
 use crate::simulation;
-use crate::telemetry::end_log;
 use crate::threads::exit;
 
 /// Longest wait for tasks to end once a shutdown has begun.

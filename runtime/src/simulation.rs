@@ -4,7 +4,7 @@
 //! names the folder of one process, and nobody would pass two disks or two sets of threads to one host (docs/adr/0017).
 //!
 //! Flow: a simulator calls [`enter`] on its only thread before it starts a host. On that thread [`fs`](crate::fs) works
-//! on the simulator's disk, and [`threads`] starts none. Other threads never notice.
+//! on the simulator's disk, and [`threads`](crate::threads) starts none. Other threads never notice.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,8 +16,7 @@ use std::time::Duration;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::fs::{Disk, SystemDisk};
-use crate::threads;
+use crate::disk::{Disk, SystemDisk};
 
 /// Exit code of a process that a simulator ends at a point of its work: as after SIGABRT.
 pub const EXIT_ABORTED: i32 = 134;
@@ -117,9 +116,16 @@ pub(crate) fn dial(machine: &dyn Machine, path: &Path) -> io::Result<DuplexStrea
 
 /// Ends the process of the host whose code runs, if the simulator wants that at this point.
 pub fn reach(point: &str) {
-    if machine().is_some_and(|machine| machine.ends_at(point)) {
-        threads::exit(EXIT_ABORTED);
+    if let Some(machine) = machine().filter(|machine| machine.ends_at(point)) {
+        exit(&*machine, EXIT_ABORTED);
     }
+}
+
+/// Ends the running task; the simulator then crashes its host.
+pub(crate) fn exit(machine: &dyn Machine, code: i32) -> ! {
+    machine.exited(code);
+    // Not a panic: there is nothing to report.
+    std::panic::resume_unwind(Box::new(code))
 }
 
 /// Does this thread simulate?

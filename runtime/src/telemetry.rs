@@ -1,16 +1,13 @@
 //! The log on standard error and the metrics behind `/metrics`.
 //!
-//! A separate thread writes the lines (`telemetry/writer.rs`): callers wait for it only at an error and at the end of
+//! A separate thread writes the lines (`log_writer.rs`): callers wait for it only at an error and at the end of
 //! the process.
 //!
 //! Flow: `main` calls [`init_log`] first and [`install_metrics`] once its runtime is there; `health` renders the
 //! handle. Invariant: one event is one line. Input from a peer can neither start a line nor move a terminal's cursor:
 //! in text form every control character is written as an escape, in JSON the format does so.
 
-mod writer;
-
 use std::io::{self, Write};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics::{Unit, counter, describe_counter, gauge, histogram};
@@ -21,9 +18,9 @@ use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 
-pub use self::writer::DROPPED;
-use self::writer::Writer;
 use crate::descriptors;
+pub use crate::log_writer::{DROPPED, end_log};
+use crate::log_writer::{LOG, Writer};
 use crate::shutdown::Shutdown;
 use crate::simulation;
 use crate::threads::blocking;
@@ -42,9 +39,6 @@ pub const SECONDS_BUCKETS: [f64; 17] = {
 };
 /// Interval at which histograms are drained into their buckets. Otherwise they grow until `/metrics` is read.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The writer of this process's log, once there is one.
-static LOG: OnceLock<Writer> = OnceLock::new();
 
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -109,14 +103,6 @@ pub fn init_log(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let subscriber = subscriber(format, filter, writer.clone())?;
     tracing::subscriber::set_global_default(subscriber).map_err(|_| TelemetryError::LogTwice)?;
     LOG.set(writer).map_err(|_| TelemetryError::LogTwice)
-}
-
-/// Flushes the queue for at most a second. Call it when the process is about to end: later lines are written before
-/// their callers go on.
-pub fn end_log() {
-    if let Some(writer) = LOG.get() {
-        writer.end();
-    }
 }
 
 /// Installs the process's metrics recorder and keeps it up until the shutdown. Call it inside a tokio runtime and

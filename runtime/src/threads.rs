@@ -3,9 +3,7 @@
 //! Flow: work that waits for the disk or computes for long goes through [`blocking`]; if it lasts as long as the
 //! process, it is a [`Worker`]. Invariant: in a simulation nothing here starts a thread, waits, or ends the process.
 
-use std::any::Any;
 use std::io;
-use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -36,9 +34,7 @@ pub fn pause(time: Duration) {
 /// Ends this process at once. In a simulation it ends the task; the simulator crashes the host.
 pub fn exit(code: i32) -> ! {
     if let Some(machine) = simulation::machine() {
-        machine.exited(code);
-        // Not a panic: there is nothing to report.
-        resume_unwind(Box::new(code) as Box<dyn Any + Send>);
+        simulation::exit(&*machine, code);
     }
     std::process::exit(code)
 }

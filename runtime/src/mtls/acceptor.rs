@@ -26,13 +26,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::io::{OpenConnection, PeerInfo, RevocableIo, TlsIo};
+use super::io::{OpenConnection, RevocableIo, TlsIo};
 use super::refusal;
 use super::verify::{VerifyError, peer_of};
 use super::{HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
 use crate::admission::{Admission, Permit, Source};
 use crate::env::{BoxIo, BoxListener};
-use crate::members::{Caller, MemberLimits, Members};
+use crate::members::{Caller, MemberLimits, Members, PeerInfo};
 use crate::threads;
 
 /// Connections without a complete handshake and first bytes, at once.

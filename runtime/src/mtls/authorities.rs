@@ -9,34 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 
 use super::signed::VerifiedCertificates;
-use super::verify::{AuthorityError, Purpose, Roots, VerifyError};
+use super::verifier::IsKnown;
+use super::verify::{AuthorityError, Roots, VerifyError};
 use super::{AUTHORITIES_MAX, Loaded, Tls, TlsError};
-use crate::id::{Identity, Role};
-
-/// Does a machine have the key of this certificate, DER? The name is not sufficient: anyone with the replaced
-/// authority's key can issue certificates with any name.
-pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
-
-/// An authority that was replaced, for as long as machines may reconnect with its certificates.
-#[derive(Default, derive_more::Debug)]
-#[debug("Returning({})", self.0.load().is_some())]
-pub(super) struct ReplacedCa(ArcSwapOption<(Roots, Arc<IsKnown>)>);
-
-impl ReplacedCa {
-    /// The edge machine that has this certificate of that authority.
-    pub(super) fn identify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Option<Identity> {
-        let returning = self.0.load_full()?;
-        let (roots, is_known) = &*returning;
-        let found = roots.verify(leaf, &[], Purpose::Client, now).ok()?;
-        (found.role == Role::Edge && is_known(&found, leaf.as_ref())).then_some(found)
-    }
-}
 
 impl Tls {
     /// The certificates of the authorities that we trust, DER.

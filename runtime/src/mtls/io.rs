@@ -5,9 +5,7 @@
 //! certificate.
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -16,23 +14,12 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
 use super::refusal::Presented;
+use super::revocations::OpenCertificate;
 use super::verify::{Accept, VerifyError};
 use crate::admission::Permit;
 use crate::env::BoxIo;
 use crate::id::{Identity, Role};
-use crate::members::Caller;
-use crate::revocations::OpenCertificate;
-
-/// Identity and address of the peer. Cheap to clone; found in `request.extensions()` of every request.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerInfo {
-    /// Verified identity; `None` where the transport has none (a Unix socket, a test).
-    pub identity: Option<Identity>,
-    /// Address of the other end, as the kernel names it.
-    pub peer_addr: Option<SocketAddr>,
-    /// The peer's leaf certificate, DER.
-    pub certificate: Option<Arc<[u8]>>,
-}
+use crate::members::{Caller, PeerInfo};
 
 impl PeerInfo {
     /// The identity, if it has one of `roles`.

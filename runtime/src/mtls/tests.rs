@@ -27,6 +27,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::*;
 use crate::env::{SystemClock, SystemNet, SystemRng};
+use crate::members::PeerInfo;
 use crate::pki::{CertificateAuthority, CertificateRequest, Issued, Validity};
 use crate::timestamp::rfc3339;
 

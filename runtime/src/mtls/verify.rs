@@ -9,22 +9,15 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, CommonState, DigitallySignedStruct, DistinguishedName, OtherError, PeerMisbehaved,
-    SignatureScheme,
-};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::{CertificateError, CommonState, OtherError};
 use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::authorities::ReplacedCa;
 use crate::id::{ClusterId, IdError, Identity, NodeName, Role};
 use crate::pki::{BACKDATE_S, read_cluster};
-use crate::revocations::Revocations;
 use crate::timestamp::rfc3339;
 
 /// Certificates a peer may send after its own; longer chains are refused unread.
@@ -389,115 +382,5 @@ impl Accept {
             }
             _ => Ok(()),
         }
-    }
-}
-
-/// Verifier of both sides for rustls: a server checks its client's chain, a client also checks which server it reached.
-#[derive(Debug)]
-pub(super) struct PeerVerifier {
-    pub(super) roots: Roots,
-    pub(super) accept: Accept,
-    pub(super) revocations: Arc<Revocations>,
-    /// Edge machines of an authority that was replaced; only at the authority's port.
-    pub(super) returning: Option<Arc<ReplacedCa>>,
-}
-
-impl PeerVerifier {
-    fn returns(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
-        let found = self.returning.as_ref().and_then(|returning| returning.identify(leaf, now));
-        found.is_some_and(|identity| self.revocations.check(&identity, leaf).is_ok())
-    }
-
-    fn peer(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        purpose: Purpose,
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
-        let identity = self.roots.verify(leaf, intermediates, purpose, now)?;
-        self.accept.check(&identity)?;
-        Ok(self.revocations.check(&identity, leaf)?)
-    }
-}
-
-/// TLS 1.2 is never offered, so rustls never asks; if it did, the answer is no.
-fn no_tls12() -> Result<HandshakeSignatureValid, rustls::Error> {
-    Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into())
-}
-
-impl ServerCertVerifier for PeerVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.peer(end_entity, intermediates, Purpose::Server, now)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        no_tls12()
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.roots.algorithms.supported_schemes()
-    }
-}
-
-impl ClientCertVerifier for PeerVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.peer(end_entity, intermediates, Purpose::Client, now) {
-            Err(error) if !self.returns(end_entity, now) => Err(error),
-            _ => Ok(ClientCertVerified::assertion()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        no_tls12()
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.roots.algorithms.supported_schemes()
     }
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cinnabar_harness::random::Random;
-use cinnabar_runtime::fs::{Disk, DiskFile, Kind, Mode};
+use cinnabar_runtime::disk::{Disk, DiskFile, Kind, Mode};
 
 /// Free bytes of a disk that is not full.
 const FREE_BYTES: u64 = 100 << 30;

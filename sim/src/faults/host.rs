@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use cinnabar_harness::random::Random;
+use cinnabar_runtime::disk::Disk;
 use cinnabar_runtime::env::RngError;
-use cinnabar_runtime::fs::Disk;
 use cinnabar_runtime::simulation::{self, Machine, SimulationGuard};
 use cinnabar_runtime::{Clock, Env, Rng};
 use tokio::runtime::{Builder, Runtime};

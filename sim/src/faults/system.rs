@@ -16,7 +16,7 @@ use cinnabar_kv::process::{EmbeddedReplica, run_voter_with};
 use cinnabar_kv::raft::{Voter, stored_membership};
 use cinnabar_kv::state::Point;
 use cinnabar_runtime::config::Bytes;
-use cinnabar_runtime::fs::Disk;
+use cinnabar_runtime::disk::Disk;
 use cinnabar_runtime::{Role, TlsFiles};
 
 use super::certificates::{CLUSTER, Certificates};

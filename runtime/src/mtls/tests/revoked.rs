@@ -1,7 +1,7 @@
 //! Revoked certificates: they open no connection, and their open connections end.
 
 use super::*;
-use crate::revocations::Revocation;
+use crate::Revocation;
 
 const HOUR_MS: u64 = 3_600_000;
 

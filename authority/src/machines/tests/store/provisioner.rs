@@ -1,8 +1,8 @@
 //! Tests of the rights of a provisioner's certificate, and of the limits of a stolen one.
 
+use cinnabar_runtime::Revocation;
 use cinnabar_runtime::id::data_center_name;
 use cinnabar_runtime::pki::San;
-use cinnabar_runtime::revocations::Revocation;
 
 use super::*;
 

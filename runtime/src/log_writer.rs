@@ -7,7 +7,7 @@
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -23,6 +23,17 @@ const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Longest wait for the log at an error and at the end of the process.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
+
+/// The writer of this process's log, once there is one.
+pub static LOG: OnceLock<Writer> = OnceLock::new();
+
+/// Flushes the queue for at most a second. Call it when the process is about to end: later lines are written before
+/// their callers go on.
+pub fn end_log() {
+    if let Some(writer) = LOG.get() {
+        writer.end();
+    }
+}
 
 /// The queue of log lines and the thread that writes them. Clones share the queue.
 #[derive(Clone)]

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::verify::{VerifyError, issued_ms};
 use crate::id::{Identity, NodeName, Role};
-use crate::mtls::{VerifyError, issued_ms};
 
 /// The certificates of one identity that were issued before a moment are revoked. Later ones are good.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

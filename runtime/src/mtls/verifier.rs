@@ -1,0 +1,146 @@
+//! The certificate verifier that rustls calls in a handshake, on both sides.
+//!
+//! Flow: [`PeerVerifier`] checks the chain, then role and name, then revocations. At the authority's port it also
+//! accepts known machines of a [`ReplacedCa`].
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::verify_tls13_signature;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, PeerMisbehaved, SignatureScheme};
+
+use super::revocations::Revocations;
+use super::verify::{Accept, Purpose, Roots};
+use crate::id::{Identity, Role};
+
+/// Does a machine have the key of this certificate, DER? The name is not sufficient: anyone with the replaced
+/// authority's key can issue certificates with any name.
+pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
+
+/// An authority that was replaced, for as long as machines may reconnect with its certificates.
+#[derive(Default, derive_more::Debug)]
+#[debug("Returning({})", self.0.load().is_some())]
+pub(super) struct ReplacedCa(pub(super) ArcSwapOption<(Roots, Arc<IsKnown>)>);
+
+impl ReplacedCa {
+    /// The edge machine that has this certificate of that authority.
+    pub(super) fn identify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Option<Identity> {
+        let returning = self.0.load_full()?;
+        let (roots, is_known) = &*returning;
+        let found = roots.verify(leaf, &[], Purpose::Client, now).ok()?;
+        (found.role == Role::Edge && is_known(&found, leaf.as_ref())).then_some(found)
+    }
+}
+
+/// Verifier of both sides for rustls: a server checks its client's chain, a client also checks which server it reached.
+#[derive(Debug)]
+pub(super) struct PeerVerifier {
+    pub(super) roots: Roots,
+    pub(super) accept: Accept,
+    pub(super) revocations: Arc<Revocations>,
+    /// Edge machines of an authority that was replaced; only at the authority's port.
+    pub(super) returning: Option<Arc<ReplacedCa>>,
+}
+
+impl PeerVerifier {
+    fn returns(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let found = self.returning.as_ref().and_then(|returning| returning.identify(leaf, now));
+        found.is_some_and(|identity| self.revocations.check(&identity, leaf).is_ok())
+    }
+
+    fn peer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let identity = self.roots.verify(leaf, intermediates, purpose, now)?;
+        self.accept.check(&identity)?;
+        Ok(self.revocations.check(&identity, leaf)?)
+    }
+}
+
+/// TLS 1.2 is never offered, so rustls never asks; if it did, the answer is no.
+fn no_tls12() -> Result<HandshakeSignatureValid, rustls::Error> {
+    Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into())
+}
+
+impl ServerCertVerifier for PeerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.peer(end_entity, intermediates, Purpose::Server, now)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        no_tls12()
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.roots.algorithms().supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for PeerVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match self.peer(end_entity, intermediates, Purpose::Client, now) {
+            Err(error) if !self.returns(end_entity, now) => Err(error),
+            _ => Ok(ClientCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        no_tls12()
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, self.roots.algorithms())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.roots.algorithms().supported_schemes()
+    }
+}
