@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv::config::{ReplicaConfig, VoterConfig};
+use cinnabar_kv::formats::Formats;
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
 use cinnabar_kv::state::{Item, Outcome, State, StateOptions};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
-use cinnabar_kv::upgrade::Formats;
 use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
 use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 

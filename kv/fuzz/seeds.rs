@@ -34,9 +34,6 @@ fn payloads() -> Vec<Bytes> {
         Command::Write(Write { client: ClientId([7; 16]), sequence, answered_below: 1, conditions, ops }).to_payload()
     };
     let put = |name, length| Op::Put { key: key(name), value: vec![b'v'; length].into() };
-    let (client, ops) = (ClientId([7; 16]), vec![put("operator/d", 1)]);
-    let third = Write { client, sequence: 3, answered_below: 1, conditions: vec![], ops };
-    let session_write = Command::SessionWrite { session: ClientId([8; 16]), write: third }.to_payload();
     vec![
         Bytes::from_static(&[Entry::BLANK]),
         Command::Genesis { cluster: "demo".parse().expect("a name"), store_id: StoreId([9; 16]) }.to_payload(),
@@ -44,7 +41,7 @@ fn payloads() -> Vec<Bytes> {
         write(2, vec![Condition { key: key("operator/a"), mod_index: 3 }], vec![Op::Delete { key: key("operator/a") }]),
         write(2, vec![], vec![put("operator/c", 1)]),
         Command::AllocateNode.to_payload(),
-        session_write,
+        write(3, vec![], vec![put("operator/d", 1)]),
     ]
 }
 

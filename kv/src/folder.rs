@@ -1,7 +1,7 @@
 //! Owner of `data_dir`, and the consequences of damaged files for that node.
 //!
 //! The file `owner` names the node that a folder belongs to. A voter without an assignment does not write it: its
-//! folder has no owner yet. Invariant: no node starts on the folder of another, whichever version wrote it.
+//! folder has no owner yet. Invariant: no node starts on the folder of another.
 //!
 //! A voter's promises are stored nowhere else, so a damaged voter is replaced. A replica or an edge node fetches its
 //! copy again without help (`process.rs`). Its folder must never be emptied for that, because it contains an edge
@@ -10,16 +10,34 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cinnabar_runtime::{Identity, Role, fs};
+use cinnabar_kv_api::{NodeId, StoreId, codec};
+use cinnabar_runtime::{ClusterId, Identity, Role, fs};
+use serde::{Deserialize, Serialize};
 
 use crate::files::{read_if_there, replace_file};
 use crate::local::{CHECKPOINT_FILE, CURRENT_FILE};
-use crate::node::ASSIGNMENT_FILE;
-use crate::restore::UPLOAD_FOLDER;
 
 /// File with the name of the owner: `1 spiffe://CLUSTER/ROLE/NAME`.
 pub const OWNER_FILE: &str = "owner";
 const OWNER_FORMAT: &str = "1 ";
+pub(crate) const ASSIGNMENT_FILE: &str = "node";
+pub(crate) const ASSIGNMENT_FORMAT: u8 = 1;
+/// Folder in a voter's `data_dir` for a backup while it is restored. While this folder exists and no voter's id does,
+/// the files next to it belong to an interrupted restore.
+pub const UPLOAD_FOLDER: &str = "restore";
+/// File in a voter's `data_dir` that names the backup from which its store was created: a `BackupPoint`.
+pub const ORIGIN_FILE: &str = "restored";
+
+/// The voter, and its store, that a folder belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The store.
+    pub store_id: StoreId,
+    /// The node id.
+    pub node_id: NodeId,
+}
 
 /// Reason why a node does not start on a folder.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +102,7 @@ pub fn claim(dir: &Path, ours: &Identity) -> Result<(), FolderError> {
             return Err(foreign(owner.to_string()));
         }
     }
-    // Folders of earlier versions have no owner file.
+    // The owner file is missing after a crash in `assign`, and after an operator deleted a damaged one.
     let mark = || if known.is_some() { Ok(()) } else { mark(dir, ours).map_err(failed) };
     let assigned = fs::exists(dir.join(ASSIGNMENT_FILE));
     match ours.role {
@@ -106,6 +124,36 @@ pub fn claim(dir: &Path, ours: &Identity) -> Result<(), FolderError> {
 /// I/O errors.
 pub fn mark(dir: &Path, owner: &Identity) -> io::Result<()> {
     replace_file(dir, OWNER_FILE, format!("{OWNER_FORMAT}{owner}\n").as_bytes())
+}
+
+/// Assigns the folder to the voter. This is the last step: before it, the folder belongs to no voter, and an
+/// interrupted restore is recognised.
+///
+/// # Errors
+/// I/O errors.
+pub fn assign(data_dir: &Path, assignment: &Assignment, owner: &Identity) -> io::Result<()> {
+    replace_file(data_dir, ASSIGNMENT_FILE, &codec::encode(ASSIGNMENT_FORMAT, assignment))?;
+    mark(data_dir, owner)
+}
+
+/// Removes the remains of an interrupted restore from a folder that belongs to no voter: [`UPLOAD_FOLDER`] and
+/// everything next to it.
+///
+/// # Errors
+/// I/O errors.
+pub fn remove_cut(data_dir: &Path) -> io::Result<()> {
+    if !fs::exists(data_dir.join(UPLOAD_FOLDER)) || fs::exists(data_dir.join(ASSIGNMENT_FILE)) {
+        return Ok(());
+    }
+    let origin = fs::remove_file(data_dir.join(ORIGIN_FILE));
+    let parts = ["state", "log", UPLOAD_FOLDER].map(|part| fs::remove_dir_all(data_dir.join(part)));
+    for removed in [origin].into_iter().chain(parts) {
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    fs::sync_dir(data_dir)
 }
 
 /// An edge machine may enrol again under another id; `trust.toml` has its current one.
@@ -146,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_an_earlier_version_is_recognised_by_its_contents() {
+    fn a_folder_without_an_owner_file_is_recognised_by_its_contents() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         fs::write(dir.join(ASSIGNMENT_FILE), "its id").unwrap();

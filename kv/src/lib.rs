@@ -14,6 +14,7 @@ pub mod disk;
 pub mod feed;
 pub mod files;
 pub mod folder;
+pub mod formats;
 pub mod limits;
 pub mod local;
 pub mod log;

@@ -19,16 +19,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::changes::ChangeRing;
-use crate::disk::Disk;
 use crate::files::{read_if_there, replace_file};
-use crate::limits::{
-    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES, INSTALL_BYTES_PER_SNAPSHOT,
-};
+use crate::formats::Formats;
+use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES};
 use crate::log::LogEntry;
 use crate::snapshot::{self, Dump, Header, SnapshotError};
-use crate::state::{self, Meta, Outcome, Point, Read, State, StateOptions, StateWriter};
+use crate::state::{Outcome, Point, Read, State, StateOptions, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
-use crate::upgrade::Formats;
 
 pub(crate) const CURRENT_FILE: &str = "CURRENT";
 /// File with the name of a state whose hash was wrong, for the next process.
@@ -130,29 +127,6 @@ fn filled<T, E: From<StoreError> + From<io::Error>>(
     Ok((name, engine, found))
 }
 
-/// Opens the engine with this name. One of an older format is copied first, and the copy becomes the current state.
-fn migrated(options: &LocalOptions, name: String, wrong: bool) -> Result<(String, Arc<dyn Engine>), StoreError> {
-    let old = engine_in(options, &name)?;
-    let (Some(dir), Some(meta)) = (&options.dir, Meta::load_older(&*old)?) else { return Ok((name, old)) };
-    if wrong {
-        return Err(damaged("state hash mismatch".to_owned()));
-    }
-    // The copy of an interrupted migration may use the room that this one needs.
-    remove_others(dir, &name)?;
-    let needed = meta.record_bytes.saturating_mul(INSTALL_BYTES_PER_SNAPSHOT);
-    Disk::new(dir.clone()).check_room(needed).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot migrate the state in {}: {error}", dir.display()))
-    })?;
-    tracing::info!(records = meta.records, bytes = meta.record_bytes, "migrating the state to a newer format");
-    let (name, engine, ()) = filled(options, meta.applied.index, |new| state::migrate(&*old, meta, new))?;
-    replace_file(dir, CURRENT_FILE, name.as_bytes())?;
-    Ok((name, engine))
-}
-
-fn damaged(problem: String) -> StoreError {
-    StoreError::Damaged { what: "state", problem }
-}
-
 /// The state that a file in the folder names; none if the file is missing or names none.
 fn named_in(dir: &Path, file: &str) -> io::Result<Option<String>> {
     let name = read_if_there(&dir.join(file))?.and_then(|bytes| String::from_utf8(bytes).ok());
@@ -170,7 +144,7 @@ fn unnamed(dir: &Path) -> io::Result<StoreError> {
     let problem = format!("{CURRENT_FILE} points to a missing state");
     Ok(match text {
         Some(_) => StoreError::Newer { what: dir.display().to_string(), problem },
-        None => damaged(problem),
+        None => StoreError::Damaged { what: "state", problem },
     })
 }
 
@@ -225,9 +199,9 @@ impl Local {
             }
             wrong = named_in(dir, WRONG_FILE)?.as_ref() == Some(&name);
         }
-        let (name, engine) = migrated(&options, name, wrong)?;
+        let engine = engine_in(&options, &name)?;
         let (state, mut writer) = State::open(engine, StateOptions { cache_bytes: options.cache_bytes })?;
-        writer.read_as(formats);
+        writer.formats = formats;
         // Only now is it certain that no newer version wrote this folder.
         if let Some(dir) = &options.dir {
             remove_others(dir, &name)?;
@@ -384,7 +358,7 @@ impl Local {
             replace_file(dir, CURRENT_FILE, name.as_bytes())?;
         }
         let mut writer = self.writer.lock();
-        fresh.read_as(writer.formats.clone());
+        fresh.formats = writer.formats.clone();
         *writer = fresh;
         self.current.store(state);
         self.changes.restart(header.index);

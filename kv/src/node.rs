@@ -12,11 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use cinnabar_kv_api::{Checkpoint, NodeId, SignedCheckpoint, StateHash, StoreId, codec};
+use cinnabar_kv_api::{Checkpoint, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::threads::exit;
 use cinnabar_runtime::{ClusterId, Env, NodeName, Shutdown, Tls};
-use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tonic::transport::Channel;
 
@@ -24,7 +23,8 @@ use crate::budget::Budget;
 use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
 use crate::files::{create_dir, read_if_there};
-use crate::folder::REPLACE;
+use crate::folder::{self, ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, REPLACE};
+use crate::formats::{Build, Formats};
 use crate::limits::{CALLER_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions};
@@ -32,27 +32,12 @@ use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
 use crate::raft::{RaftProblem, Timing, Voter, VoterParams};
 use crate::replica::Replica;
-use crate::restore;
 use crate::snapshot_files::{IsRevoked, SnapshotFiles, Source};
 use crate::state::Point;
-use crate::upgrade::{Build, Formats};
 
-pub(crate) const ASSIGNMENT_FILE: &str = "node";
-pub(crate) const ASSIGNMENT_FORMAT: u8 = 1;
 const ASSIGNMENT_BYTES_MAX: usize = 1024;
 /// Exit code of a process whose disk failed: its log or state can no longer be trusted with writes.
 pub const EXIT_DISK: i32 = 74;
-
-/// The voter, and its store, that a folder belongs to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Assignment {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The store.
-    pub store_id: StoreId,
-    /// The node id.
-    pub node_id: NodeId,
-}
 
 /// Reason why a node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -302,9 +287,9 @@ impl Node {
             _ => {}
         }
         // Create the log's folder first: a voter that has an id and no such folder has lost it.
-        restore::remove_cut(&self.data_dir)
+        folder::remove_cut(&self.data_dir)
             .and_then(|()| create_dir(&self.data_dir.join("log")))
-            .and_then(|()| restore::assign(&self.data_dir, &assignment, self.tls.identity()))
+            .and_then(|()| folder::assign(&self.data_dir, &assignment, self.tls.identity()))
             .map_err(|error| NodeError::Folder { path: self.data_dir.clone(), error })?;
         self.start_voter(&assignment).await
     }

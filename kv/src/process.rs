@@ -22,6 +22,7 @@ use tokio::net::UnixListener;
 
 use crate::config::{NodeConfig, ReplicaConfig, VoterConfig};
 use crate::folder;
+use crate::formats::Build;
 use crate::limits::{FLUSH_EVERY_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_EVERY_MS};
 use crate::local::{CheckpointFile, Local};
 use crate::log::{Log, LogError};
@@ -32,7 +33,7 @@ use crate::raft::Timing;
 use crate::replica::{Replica, ReplicaParams, TailEnd};
 use crate::server;
 use crate::snapshot_files::{SnapshotFiles, Source};
-use crate::upgrade::{self, Build};
+use crate::upgrade;
 
 /// Longest wait for another voter to take over during a shutdown.
 const HANDOVER_WAIT: Duration = Duration::from_secs(5);
@@ -63,9 +64,16 @@ fn check_identity(ours: &Identity, roles: &[Role], name: Option<&NodeName>) -> R
     }
 }
 
+/// Requirements for a node's certificate and trust file.
+struct Expected {
+    roles: &'static [Role],
+    /// An additional check of the trust file.
+    authorities: Option<Box<AuthoritiesCheck>>,
+}
+
 async fn start(
     env: Env,
-    (roles, believed): (&[Role], Option<Box<AuthoritiesCheck>>),
+    expected: Expected,
     conf: &NodeConfig,
     build: Build,
     in_memory: bool,
@@ -79,8 +87,8 @@ async fn start(
     let shutdown = Shutdown::new();
     // Before any metric is counted: earlier counts, such as those of TLS, would be lost.
     let prometheus = telemetry::install_metrics(&shutdown).map_err(failed)?;
-    let tls = Tls::load_checked(&conf.tls, &conf.cluster, env.clock.clone(), believed).map_err(config)?;
-    check_identity(tls.identity(), roles, conf.name.as_ref())?;
+    let tls = Tls::load_checked(&conf.tls, &conf.cluster, env.clock.clone(), expected.authorities).map_err(config)?;
+    check_identity(tls.identity(), expected.roles, conf.name.as_ref())?;
     let metrics = Metrics::new();
     let node = Node::new(NodeParams {
         env: env.clone(),
@@ -313,7 +321,8 @@ pub async fn run_voter_with(
 ) -> Result<(), ProcessError> {
     let timing = conf.timing().map_err(config)?;
     let common = conf.node();
-    let started = start(env, (&[Role::Voter], None), &common, build.into(), false, timing, |_| {}).await?;
+    let expected = Expected { roles: &[Role::Voter], authorities: None };
+    let started = start(env, expected, &common, build.into(), false, timing, |_| {}).await?;
     let node = started.node.clone();
     begin(&node)?;
     if let Some(assignment) = node.assignment().map_err(failed)? {
@@ -427,9 +436,9 @@ impl EmbeddedReplica {
     ) -> Result<Self, ProcessError> {
         let follow = conf.follow().map_err(config)?;
         let common = conf.node();
-        let (roles, timing) = ([Role::Replica, Role::Edge], Timing::default());
-        let started =
-            start(env, (&roles, believed), &common, build.into(), conf.in_memory, timing, more_checks).await?;
+        let expected = Expected { roles: &[Role::Replica, Role::Edge], authorities: believed };
+        let timing = Timing::default();
+        let started = start(env, expected, &common, build.into(), conf.in_memory, timing, more_checks).await?;
         let node = started.node.clone();
         let log_dir = common.data_dir.join("log");
         let (local, log) = open_copy(&node, &common.data_dir, &log_dir)?;
@@ -523,7 +532,8 @@ mod tests {
 
     #[test]
     fn no_replica_starts_as_a_voter_and_no_voter_as_another() {
-        let starts = |identity: &str, roles: &[Role]| check_identity(&identity.parse().unwrap(), roles, None).is_ok();
+        let starts =
+            |identity: &str, roles: &[Role]| check_identity(&identity.parse().unwrap(), expected.roles, None).is_ok();
         assert!(starts("spiffe://prod/voter/v1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/replica/r1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/voter/v1", &[Role::Replica, Role::Edge]));

@@ -437,7 +437,7 @@ impl Voter {
     }
 
     /// Log index up to which openraft assumes that a member has everything after it installed this node's snapshot.
-    pub fn claimed(&self) -> u64 {
+    fn claimed(&self) -> u64 {
         self.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |at| to_index(at.index))
     }
 

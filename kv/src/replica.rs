@@ -651,7 +651,7 @@ impl Replica {
                 );
                 let client = cinnabar_kv_api::proto::kv_client::KvClient::new(channel)
                     .max_decoding_message_size(MESSAGE_BYTES_MAX);
-                self.upstreams.probe((n, &address), client, &self.env).await;
+                self.upstreams.probe(n, &address, client, &self.env).await;
             }
             let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_EVERY)).await else { return };
         }

@@ -9,32 +9,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv_api::StoreId;
 use cinnabar_kv_api::limits::SNAPSHOT_CHUNK_BYTES;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{BackupPoint, RestoreRequest, RestoreResponse};
-use cinnabar_kv_api::{StoreId, codec};
-use cinnabar_runtime::fs::{self, File, sync_dir};
+use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::{Clock, ClusterId, Identity, Tls};
 use futures::{StreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::files::replace_file;
-use crate::folder;
+use crate::folder::{Assignment, assign};
 use crate::limits::ENGINE_CACHE_BYTES_DEFAULT;
 use crate::local::{CURRENT_FILE, STATE_PREFIX};
 use crate::log::purged_file;
-use crate::node::{ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, NodeError, lock_folder};
+use crate::node::{NodeError, lock_folder};
 use crate::raft::{Node, single_membership, vote_file};
 use crate::replica::verify::{Rejection, Verifier};
 use crate::snapshot::{self, Header, SnapshotError};
 use crate::store::{self, StoreError};
-
-/// Folder in a voter's `data_dir` for a backup while it is restored. While this folder exists and no voter's id does,
-/// the files next to it belong to an interrupted restore.
-pub const UPLOAD_FOLDER: &str = "restore";
-/// File in a voter's `data_dir` that names the backup from which its store was created: a [`BackupPoint`].
-pub const ORIGIN_FILE: &str = "restored";
 
 /// Reason why a backup was not restored. Remove the folder before another attempt.
 #[derive(Debug, thiserror::Error)]
@@ -140,26 +134,6 @@ pub fn fill(
     Ok((assignment, header))
 }
 
-/// Removes the remains of an interrupted restore from a folder that belongs to no voter: [`UPLOAD_FOLDER`] and
-/// everything next to it.
-///
-/// # Errors
-/// I/O errors.
-pub fn remove_cut(data_dir: &Path) -> io::Result<()> {
-    if !fs::exists(data_dir.join(UPLOAD_FOLDER)) || fs::exists(data_dir.join(ASSIGNMENT_FILE)) {
-        return Ok(());
-    }
-    let origin = fs::remove_file(data_dir.join(ORIGIN_FILE));
-    let parts = ["state", "log", UPLOAD_FOLDER].map(|part| fs::remove_dir_all(data_dir.join(part)));
-    for removed in [origin].into_iter().chain(parts) {
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    sync_dir(data_dir)
-}
-
 /// Sends a backup to an empty voter, which creates a new store from it; returns the ids of the store and of the voter.
 /// A voter that was already restored from this backup only answers.
 ///
@@ -190,14 +164,4 @@ pub async fn send(channel: Channel, backup: &Path, old_ca: &[u8]) -> Result<Rest
         Some((RestoreRequest { data: data.into(), ..RestoreRequest::default() }, file))
     });
     cluster.restore(stream::iter([first]).chain(parts)).await.map(Response::into_inner)
-}
-
-/// Assigns the folder to the voter. This is the last step: before it, the folder belongs to no voter, and an
-/// interrupted restore is recognised.
-///
-/// # Errors
-/// I/O errors.
-pub fn assign(data_dir: &Path, assignment: &Assignment, owner: &Identity) -> io::Result<()> {
-    replace_file(data_dir, ASSIGNMENT_FILE, &codec::encode(ASSIGNMENT_FORMAT, assignment))?;
-    folder::mark(data_dir, owner)
 }

@@ -5,6 +5,7 @@ pub mod access;
 mod cluster;
 mod history;
 mod kv;
+mod leader;
 mod quota;
 mod raft;
 mod replication;
@@ -116,6 +117,11 @@ async fn wait_for_core(node: &Arc<Node>, shutdown: &Shutdown) -> Option<Arc<crat
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     None
+}
+
+/// Status of a voter without a node id.
+fn unassigned() -> Status {
+    Status::unavailable("this voter belongs to no cluster yet: `cinnabar cluster init` or `cluster add-voter`")
 }
 
 impl From<ReadError> for Status {

@@ -2,10 +2,9 @@
 //! read.
 //!
 //! File: `magic 8 | format u8 | header length u32 | header (bincode) | sessions | records | 0xff | BLAKE3 of all
-//! before`. Format 2 has sessions that are bound to identities, which a reader of format 1 does not support. A session
-//! or record: `space u8 | key length u16 | mod index u64 | value length u32 | key | value`, little-endian, by key. The
-//! header contains the state hash, and the importer computes it again. So a file is as trustworthy as its signed
-//! checkpoint, whatever its source.
+//! before`. A session or record: `space u8 | key length u16 | mod index u64 | value length u32 | key | value`,
+//! little-endian, by key. The header contains the state hash, and the importer computes it again. So a file is as
+//! trustworthy as its signed checkpoint, whatever its source.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -25,9 +24,7 @@ use crate::state::{ImportError, Importer, Point, Record, State, StateWriter};
 use crate::store::{Engine, StoreError};
 
 const MAGIC: &[u8; 8] = b"CINNASNP";
-const FORMAT: u8 = 2;
-/// Format of a file without bound sessions, which the previous version can read.
-const UNBOUND_FORMAT: u8 = 1;
+const FORMAT: u8 = 1;
 const HEADER_FORMAT: u8 = 1;
 const END: u8 = 0xff;
 /// Bytes before the key of a record.
@@ -101,6 +98,18 @@ impl Header {
         }
     }
 
+    /// The state that the file claims to contain.
+    fn state(&self) -> Point {
+        Point {
+            applied: self.point(),
+            state_hash: self.state_hash,
+            records: self.records,
+            record_bytes: self.record_bytes,
+            store: self.store.clone(),
+            membership: self.membership.clone(),
+        }
+    }
+
     /// Does this checkpoint match the state of the file?
     pub fn agrees_with(&self, checkpoint: &Checkpoint) -> bool {
         let claims = (self.index, self.term, self.chain_head, self.state_hash);
@@ -150,8 +159,6 @@ pub struct Dump {
     /// The point whose state the file will have.
     pub point: Arc<Point>,
     sessions: Vec<(ClientId, Record)>,
-    /// The oldest format that can hold the contents: older versions can then read the file for as long as possible.
-    format: u8,
 }
 
 impl Drop for Dump {
@@ -167,8 +174,7 @@ impl Dump {
     /// If too many scans are open.
     pub fn open(writer: &StateWriter) -> Result<Self, SnapshotError> {
         let (scan, point, sessions) = writer.open_dump()?;
-        let format = if writer.has_bound_sessions() { FORMAT } else { UNBOUND_FORMAT };
-        Ok(Self { state: writer.state().clone(), scan, point, sessions, format })
+        Ok(Self { state: writer.state().clone(), scan, point, sessions })
     }
 
     /// Writes the file: first next to `path`, then moves it there, synced. Blocks; memory stays bounded.
@@ -233,7 +239,7 @@ impl Dump {
         let mut out = Hashed { inner: file, hasher: blake3::Hasher::new() };
         let encoded = codec::encode(HEADER_FORMAT, header);
         out.put(MAGIC)?;
-        out.put(&[self.format])?;
+        out.put(&[FORMAT])?;
         out.put(&u32::try_from(encoded.len()).expect("bounded by its fields").to_le_bytes())?;
         out.put(&encoded)?;
         for (client, record) in &self.sessions {
@@ -373,7 +379,7 @@ pub fn import_as(
 ) -> Result<Header, SnapshotError> {
     let (mut header, importer) = read(path, Importer::into(engine.clone())?, |_, _| Ok(()))?;
     rename(&mut header);
-    importer.finish(&header)?;
+    importer.finish(header.state())?;
     Ok(header)
 }
 
@@ -396,6 +402,6 @@ fn read(
             ImportError::Store(error) => error.into(),
         })?;
     }
-    importer.check(&header).map_err(|problem| source.damaged(problem))?;
+    importer.check(&header.state(), header.sessions).map_err(|problem| source.damaged(problem))?;
     Ok((header, importer))
 }

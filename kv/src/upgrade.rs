@@ -3,98 +3,24 @@
 //! Flow: every node reports in its status the newest format that it reads. A voter writes the format before its own
 //! newest one until all members of the cluster report that they read the newest ([`agree`]), or until an entry in it is
 //! in the log, which says the same.
-//! Invariant: no node applies an entry whose format it does not read, or signs a state after it ([`Formats::check`]).
 //! Supported upgrades, and the reasons: docs/adr/0009.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use cinnabar_kv_api::proto::StatusRequest;
 use cinnabar_kv_api::proto::kv_client::KvClient;
-use cinnabar_kv_api::{COMMAND_FORMAT, Entry};
 
-use crate::log::LogEntry;
 use crate::node::Node;
 use crate::raft::Voter;
-use crate::store::StoreError;
 
 /// Interval between two requests to the members of the cluster.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Longest wait for one member's answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// A version of this program: its name, and the newest format of log entries that it reads.
-#[derive(Debug, Clone)]
-pub struct Build {
-    /// Version and commit, for status.
-    pub version: String,
-    /// [`COMMAND_FORMAT`], except in tests of an upgrade.
-    pub newest_format: u8,
-}
-
-impl From<&str> for Build {
-    fn from(version: &str) -> Self {
-        Self { version: version.to_owned(), newest_format: COMMAND_FORMAT }
-    }
-}
-
-/// Formats of log entries: those that this node reads, and the one that it writes now.
-#[derive(Debug)]
-pub struct Formats {
-    newest: u8,
-    written: AtomicU8,
-}
-
-impl Default for Formats {
-    fn default() -> Self {
-        Self::new(COMMAND_FORMAT)
-    }
-}
-
-impl Formats {
-    /// Formats of a build that reads up to `newest`. The previous version reads at least the format before it.
-    pub fn new(newest: u8) -> Self {
-        Self { newest, written: newest.saturating_sub(1).max(1).into() }
-    }
-
-    /// The newest format that this node reads.
-    pub fn newest(&self) -> u8 {
-        self.newest
-    }
-
-    /// The newest format that every voter reads, as far as this node knows.
-    pub fn written(&self) -> u8 {
-        self.written.load(Ordering::Relaxed)
-    }
-
-    /// Notes that voters write this format.
-    pub fn note_written(&self, format: u8) {
-        self.written.fetch_max(format.min(self.newest), Ordering::Relaxed);
-    }
-
-    /// Refuses a committed entry that this node cannot read. If it continued, its state would differ from the others'.
-    ///
-    /// # Errors
-    /// [`StoreError::Newer`].
-    pub fn check(&self, entry: &LogEntry) -> Result<(), StoreError> {
-        let problem = match entry.payload[..] {
-            [Entry::COMMAND, format, ..] if format > self.newest => {
-                format!("format {format}, this version reads up to {}", self.newest)
-            }
-            [Entry::COMMAND, format, ..] => {
-                self.note_written(format);
-                return Ok(());
-            }
-            [] | [Entry::BLANK | Entry::COMMAND | Entry::MEMBERSHIP, ..] => return Ok(()),
-            [kind, ..] => format!("kind {kind}"),
-        };
-        Err(StoreError::Newer { what: format!("log entry {}", entry.point.index), problem })
-    }
-}
-
 /// Waits until all members of the cluster read this voter's newest format, which it writes from then on. Returns at
-/// once if older versions read every format.
+/// once if it has only one format.
 pub async fn agree(node: Arc<Node>) {
     let formats = &node.formats;
     if formats.written() == formats.newest() {
@@ -128,33 +54,4 @@ async fn all_read(node: &Node, voter: &Voter, format: u8) -> bool {
         }
     }
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use cinnabar_kv_api::Command;
-
-    use super::*;
-    use crate::log::LogPoint;
-
-    fn entry(payload: impl Into<Bytes>) -> LogEntry {
-        LogEntry { point: LogPoint { index: 7, ..LogPoint::default() }, payload: payload.into() }
-    }
-
-    #[test]
-    fn a_newer_format_is_written_only_once_it_was_seen_in_the_log() {
-        let formats = Formats::new(3);
-        assert_eq!(formats.written(), 2);
-        formats.check(&entry(Command::AllocateNode.to_payload_in(2))).unwrap();
-        assert_eq!(formats.written(), 2);
-        formats.check(&entry(Command::AllocateNode.to_payload_in(3))).unwrap();
-        assert_eq!(formats.written(), 3);
-        let refused = formats.check(&entry(Command::AllocateNode.to_payload_in(4))).unwrap_err();
-        assert_eq!(
-            refused.to_string(),
-            "log entry 7 is of a newer version of cinnabar (format 4, this version reads up to 3): upgrade this node"
-        );
-        assert_eq!(formats.written(), 3);
-    }
 }

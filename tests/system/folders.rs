@@ -122,7 +122,7 @@ fn a_damaged_voter_names_the_file_and_the_remedy() {
     assert!(code == Some(EXIT_CONFIG) && told.contains("holds a store, but no file `node`"), "{told}");
     fs::write(data.join("node"), node).unwrap();
     cluster.start("voter1");
-    assert_eq!(fs::read(data.join("owner")).unwrap(), owner, "a folder of an earlier version is marked");
+    assert_eq!(fs::read(data.join("owner")).unwrap(), owner, "the owner file is written again");
     cluster.await_leader(None);
 }
 

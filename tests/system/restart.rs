@@ -35,11 +35,7 @@ fn a_restarted_leader_leads_only_in_a_later_term() {
 fn two_of_three_voters_take_writes_after_all_were_down() {
     let mut cluster = Cluster::running(3, 3);
     let voters = cluster.names_of(true);
-    for name in &voters {
-        cluster.child(name).await_line("every voter reads this format of log entries", BOUND);
-    }
     cluster.operate(&voters[0], ["kv", "put", "operator/a", "1"]).unwrap();
-    // All entries of the newest format are applied before the restart.
     cluster.await_same();
     for name in &voters {
         assert_eq!(cluster.stop(name), Some(0));

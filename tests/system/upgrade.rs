@@ -8,8 +8,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cinnabar_kv::formats::Build;
 use cinnabar_kv::process;
-use cinnabar_kv::upgrade::Build;
 use cinnabar_kv_api::COMMAND_FORMAT;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::config::{self, ENV_PREFIX};

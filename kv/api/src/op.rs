@@ -22,7 +22,7 @@ const OP_OVERHEAD_BYTES: usize = 20;
 ///
 /// A format fixes everything that an entry may contain, its bounds included. Anything that the previous version would
 /// read differently, or refuse, needs the next number; a version raises it by one at most (docs/adr/0009).
-pub const COMMAND_FORMAT: u8 = 2;
+pub const COMMAND_FORMAT: u8 = 1;
 
 /// A key: 1 to [`KEY_BYTES_MAX`] bytes, any bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
@@ -138,7 +138,8 @@ impl Write {
 /// The body of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A client's write.
+    /// A client's write. The voter has replaced its client id with the key of the session, which binds that id to the
+    /// identity in the client's certificate.
     Write(Write),
     /// The first command of a store: names the cluster and this history of it.
     Genesis {
@@ -149,47 +150,31 @@ pub enum Command {
     },
     /// Allocates a node id: the index of this very entry.
     AllocateNode,
-    /// A client's write whose answers are remembered under a separate key. Format 2.
-    SessionWrite {
-        /// The client id, bound to the identity in the client's certificate.
-        session: ClientId,
-        /// The write.
-        write: Write,
-    },
 }
 
 impl Command {
-    /// The format that introduced it, and the only one in which it is written.
-    pub fn format(&self) -> u8 {
-        match self {
-            Self::Write(_) | Self::Genesis { .. } | Self::AllocateNode => 1,
-            Self::SessionWrite { .. } => 2,
-        }
-    }
-
     /// The client's write, if it is one.
     pub fn write(&self) -> Option<&Write> {
         match self {
-            Self::Write(write) | Self::SessionWrite { write, .. } => Some(write),
+            Self::Write(write) => Some(write),
             Self::Genesis { .. } | Self::AllocateNode => None,
         }
     }
 
     /// Encodes: `format (1) | bincode`.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self.format(), self)
+        codec::encode(COMMAND_FORMAT, self)
     }
 
     /// The payload of a log entry that carries it: its kind, then as [`Command::encode`]. Payloads for a cluster's log
     /// are made by [`Command::to_payload_in`].
     pub fn to_payload(&self) -> Bytes {
-        self.to_payload_in(self.format())
+        self.to_payload_in(COMMAND_FORMAT)
     }
 
     /// As [`Command::to_payload`], for a cluster that writes this format. One after [`COMMAND_FORMAT`] is that of a
     /// test's newer build, in which everything is written alike.
-    pub fn to_payload_in(&self, written: u8) -> Bytes {
-        let format = if written > COMMAND_FORMAT { written } else { self.format() };
+    pub fn to_payload_in(&self, format: u8) -> Bytes {
         let values = self.write().map_or(0, |write| write.ops.iter().map(|op| op.bytes() + OP_OVERHEAD_BYTES).sum());
         let mut out = Vec::with_capacity(COMMAND_OVERHEAD_BYTES + values);
         out.extend_from_slice(&[Entry::COMMAND, format]);
@@ -212,9 +197,6 @@ impl Command {
     pub fn decode_up_to(newest: u8, bytes: &[u8]) -> Result<Self, Error> {
         let format = bytes.first().copied().filter(|format| (1..=newest).contains(format)).unwrap_or(newest);
         let command = codec::decode::<Self, COMMAND_BYTES_MAX>("command", format, bytes)?;
-        if format <= COMMAND_FORMAT && format != command.format() {
-            return Err(Error::UnknownFormat { what: "command", expected: command.format(), actual: format });
-        }
         command.write().map_or(Ok(()), Write::check)?;
         Ok(command)
     }

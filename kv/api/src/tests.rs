@@ -102,8 +102,6 @@ fn any_write() -> impl Strategy<Value = Write> {
 fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         2 => any_write().prop_map(Command::Write),
-        2 => (any::<[u8; 16]>(), any_write())
-            .prop_map(|(session, write)| Command::SessionWrite { session: ClientId(session), write }),
         1 => ("[a-z]([a-z0-9-]{0,20}[a-z0-9])?", any::<[u8; 16]>()).prop_map(|(cluster, id)| Command::Genesis {
             cluster: cluster.parse().unwrap(),
             store_id: StoreId(id),
@@ -231,10 +229,6 @@ fn encodings_match_the_golden_bytes() {
     });
     assert_eq!(hex::encode(command.encode()), COMMAND_HEX);
     assert_eq!(hex::encode(command.to_payload()), format!("01{COMMAND_HEX}"));
-    let Command::Write(write) = command else { unreachable!("as it was made") };
-    let command = Command::SessionWrite { session: ClientId([8; 16]), write };
-    // The same after another format, another alternative, and the session.
-    assert_eq!(hex::encode(command.encode()), format!("0203000000{}{}", "08".repeat(16), &COMMAND_HEX[10..]));
     assert_eq!(hex::encode(checkpoint().encode()), CHECKPOINT_HEX);
     let entries = vec![
         Entry { term: 1, payload: Bytes::from_static(&[Entry::BLANK]) },

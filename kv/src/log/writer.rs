@@ -120,7 +120,7 @@ impl Writer {
             }
         }
         let result = match &self.dead {
-            Some(error) => Err(again(error)),
+            Some((kind, message)) => Err(io::Error::new(*kind, message.clone())),
             None => self.append(&group),
         };
         self.answer(result, answers);
@@ -146,7 +146,7 @@ impl Writer {
 
     fn act(&mut self, job: Job) {
         let (result, done) = match (job, &self.dead) {
-            (job, Some(error)) => (Err(again(error)), job.into_done()),
+            (job, Some((kind, message))) => (Err(io::Error::new(*kind, message.clone())), job.into_done()),
             (Job::Append(..), None) => unreachable!("appends are gathered"),
             (Job::Truncate(point, done), None) => (self.truncate(&point), done),
             (Job::Purge(point, done), None) => (self.purge(&point), done),
@@ -292,10 +292,6 @@ impl Writer {
         }
         Ok(())
     }
-}
-
-fn again((kind, message): &(io::ErrorKind, String)) -> io::Error {
-    io::Error::new(*kind, message.clone())
 }
 
 impl From<LogError> for io::Error {

@@ -74,14 +74,13 @@ fn voters_of_the_version_before_understand_these_messages() {
         ("answered before", encode(&Outcome::Refused { index: 5, refusal: Refusal::AnsweredBefore })),
         ("no genesis", encode(&Outcome::Refused { index: 5, refusal: Refusal::NoGenesis })),
         ("second genesis", encode(&Outcome::Refused { index: 5, refusal: Refusal::SecondGenesis })),
-        ("unbound", encode(&Outcome::Refused { index: 5, refusal: Refusal::Unbound })),
     ];
     let hex = |body: &Body| body.data.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let found: Vec<_> = messages.iter().map(|(name, body)| format!("{name} {}", hex(body))).collect();
     assert_eq!(found, MESSAGES);
 }
 
-const MESSAGES: [&str; 19] = [
+const MESSAGES: [&str; 18] = [
     "vote 01020000000000000001030000000000000000010200000000000000040000000000000000",
     "vote's answer 01020000000000000001030000000000000000010102000000000000000400000000000000",
     "append 010200000000000000010300000000000000000102000000000000000400000000000000030000000000000002000\
@@ -103,7 +102,6 @@ const MESSAGES: [&str; 19] = [
     "answered before 0103000000050000000000000001000000",
     "no genesis 0103000000050000000000000002000000",
     "second genesis 0103000000050000000000000003000000",
-    "unbound 0103000000050000000000000004000000",
 ];
 
 #[test]

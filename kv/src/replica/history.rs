@@ -102,7 +102,6 @@ impl Replica {
     /// one is here.
     pub(super) async fn changes_store(&self, client: &mut ReplicationClient<Channel>) -> bool {
         let wait = Duration::from_millis(UPSTREAM_SILENT_MS_MAX);
-        // The previous version does not have this call.
         let Ok(Ok(answer)) = tokio::time::timeout(wait, client.history(HistoryRequest {})).await else { return false };
         let history = match self.histories.consider(&answer.into_inner().history) {
             Ok(Some(history)) if Some(history.store_id) != self.verifier.store_id() => history,

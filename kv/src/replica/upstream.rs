@@ -177,7 +177,7 @@ impl Upstreams {
     }
 
     /// Measures one upstream, unless another has replaced it in the meantime.
-    pub async fn probe(&self, (n, address): (usize, &str), mut client: KvClient<Channel>, env: &Env) {
+    pub async fn probe(&self, n: usize, address: &str, mut client: KvClient<Channel>, env: &Env) {
         let started = env.clock.now();
         let answer = tokio::time::timeout(PROBE_WAIT, client.status(proto::StatusRequest {})).await;
         let took = env.clock.now().duration_since(started);

@@ -15,12 +15,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::history::publish;
-use super::kv::{propose, unassigned};
-use super::raft::{leader_channel, passed_on};
+use super::leader::{leader_channel, passed_on, propose};
 use super::restore::restore;
 use super::revoke::revoke;
+use super::unassigned;
+use crate::folder::Assignment;
 use crate::limits::WRITE_WAIT_MS_MAX;
-use crate::node::{Assignment, Node, NodeError};
+use crate::node::{Node, NodeError};
 use crate::raft::{self, RaftProblem, Voter};
 use crate::state::Outcome;
 

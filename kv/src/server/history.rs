@@ -7,8 +7,8 @@ use cinnabar_kv_api::{Condition, Op, SignedHistory, history};
 use cinnabar_runtime::Identity;
 use tonic::Status;
 
-use super::kv::unassigned;
 use super::revoke::write;
+use super::unassigned;
 use crate::node::{Core, Node};
 use crate::raft::Voter;
 

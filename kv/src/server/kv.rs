@@ -12,7 +12,7 @@ use cinnabar_kv_api::limits::{
 use cinnabar_kv_api::proto::kv_server::Kv;
 use cinnabar_kv_api::proto::watch_response::Message;
 use cinnabar_kv_api::proto::{self, Stamp};
-use cinnabar_kv_api::{Command, StoreId, Write, codec};
+use cinnabar_kv_api::{StoreId, Write, codec};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
 use futures::Stream;
@@ -20,22 +20,21 @@ use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, check_keys, check_read};
+use super::leader::{forward_get, write_as};
 use super::quota::Quotas;
-use crate::budget::Hold;
+use super::unassigned;
 use crate::changes::After;
 use crate::limits::{TICK_MS, WATCHES};
 use crate::local::Local;
 use crate::node::{Core, Node};
 use crate::raft::{RaftProblem, Voter};
 use crate::state::scan::ScanError;
-use crate::state::{Outcome, Refusal, session_of};
+use crate::state::{Outcome, Refusal};
 
 const TOKEN_FORMAT: u8 = 1;
 const TOKEN_BYTES_MAX: usize = 64 + KEY_BYTES_MAX;
 /// Entries whose changes are read at once for a watch.
 const WATCH_ENTRIES: usize = 64;
-/// Attempts to forward a write when the leader changes in the meantime.
-const FORWARDS_MAX: usize = 3;
 
 /// Position of the next page of a scan.
 #[derive(Serialize, Deserialize)]
@@ -117,49 +116,6 @@ fn check_prefix(prefix: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Refuses a write while this node's disk is nearly full.
-///
-/// # Errors
-/// `RESOURCE_EXHAUSTED`.
-#[allow(clippy::result_large_err)]
-pub fn check_disk(node: &Node) -> Result<(), Status> {
-    if node.disk_full.load(Ordering::Acquire) {
-        return Err(Status::resource_exhausted("the disk is nearly full: writes are refused until there is room"));
-    }
-    Ok(())
-}
-
-/// Reserves room for a write of `bytes`, from the caller's share.
-///
-/// # Errors
-/// `RESOURCE_EXHAUSTED`; the caller should try again.
-#[allow(clippy::result_large_err)]
-pub fn hold(node: &Node, caller: &Identity, bytes: usize) -> Result<Hold, Status> {
-    let busy = |full| Status::resource_exhausted(format!("server busy; nothing was changed: writes in flight, {full}"));
-    node.writes.try_hold(caller, bytes).map_err(busy)
-}
-
-/// Runs a proposal to completion even if the client disconnects: until then its bytes are in memory, and counted.
-///
-/// # Errors
-/// Errors of the proposal.
-pub async fn complete<T: Send + 'static>(
-    hold: Hold,
-    proposal: impl Future<Output = Result<T, Status>> + Send + 'static,
-) -> Result<T, Status> {
-    let held = async move {
-        let result = proposal.await;
-        drop(hold);
-        result
-    };
-    tokio::spawn(held).await.map_err(|error| Status::internal(error.to_string()))?
-}
-
-/// Status of a voter without a node id.
-pub fn unassigned() -> Status {
-    Status::unavailable("this voter belongs to no cluster yet: `cinnabar cluster init` or `cluster add-voter`")
-}
-
 /// Age of a node's data: for a voter in touch, the time since its last contact; for others, the age of the newest
 /// checkpoint.
 pub fn behind_ms(node: &Node, local: &Local) -> u64 {
@@ -186,62 +142,9 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
                 Status::already_exists("this sequence is older than the remembered answers of its client")
             }
             Refusal::NoGenesis => Status::unavailable("the store has no id yet: `cinnabar cluster init`"),
-            // This voter learns of the new format when it applies the entry that the others wrote.
-            Refusal::Unbound => Status::unavailable("the cluster has just begun to write a newer format; try again"),
             Refusal::Malformed | Refusal::SecondGenesis => Status::internal("a checked write was refused at apply"),
         }),
     }
-}
-
-/// Commits a write for a caller that this node has authenticated. The answer is stored under the caller's identity, so
-/// that no other caller's write can be taken for a retry.
-///
-/// # Errors
-/// `RESOURCE_EXHAUSTED` if there is no room, or the leader's status.
-pub async fn write_as(
-    node: &Arc<Node>,
-    voter: &Arc<Voter>,
-    caller: &Identity,
-    write: Write,
-) -> Result<Outcome, Status> {
-    check_disk(node)?;
-    let command = match node.formats.written() {
-        1 => Command::Write(write),
-        _ => Command::SessionWrite { session: session_of(caller, &write.client), write },
-    };
-    let command = command.to_payload_in(node.formats.written());
-    let hold = hold(node, caller, command.len())?;
-    let (node, voter, caller) = (node.clone(), voter.clone(), caller.clone());
-    complete(hold, async move { propose(&node, &voter, &caller, command).await }).await
-}
-
-/// Commits a command of `caller` through the leader, on whichever voter this is called.
-///
-/// # Errors
-/// The status that the leader returned.
-pub async fn propose(
-    node: &Arc<Node>,
-    voter: &Arc<Voter>,
-    caller: &Identity,
-    command: Bytes,
-) -> Result<Outcome, Status> {
-    let mut last = Status::unavailable("no leader is known");
-    for _ in 0..FORWARDS_MAX {
-        match voter.propose(command.clone()).await {
-            Ok(outcome) => return Ok(outcome),
-            Err(RaftProblem::NotLeader(Some(leader))) if leader.0 != voter.id() => {
-                match super::raft::forward(node, &leader, caller, command.clone()).await {
-                    Ok(outcome) => return Ok(outcome),
-                    Err(status) if status.code() == tonic::Code::Unavailable => last = status,
-                    Err(status) => return Err(status),
-                }
-            }
-            Err(problem @ RaftProblem::NotLeader(_)) => last = problem.into(),
-            Err(problem) => return Err(problem.into()),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    Err(last)
 }
 
 type WatchStream = Pin<Box<dyn Stream<Item = Result<proto::WatchResponse, Status>> + Send>>;
@@ -259,7 +162,7 @@ impl Kv for KvService {
             match voter.read_index().await {
                 Ok(()) => {}
                 Err(RaftProblem::NotLeader(Some(_))) => {
-                    return super::raft::forward_get(&self.node, voter, request).await;
+                    return forward_get(&self.node, voter, request).await;
                 }
                 Err(problem) => return Err(problem.into()),
             }

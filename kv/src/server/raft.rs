@@ -4,32 +4,22 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
-use cinnabar_kv_api::proto::kv_client::KvClient;
-use cinnabar_kv_api::{Command, Entry, NodeId, VOTER_ROLES, proto};
-use cinnabar_runtime::{Identity, simulation};
+use cinnabar_kv_api::{Command, Entry, VOTER_ROLES};
+use cinnabar_runtime::simulation;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
-use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
-use super::kv::{check_disk, complete, hold, unassigned};
+use super::leader::{CALLER_METADATA, check_disk, complete, hold};
+use super::unassigned;
 use crate::disk::DiskFull;
-use crate::limits::RAFT_MESSAGE_BYTES_MAX;
 use crate::node::Node;
-use crate::raft::proto::raft_client::RaftClient;
 use crate::raft::proto::raft_server::Raft;
 use crate::raft::proto::{Body, InstallSnapshotRequest};
-use crate::raft::{self, Fetched, STORE_METADATA, TO_METADATA, Voter, addressed, decode_request, encode};
+use crate::raft::{Fetched, STORE_METADATA, TO_METADATA, Voter, decode_request, encode};
 use crate::snapshot;
 use crate::snapshot_files::{Fetch, client};
-use crate::state::Outcome;
-
-/// Metadata with the caller whose command a voter forwards: the caller's share counts at the leader, too.
-const CALLER_METADATA: &str = "cinnabar-caller";
 
 /// gRPC service for calls between voters.
 pub struct RaftService {
@@ -116,7 +106,7 @@ impl Raft for RaftService {
     async fn propose(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let voter = self.meant(&request)?;
         let from = caller(&request)?.clone();
-        // The previous version names no caller: then all commands that it forwards count as its own.
+        // A command that names no caller counts against the sender's own share.
         let named = request.metadata().get(CALLER_METADATA).and_then(|name| name.to_str().ok()?.parse().ok());
         let caller = named.unwrap_or_else(|| from.clone());
         let payload = request.into_inner().data;
@@ -155,68 +145,4 @@ impl Raft for RaftService {
         }
         Ok(Response::new(encode(&voter.install(vote, &header, file).await?)))
     }
-}
-
-/// A channel to another voter. The last one is kept, because it usually goes to the leader.
-fn channel(node: &Arc<Node>, to: &raft::Node) -> Channel {
-    let mut kept = node.leader_channel.lock();
-    if let Some((voter, channel)) = &*kept
-        && voter == to
-    {
-        return channel.clone();
-    }
-    let channel = to.channel(&node.tls, &node.env);
-    *kept = Some((to.clone(), channel.clone()));
-    channel
-}
-
-/// Converts a leader's refusal of a forwarded call, for the caller: if this voter was removed, another one can help.
-pub fn passed_on(status: Status) -> Status {
-    match status.code() {
-        tonic::Code::PermissionDenied => Status::unavailable(format!("ask another voter: {}", status.message())),
-        _ => status,
-    }
-}
-
-/// Forwards a caller's command to the leader.
-///
-/// # Errors
-/// The status that the leader returned.
-pub async fn forward(
-    node: &Arc<Node>,
-    (id, leader): &(NodeId, raft::Node),
-    caller: &Identity,
-    command: Bytes,
-) -> Result<Outcome, Status> {
-    let store_id = node.assignment().ok().flatten().ok_or_else(unassigned)?.store_id;
-    let mut client = RaftClient::new(channel(node, leader)).max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX);
-    client = client.max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX);
-    let mut request = addressed(Body { data: command }, *id, &store_id);
-    let name = MetadataValue::try_from(caller.to_string()).map_err(fatal)?;
-    request.metadata_mut().insert(CALLER_METADATA, name);
-    decode_request(client.propose(request).await.map_err(passed_on)?.get_ref())
-}
-
-/// Forwards a linearizable read to the leader.
-///
-/// # Errors
-/// The status that the leader returned.
-pub async fn forward_get(
-    node: &Arc<Node>,
-    voter: &Arc<Voter>,
-    request: proto::GetRequest,
-) -> Result<Response<proto::GetResponse>, Status> {
-    KvClient::new(leader_channel(node, voter)?).max_decoding_message_size(MESSAGE_BYTES_MAX).get(request).await
-}
-
-/// A channel to the leader, for calls that only the leader answers.
-///
-/// # Errors
-/// `UNAVAILABLE` if no other voter is known to be the leader.
-pub fn leader_channel(node: &Arc<Node>, voter: &Arc<Voter>) -> Result<Channel, Status> {
-    let (id, leader) = voter.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
-    if id == voter.id() {
-        return Err(Status::unavailable("leadership is changing; try again"));
-    }
-    Ok(channel(node, &leader))
 }

@@ -9,12 +9,12 @@ use cinnabar_kv_api::proto::{
     HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{ChainHead, StoreId, history};
-use cinnabar_runtime::{Caller, Role};
+use cinnabar_runtime::Caller;
 use futures::Stream;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
-use super::kv::unassigned;
+use super::unassigned;
 use crate::feed::{Downstream, FeedError};
 use crate::node::{Core, Node};
 
@@ -117,12 +117,7 @@ impl Replication for ReplicationService {
         let (caller, request) = (caller(&request)?.clone(), request.into_inner());
         check_store(core, optional(&request.store_id, |bytes| StoreId::try_from(bytes))?)?;
         core.local.check_serving()?;
-        let at_least = match &core.voter {
-            // A voter of the previous version does not send the entry after which the leader continues with the log.
-            Some(voter) if request.at_least == 0 && caller.role == Role::Voter => voter.claimed(),
-            _ => request.at_least,
-        };
-        let serving = core.snapshots.serve(&caller, request.index, request.offset, at_least).await?;
+        let serving = core.snapshots.serve(&caller, request.index, request.offset, request.at_least).await?;
         let chunks = futures::stream::try_unfold(serving, |mut serving| async move {
             Ok(serving.next_chunk()?.map(|chunk| (chunk, serving)))
         });

@@ -17,10 +17,11 @@ use prost::Message;
 use tonic::{Status, Streaming};
 
 use crate::files::{create_dir, read_if_there, replace_file};
+use crate::folder::{self, Assignment, ORIGIN_FILE, UPLOAD_FOLDER};
 use crate::limits::{INSTALL_BYTES_PER_SNAPSHOT, RESTORE_SILENT_MS_MAX};
-use crate::node::{Assignment, Node};
+use crate::node::Node;
 use crate::raft;
-use crate::restore::{self, ORIGIN_FILE, RestoreError, UPLOAD_FOLDER};
+use crate::restore::{self, RestoreError};
 use crate::snapshot;
 
 /// Restores this voter from the backup that the caller sends, unless that is already done.
@@ -55,7 +56,7 @@ pub async fn restore(node: &Arc<Node>, mut messages: Streaming<RestoreRequest>) 
         let _one = one;
         let restored = begin_store(&node, tls, &backup, part, messages).await;
         if restored.is_err()
-            && let Err(error) = restore::remove_cut(&node.data_dir)
+            && let Err(error) = folder::remove_cut(&node.data_dir)
         {
             tracing::warn!(%error, "cannot remove an unrestored backup");
         }
@@ -117,7 +118,7 @@ impl Upload {
     #[allow(clippy::result_large_err)]
     fn begin(node: &Node, backup: &BackupPoint) -> Result<Self, Status> {
         let (folder, left) = (node.data_dir.join(UPLOAD_FOLDER), backup.total_bytes);
-        restore::remove_cut(&node.data_dir).map_err(|error| io_status(&error))?;
+        folder::remove_cut(&node.data_dir).map_err(|error| io_status(&error))?;
         if fs::exists(node.data_dir.join("state")) {
             let message = format!("{}: is not empty; a restore begins in an empty data_dir", node.data_dir.display());
             return Err(Status::failed_precondition(message));
@@ -185,7 +186,7 @@ fn fill(
     // Before the voter has its id, so that the remains of a crash take no room.
     fs::remove_file(backup)?;
     replace_file(&node.data_dir, ORIGIN_FILE, origin)?;
-    restore::assign(&node.data_dir, &assignment, node.tls.identity())?;
+    folder::assign(&node.data_dir, &assignment, node.tls.identity())?;
     fs::remove_dir_all(node.data_dir.join(UPLOAD_FOLDER))?;
     Ok(assignment)
 }

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use tonic::{Request, Status};
 
 use super::access::caller;
-use super::kv::write_as;
+use super::leader::write_as;
 use crate::node::{Core, Node};
 use crate::raft::{self, Voter};
 use crate::state::Outcome;

@@ -15,14 +15,11 @@ use super::flusher::{Range, Stored};
 use super::hash::{self, Digest, Space, Sum};
 use super::meta::{MEMBERSHIP_BYTES_MAX, Meta};
 use super::record::{Head, Record, Records};
-use super::sessions::{Session, SessionKey, SessionLookup, Sessions};
+use super::sessions::{Session, SessionLookup, Sessions};
 use super::{Change, Changes, Outcome, Point, State, Waiting, scan};
+use crate::formats::Formats;
 use crate::log::{LogEntry, LogPoint};
 use crate::store::{StoreError, each_with_prefix};
-use crate::upgrade::Formats;
-
-/// Format of log entries that introduced bound sessions.
-const BOUND_SESSIONS_FORMAT: u8 = 2;
 
 /// Reason why a command was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,8 +32,6 @@ pub enum Refusal {
     NoGenesis,
     /// The store already has its name.
     SecondGenesis,
-    /// The write has no session bound to an identity, although others had one.
-    Unbound,
 }
 
 /// The writer's data about the state at its tip.
@@ -144,20 +139,6 @@ impl StateWriter {
         Self { state, tip, staged: false, formats: Arc::default() }
     }
 
-    /// Reads the log like a build that reads these formats. A state with bound sessions refuses writes in an older
-    /// format. After a restart only the state shows this: the entries that created the sessions are not applied again.
-    pub(crate) fn read_as(&mut self, formats: Arc<Formats>) {
-        if self.has_bound_sessions() {
-            formats.note_written(BOUND_SESSIONS_FORMAT);
-        }
-        self.formats = formats;
-    }
-
-    /// Does the state have sessions that older versions cannot read?
-    pub fn has_bound_sessions(&self) -> bool {
-        self.tip.sessions.are_bound()
-    }
-
     /// The state that this writer changes.
     pub fn state(&self) -> &Arc<State> {
         &self.state
@@ -256,25 +237,18 @@ impl StateWriter {
             }
             _ if self.tip.store.is_none() => refused(Refusal::NoGenesis),
             Command::AllocateNode => Ok(Outcome::Done { index }),
-            Command::Write(_) if self.tip.sessions.are_bound() => refused(Refusal::Unbound),
-            Command::Write(write) => {
-                self.apply_write(index, &SessionKey::unbound(write.client), write, touched, changes)
-            }
-            Command::SessionWrite { session, write } => {
-                self.apply_write(index, &SessionKey::bound(session, write.client), write, touched, changes)
-            }
+            Command::Write(write) => self.apply_write(index, write, touched, changes),
         }
     }
 
     fn apply_write(
         &mut self,
         index: u64,
-        session: &SessionKey,
         write: Write,
         touched: &mut BTreeMap<Bytes, KeyChange>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
-        match self.tip.sessions.get(session).map_or(SessionLookup::New, |session| session.look_up(write.sequence)) {
+        match self.tip.sessions.get(&write.client).map_or(SessionLookup::New, |kept| kept.look_up(write.sequence)) {
             SessionLookup::New => {}
             SessionLookup::Answered(outcome) => return Ok(outcome),
             SessionLookup::Forgotten => return Ok(Outcome::Refused { index, refusal: Refusal::AnsweredBefore }),
@@ -307,7 +281,7 @@ impl StateWriter {
             }
         }
         let answer = outcome.clone();
-        self.tip.sessions.answer(session, index, write.sequence, write.answered_below, answer);
+        self.tip.sessions.answer(write.client, index, write.sequence, write.answered_below, answer);
         Ok(outcome)
     }
 

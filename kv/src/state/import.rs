@@ -6,13 +6,13 @@ use bytes::Bytes;
 use cinnabar_kv_api::ClientId;
 use cinnabar_runtime::allocator::give_back;
 
+use super::Point;
 use super::hash::{Space, Sum, digest};
 use super::meta::Meta;
 use super::record::Record;
 use super::record_writer::RecordWriter;
 use super::sessions::Session;
 use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_SYNC_BYTES, INLINE_BYTES_MAX};
-use crate::snapshot::Header;
 use crate::store::{Engine, StoreError};
 
 /// Reason why records cannot be imported.
@@ -113,21 +113,21 @@ impl Importer {
         Ok(())
     }
 
-    /// Compares the computed sum and counts with the header.
+    /// Compares the computed sum and counts with those in a snapshot's header.
     ///
     /// # Errors
     /// A description of what does not match.
-    pub fn check(&self, header: &Header) -> Result<(), String> {
+    pub fn check(&self, point: &Point, sessions: u64) -> Result<(), String> {
         let counts = (self.records, self.record_bytes, self.sessions);
-        let expected = (header.records, header.record_bytes, header.sessions);
+        let expected = (point.records, point.record_bytes, sessions);
         if counts != expected {
             return Err(format!("records, bytes and sessions are {counts:?}, its header says {expected:?}"));
         }
         let hash = self.sum.hash(self.records + self.sessions);
-        if hash == header.state_hash {
+        if hash == point.state_hash {
             Ok(())
         } else {
-            Err(format!("its records hash to {hash}, its header says {}", header.state_hash))
+            Err(format!("its records hash to {hash}, its header says {}", point.state_hash))
         }
     }
 
@@ -135,16 +135,16 @@ impl Importer {
     ///
     /// # Errors
     /// Errors of the engine.
-    pub fn finish(self, header: &Header) -> Result<(), StoreError> {
+    pub fn finish(self, point: Point) -> Result<(), StoreError> {
         let Some(mut writer) = self.writer else { return Ok(()) };
         let meta = Meta {
-            applied: header.point(),
+            applied: point.applied,
             sum: Bytes::copy_from_slice(&self.sum.to_bytes()),
             records: self.records,
             record_bytes: self.record_bytes,
             sessions: self.sessions,
-            store: header.store.clone(),
-            membership: header.membership.clone(),
+            store: point.store,
+            membership: point.membership,
             ..Meta::default()
         };
         writer.commit(meta)?;

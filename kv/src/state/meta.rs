@@ -17,8 +17,8 @@ use crate::store::{Engine, StoreError};
 /// The engine's key of this record.
 pub const META_KEY: &[u8] = b"m";
 /// Format of this record and of everything else in the engine and its folder. It is read first, so that an older
-/// version does not read the rest. The formats before this one have no value files (`state/migrate.rs`).
-const META_FORMAT: u8 = 3;
+/// version does not read the rest.
+const META_FORMAT: u8 = 1;
 const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX + 12 * VALUE_FILES_MAX;
 /// Largest membership, in bytes: five voters and as many learners need a tenth.
 pub const MEMBERSHIP_BYTES_MAX: usize = 16 * 1024;
@@ -58,26 +58,14 @@ impl Meta {
     /// # Errors
     /// Errors of the engine, [`StoreError::Damaged`], or [`StoreError::Newer`].
     pub fn load(engine: &dyn Engine) -> Result<Self, StoreError> {
-        stored(engine)?.map_or_else(|| Ok(Self::default()), |body| decode(META_FORMAT, &body))
-    }
-
-    /// Reads the record if the engine has an older format.
-    ///
-    /// # Errors
-    /// As [`Meta::load`].
-    pub fn load_older(engine: &dyn Engine) -> Result<Option<Self>, StoreError> {
-        let older = stored(engine)?.filter(|body| matches!(body.first(), Some(1..META_FORMAT)));
-        // It lacks only the last field: add an empty table.
-        older.map(|body| decode(body[0], &[&body[..], &0u64.to_le_bytes()].concat())).transpose()
+        let Some(body) = stored(engine)? else { return Ok(Self::default()) };
+        codec::decode::<Self, META_BYTES_MAX>("state point", META_FORMAT, &body)
+            .map_err(|error| damaged(error.to_string()))
     }
 }
 
 fn damaged(problem: String) -> StoreError {
     StoreError::Damaged { what: "state point", problem }
-}
-
-fn decode(format: u8, body: &[u8]) -> Result<Meta, StoreError> {
-    codec::decode::<Meta, META_BYTES_MAX>("state point", format, body).map_err(|error| damaged(error.to_string()))
 }
 
 /// The stored record without its checksum; none if the engine is new.

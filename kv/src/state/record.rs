@@ -54,7 +54,7 @@ pub fn head_key(space: Space, key: &[u8]) -> Vec<u8> {
     [&[space as u8], key].concat()
 }
 
-pub(super) fn damaged(problem: impl Into<String>) -> StoreError {
+fn damaged(problem: impl Into<String>) -> StoreError {
     StoreError::Damaged { what: "record", problem: problem.into() }
 }
 

@@ -6,10 +6,8 @@
 //! removed starts again. Clients keep their writes within these limits (`kv/api/src/client.rs`); otherwise a write that
 //! was never applied could be refused as well.
 //!
-//! A session is stored under the client id bound to the identity in the client's certificate ([`SessionKey::bound`]):
-//! someone who reads another's client id, for instance in a snapshot, cannot use up its sequences. The previous version
-//! stored sessions under the client id only. These old sessions still answer retries, and nothing is added to them once
-//! there is a bound one.
+//! A session is stored under the client id bound to the identity in the client's certificate ([`session_of`]): someone
+//! who learns another's client id cannot use up its sequences.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -23,10 +21,7 @@ use super::Outcome;
 use super::hash::{Digest, Space, digest};
 use super::record::Record;
 
-/// Format of a session under the client id only; the other format is for one whose key is bound to an identity. Their
-/// layout is the same.
-const UNBOUND_FORMAT: u8 = 1;
-const BOUND_FORMAT: u8 = 2;
+const FORMAT: u8 = 1;
 const KEY_DOMAIN: &str = "cinnabar 2026 kv session key v1";
 const SESSION_BYTES_MAX: usize = 64 + SESSION_ANSWERS_MAX * 64;
 
@@ -39,30 +34,6 @@ pub struct Session {
     pub answered_below: u64,
     /// Answers by sequence.
     pub answers: BTreeMap<u64, Outcome>,
-    /// Is its key bound to an identity? Derived from the format.
-    #[serde(skip)]
-    pub bound: bool,
-}
-
-/// Key of a session.
-#[derive(Debug, Clone, Copy)]
-pub struct SessionKey {
-    /// Key under which the session is stored.
-    key: ClientId,
-    /// For a bound session: the client id only, under which the previous version stored it.
-    before: Option<ClientId>,
-}
-
-impl SessionKey {
-    /// The key for a client id only.
-    pub fn unbound(client: ClientId) -> Self {
-        Self { key: client, before: None }
-    }
-
-    /// The key for a client id and the bound key that [`session_of`] made from it.
-    pub fn bound(key: ClientId, client: ClientId) -> Self {
-        Self { key, before: Some(client) }
-    }
 }
 
 /// Binds a client id to the identity in its certificate.
@@ -109,7 +80,7 @@ impl Session {
 
     /// Encodes: `format (1) | bincode`.
     pub fn encode(&self) -> Bytes {
-        codec::encode(if self.bound { BOUND_FORMAT } else { UNBOUND_FORMAT }, self).into()
+        codec::encode(FORMAT, self).into()
     }
 
     /// Decodes the bytes of [`Session::encode`].
@@ -117,10 +88,7 @@ impl Session {
     /// # Errors
     /// [`Error`] if the bytes do not follow the format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let bound = bytes.first() == Some(&BOUND_FORMAT);
-        let format = if bound { BOUND_FORMAT } else { UNBOUND_FORMAT };
-        let session = codec::decode::<Self, SESSION_BYTES_MAX>("session", format, bytes)?;
-        Ok(Self { bound, ..session })
+        Ok(codec::decode::<Self, SESSION_BYTES_MAX>("session", FORMAT, bytes)?)
     }
 }
 
@@ -149,24 +117,12 @@ pub struct Sessions {
     by_client: HashMap<ClientId, Slot>,
     by_age: BTreeSet<(u64, ClientId)>,
     changed: BTreeMap<ClientId, Option<Stored>>,
-    /// Is there a bound session? Once there is, it stays so, because the newest session is never removed.
-    bound: bool,
 }
 
 impl Sessions {
-    /// A session; until there is a bound one, the session of the previous version.
-    pub fn get(&self, name: &SessionKey) -> Option<&Session> {
-        let kept = |key: &ClientId, bound| {
-            let session = self.by_client.get(key).map(|slot| &slot.session);
-            session.filter(|session| session.bound == bound)
-        };
-        let before = || kept(name.before.as_ref()?, false);
-        kept(&name.key, name.before.is_some()).or_else(before)
-    }
-
-    /// Is there a bound session? Then all writes must have one.
-    pub fn are_bound(&self) -> bool {
-        self.bound
+    /// A client's session.
+    pub fn get(&self, client: &ClientId) -> Option<&Session> {
+        self.by_client.get(client).map(|slot| &slot.session)
     }
 
     /// Number of clients.
@@ -176,23 +132,15 @@ impl Sessions {
 
     /// Adds a session that was read from the store.
     pub fn load(&mut self, client: ClientId, session: Session, stored: Stored) {
-        self.bound |= session.bound;
         self.by_age.insert((session.last_index, client));
         self.by_client.insert(client, Slot { session, stored: Some(stored) });
     }
 
     /// Stores an answer, and removes the session of the client that wrote longest ago if there are too many.
-    pub fn answer(&mut self, name: &SessionKey, index: u64, sequence: u64, answered_below: u64, outcome: Outcome) {
-        let (client, bound) = (name.key, name.before.is_some());
-        let begins = self.by_client.get(&client).is_none_or(|slot| slot.session.bound != bound);
-        let begun = begins.then(|| Session { bound, ..self.get(name).cloned().unwrap_or_default() });
+    pub fn answer(&mut self, client: ClientId, index: u64, sequence: u64, answered_below: u64, outcome: Outcome) {
         let slot = self.by_client.entry(client).or_default();
         self.changed.entry(client).or_insert(slot.stored);
         self.by_age.remove(&(slot.session.last_index, client));
-        if let Some(session) = begun {
-            slot.session = session;
-            self.bound |= bound;
-        }
         slot.session.answer(index, sequence, answered_below, outcome);
         self.by_age.insert((index, client));
         if self.by_client.len() > SESSIONS_MAX

@@ -4,7 +4,6 @@
 mod damage;
 mod model;
 mod newer;
-mod older;
 mod readers;
 mod scans;
 mod sessions;
@@ -23,9 +22,9 @@ use super::hash::{Space, Sum, digest};
 use super::meta::META_KEY;
 use super::scan::ScanId;
 use super::*;
+use crate::formats::Formats;
 use crate::log::LogEntry;
 use crate::store::{Batch, MemoryEngine, SledEngine};
-use crate::upgrade::Formats;
 
 /// Builds entries, each chained to the previous one.
 #[derive(Debug, Clone, Default)]

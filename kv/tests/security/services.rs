@@ -103,8 +103,7 @@ async fn a_service_cannot_fill_the_store_and_has_room_again_after_it_deletes() {
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     for (sequence, numbers) in (0..fitting).collect::<Vec<_>>().chunks(16).enumerate() {
         let ops = numbers.iter().map(|n| put(&name(*n), value.clone())).collect();
-        let (session, write) = (ClientId([1; 16]), batch(1, sequence, ops));
-        voter.propose(Command::SessionWrite { session, write }.to_payload()).await.unwrap();
+        voter.propose(Command::Write(batch(1, sequence, ops)).to_payload()).await.unwrap();
     }
     let service = pki.kv(Role::Service, &node.address);
     let send = async |sequence, op| service.clone().write(WriteRequest::from(batch(2, sequence, vec![op]))).await;

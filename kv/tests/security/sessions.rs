@@ -8,7 +8,6 @@ use std::time::Duration;
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::state::Outcome;
-use cinnabar_kv::upgrade;
 use cinnabar_kv_api::limits::SESSION_ANSWERS_MAX;
 use cinnabar_kv_api::proto::kv_server::{Kv, KvServer};
 use cinnabar_kv_api::proto::{self, WatchResponse, WriteRequest, WriteResponse};
@@ -124,9 +123,8 @@ async fn a_late_write_is_applied_however_many_newer_ones_its_client_has() {
 async fn nobody_uses_up_the_sequences_of_anothers_client() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
-    soon("the newest format", upgrade::agree(node.node.clone())).await;
     let (mut authority, mut operator) = (pki.kv(Role::Authority, &node.address), pki.kv(Role::Operator, &node.address));
-    // A node that fetches a snapshot can read every client's id and sequence in it.
+    // Both use the same client id.
     let request = |sequence, key| {
         let (client, answered_below) = (ClientId([7; 16]), sequence);
         WriteRequest::from(Write { client, sequence, answered_below, conditions: Vec::new(), ops: vec![put(key, "1")] })

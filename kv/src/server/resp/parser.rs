@@ -4,11 +4,9 @@
 //! returns positions in the caller's buffer, so nothing is copied and, once warm, nothing is allocated.
 //! Invariant: no length from a client allocates memory before it was compared with a limit.
 //!
-//! Reasons against the crate redis-protocol 6: it decodes any frame, but a request is only one kind. Its decoder calls
-//! itself for every nested array, so 20 KiB of `*1\r
-//! ` overflow a worker's stack and end the process. It starts from the first byte at every call, so 40 KiB of arguments
-//! that arrive byte by byte took it 1.4 s, and this parser 0.2 ms. It waits for `$9999999999` to arrive, because it has
-//! no limits on lengths and counts. And it does not read inline commands.
+//! Reasons against the crate redis-protocol 6: it decodes any frame, but a request is only one kind. Some input crashes
+//! its decoder. It starts from the first byte at every call, has no limits on lengths and counts, and does not read
+//! inline commands.
 //!
 //! Source: <https://redis.io/docs/latest/develop/reference/protocol-spec>, "Sending commands to a Redis server".
 

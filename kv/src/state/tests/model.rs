@@ -41,24 +41,7 @@ impl Model {
             }
             Ok(_) if !self.named => refused(Refusal::NoGenesis),
             Ok(Command::AllocateNode) => Outcome::Done { index },
-            Ok(Command::Write(_)) if self.sessions.values().any(|session| session.bound) => refused(Refusal::Unbound),
             Ok(Command::Write(write)) => self.write(index, write.client, write),
-            Ok(Command::SessionWrite { session, write }) => {
-                // Stored only once the write has its own answer.
-                let (kept, before) = (self.sessions.get(&session).cloned(), self.sessions.get(&write.client).cloned());
-                if kept.as_ref().is_none_or(|kept| !kept.bound) {
-                    let begun = before.filter(|before| !before.bound).unwrap_or_default();
-                    self.sessions.insert(session, Session { bound: true, ..begun });
-                }
-                let outcome = self.write(index, session, write);
-                if self.sessions.get(&session).is_some_and(|session| session.last_index != index) {
-                    match kept {
-                        Some(kept) => self.sessions.insert(session, kept),
-                        None => self.sessions.remove(&session),
-                    };
-                }
-                outcome
-            }
         }
     }
 
@@ -188,15 +171,8 @@ fn a_write() -> impl Strategy<Value = Bytes> {
         .prop_map(|(name, mod_index)| Condition { key: key(name), mod_index });
     let conditions = prop_oneof![2 => Just(Vec::new()), 1 => proptest::collection::vec(condition, 1..3)];
     let ops = proptest::collection::vec(op(), 1..5);
-    // A few sessions have the same name as another client's.
-    let session = proptest::option::weighted(0.3, prop_oneof![4 => 10..14u64, 1 => 0..4u64]);
-    let write = (0..4u64, 1..20u64, 0..20u64, conditions, ops);
-    (session, write).prop_map(|(session, (who, sequence, answered_below, conditions, ops))| {
-        let write = Write { client: client(who), sequence, answered_below, conditions, ops };
-        command(&match session {
-            Some(session) => Command::SessionWrite { session: client(session), write },
-            None => Command::Write(write),
-        })
+    (0..4u64, 1..20u64, 0..20u64, conditions, ops).prop_map(|(who, sequence, answered_below, conditions, ops)| {
+        command(&Command::Write(Write { client: client(who), sequence, answered_below, conditions, ops }))
     })
 }
 

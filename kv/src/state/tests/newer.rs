@@ -47,14 +47,14 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
         engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body)))]).unwrap();
         engine.make_durable().unwrap();
     };
-    set_format(4);
+    set_format(2);
     let before = engine().range(b"", b"", 100).unwrap();
     let other = dir.path().join("state-7");
     std::fs::create_dir(&other).unwrap();
     assert!(is_newer(opened()));
     assert!(other.exists(), "it is the newer version's");
     assert_eq!(engine().range(b"", b"", 100).unwrap(), before);
-    set_format(3);
+    set_format(1);
     // A newer layout of the folder has another kind of name in this file.
     let current = dir.path().join("CURRENT");
     let name = std::fs::read(&current).unwrap();
@@ -67,40 +67,24 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
 }
 
 #[test]
-fn use_of_a_newer_format_is_known_from_a_snapshot_and_after_a_restart() {
+fn a_snapshot_of_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let options = || LocalOptions { dir: Some(dir.path().join("state")), ..LocalOptions::default() };
-    let opened = |options| {
-        let formats = Arc::<Formats>::default();
-        (Local::open_as(options, formats.clone()).unwrap(), formats)
-    };
-    let snapshot_of = |local: &Local, name| {
-        let path = dir.path().join(name);
-        local.open_dump(|_| ()).unwrap().0.write(&path, None).unwrap();
-        (std::fs::read(&path).unwrap()[8], path)
-    };
-    let mut tape = Tape::default();
-    let (local, formats) = opened(options());
-    local.apply(&tape.entries(&[genesis(), write(1, vec![put("a", "1")])])).unwrap();
-    let (format, old) = snapshot_of(&local, "old");
-    assert_eq!((format, formats.written()), (1, 1), "the version before reads all of it");
-
-    let bound = Command::SessionWrite { session: client(9), write: write_of(2, vec![put("a", "2")]) };
-    local.apply(&[tape.entry(command(&bound))]).unwrap();
-    let (format, new) = snapshot_of(&local, "new");
-    assert_eq!((format, formats.written()), (2, 2));
-    local.make_durable().unwrap();
-    drop(local);
-    assert_eq!(opened(options()).1.written(), 2, "no entry says it again");
-
-    let (installed, formats) = opened(LocalOptions::default());
-    for (file, written) in [(&old, 1), (&new, 2)] {
-        installed.install(file).unwrap();
-        assert_eq!(formats.written(), written);
-    }
-    let mut bytes = std::fs::read(&new).unwrap();
-    bytes[8] = 3;
-    std::fs::write(&new, bytes).unwrap();
-    let refused = snapshot::read_header(&new).unwrap_err();
+    let (local, path) = (Local::open(LocalOptions::default()).unwrap(), dir.path().join("snapshot"));
+    local.apply(&Tape::default().entries(&[genesis(), write(1, vec![put("a", "1")])])).unwrap();
+    local.open_dump(|_| ()).unwrap().0.write(&path, None).unwrap();
+    let mut bytes = std::fs::read(&path).unwrap();
+    assert_eq!(std::mem::replace(&mut bytes[8], 2), 1);
+    std::fs::write(&path, bytes).unwrap();
+    let refused = snapshot::read_header(&path).unwrap_err();
     assert!(matches!(refused, SnapshotError::Store(StoreError::Newer { .. })), "{refused}");
+}
+
+#[test]
+fn a_point_with_the_right_format_and_another_layout_is_damage() {
+    let engine = memory();
+    let encoded = Meta::default().encode();
+    let body = without_checksum(&encoded).unwrap();
+    // Without the table of value files.
+    engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body[..body.len() - 8])))]).unwrap();
+    assert!(Meta::load(&*engine).unwrap_err().is_damage());
 }

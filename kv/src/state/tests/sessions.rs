@@ -98,11 +98,6 @@ fn the_client_that_wrote_longest_ago_is_forgotten_first() {
     assert_eq!(reopened, state.point());
 }
 
-fn write_in(session: u64, who: u64, sequence: u64, ops: Vec<Op>) -> Bytes {
-    let write = Write { client: client(who), sequence, answered_below: 0, conditions: Vec::new(), ops };
-    command(&Command::SessionWrite { session: client(session), write })
-}
-
 #[test]
 fn a_session_belongs_to_an_identity_and_a_client() {
     let identity = |text: &str| format!("spiffe://{text}").parse().unwrap();
@@ -113,47 +108,6 @@ fn a_session_belongs_to_an_identity_and_a_client() {
     for (other, who) in [("acme/operator/a1", 1), ("acme/authority/a2", 1), ("acme/authority/a1", 2)] {
         assert_ne!(ours, session_of(&identity(other), &client(who)), "{other} {who}");
     }
-}
-
-#[test]
-fn sessions_of_the_previous_version_answer_retries_while_its_format_is_written() {
-    let engine = memory();
-    let (state, mut writer, mut tape) = named(&engine);
-    let first = one(&mut writer, &mut tape, write_as(0, 1, 0, vec![put("a", "1")]));
-    // An answer was lost during the upgrade: the retry has a session.
-    assert_eq!(one(&mut writer, &mut tape, write_in(10, 0, 1, vec![put("a", "1")])), first);
-    let second = one(&mut writer, &mut tape, write_in(10, 0, 2, vec![put("a", "2")]));
-    assert_eq!(second, Outcome::Written { index: tape.last.index });
-    assert_eq!(one(&mut writer, &mut tape, write_in(10, 0, 1, vec![put("a", "1")])), first, "its session has it too");
-    // A voter that does not support sessions yet cannot recognise a retry of the second: the write is refused, and sent
-    // again.
-    for sequence in [1, 2, 3] {
-        let late = one(&mut writer, &mut tape, write_as(0, sequence, 0, vec![put("a", "late")]));
-        assert!(matches!(late, Outcome::Refused { refusal: Refusal::Unbound, .. }), "{late:?}");
-    }
-    // The same after a restart, and after a snapshot.
-    state.make_durable().unwrap();
-    let (id, _, sessions) = writer.open_dump().unwrap();
-    state.close_scan(id);
-    let formats: Vec<_> = sessions.iter().map(|(client, record)| (*client, record.value[0])).collect();
-    assert_eq!(formats, [(client(0), 1), (client(10), 2)]);
-    drop((state, writer));
-    let (state, mut writer) = open(&engine);
-    assert_eq!(one(&mut writer, &mut tape, write_in(10, 0, 2, vec![put("a", "2")])), second);
-    let late = one(&mut writer, &mut tape, write_as(7, 1, 0, vec![put("a", "late")]));
-    assert!(matches!(late, Outcome::Refused { refusal: Refusal::Unbound, .. }), "{late:?}");
-    assert_eq!(state.get(b"a").unwrap().record.unwrap().value, &b"2"[..]);
-}
-
-#[test]
-fn an_older_session_under_the_name_of_a_bound_one_does_not_answer_for_it() {
-    let (state, mut writer, mut tape) = named(&memory());
-    one(&mut writer, &mut tape, write_as(10, 1, 0, vec![put("a", "theirs")]));
-    let ours = one(&mut writer, &mut tape, write_in(10, 0, 1, vec![put("a", "ours")]));
-    assert_eq!(ours, Outcome::Written { index: tape.last.index });
-    let (id, point, sessions) = writer.open_dump().unwrap();
-    state.close_scan(id);
-    assert_eq!((sessions.len(), point.state_hash), (1, recomputed(&contents(&state), &sessions)));
 }
 
 #[test]

@@ -1,0 +1,179 @@
+//! The way of a request to the leader: a write is admitted and proposed, and forwarded if another voter leads.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
+use cinnabar_kv_api::proto::kv_client::KvClient;
+use cinnabar_kv_api::{Command, NodeId, Write, proto};
+use cinnabar_runtime::Identity;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::unassigned;
+use crate::budget::Hold;
+use crate::limits::RAFT_MESSAGE_BYTES_MAX;
+use crate::node::Node;
+use crate::raft::proto::Body;
+use crate::raft::proto::raft_client::RaftClient;
+use crate::raft::{self, RaftProblem, Voter, addressed, decode_request};
+use crate::state::{Outcome, session_of};
+
+/// Metadata with the caller whose command a voter forwards: the caller's share counts at the leader, too.
+pub const CALLER_METADATA: &str = "cinnabar-caller";
+/// Attempts to forward a write when the leader changes in the meantime.
+const FORWARDS_MAX: usize = 3;
+
+/// Refuses a write while this node's disk is nearly full.
+///
+/// # Errors
+/// `RESOURCE_EXHAUSTED`.
+#[allow(clippy::result_large_err)]
+pub fn check_disk(node: &Node) -> Result<(), Status> {
+    if node.disk_full.load(Ordering::Acquire) {
+        return Err(Status::resource_exhausted("the disk is nearly full: writes are refused until there is room"));
+    }
+    Ok(())
+}
+
+/// Reserves room for a write of `bytes`, from the caller's share.
+///
+/// # Errors
+/// `RESOURCE_EXHAUSTED`; the caller should try again.
+#[allow(clippy::result_large_err)]
+pub fn hold(node: &Node, caller: &Identity, bytes: usize) -> Result<Hold, Status> {
+    let busy = |full| Status::resource_exhausted(format!("server busy; nothing was changed: writes in flight, {full}"));
+    node.writes.try_hold(caller, bytes).map_err(busy)
+}
+
+/// Runs a proposal to completion even if the client disconnects: until then its bytes are in memory, and counted.
+///
+/// # Errors
+/// Errors of the proposal.
+pub async fn complete<T: Send + 'static>(
+    hold: Hold,
+    proposal: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<T, Status> {
+    let held = async move {
+        let result = proposal.await;
+        drop(hold);
+        result
+    };
+    tokio::spawn(held).await.map_err(|error| Status::internal(error.to_string()))?
+}
+
+/// Commits a write for a caller that this node has authenticated. The answer is stored under the caller's identity, so
+/// that no other caller's write can be taken for a retry.
+///
+/// # Errors
+/// `RESOURCE_EXHAUSTED` if there is no room, or the leader's status.
+pub async fn write_as(
+    node: &Arc<Node>,
+    voter: &Arc<Voter>,
+    caller: &Identity,
+    write: Write,
+) -> Result<Outcome, Status> {
+    check_disk(node)?;
+    let write = Write { client: session_of(caller, &write.client), ..write };
+    let command = Command::Write(write).to_payload_in(node.formats.written());
+    let hold = hold(node, caller, command.len())?;
+    let (node, voter, caller) = (node.clone(), voter.clone(), caller.clone());
+    complete(hold, async move { propose(&node, &voter, &caller, command).await }).await
+}
+
+/// Commits a command of `caller` through the leader, on whichever voter this is called.
+///
+/// # Errors
+/// The status that the leader returned.
+pub async fn propose(
+    node: &Arc<Node>,
+    voter: &Arc<Voter>,
+    caller: &Identity,
+    command: Bytes,
+) -> Result<Outcome, Status> {
+    let mut last = Status::unavailable("no leader is known");
+    for _ in 0..FORWARDS_MAX {
+        match voter.propose(command.clone()).await {
+            Ok(outcome) => return Ok(outcome),
+            Err(RaftProblem::NotLeader(Some((id, leader)))) if id != voter.id() => {
+                match forward(node, id, &leader, caller, command.clone()).await {
+                    Ok(outcome) => return Ok(outcome),
+                    Err(status) if status.code() == tonic::Code::Unavailable => last = status,
+                    Err(status) => return Err(status),
+                }
+            }
+            Err(problem @ RaftProblem::NotLeader(_)) => last = problem.into(),
+            Err(problem) => return Err(problem.into()),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Err(last)
+}
+
+/// Forwards a caller's command to the leader.
+///
+/// # Errors
+/// The status that the leader returned.
+async fn forward(
+    node: &Arc<Node>,
+    id: NodeId,
+    leader: &raft::Node,
+    caller: &Identity,
+    command: Bytes,
+) -> Result<Outcome, Status> {
+    let store_id = node.assignment().ok().flatten().ok_or_else(unassigned)?.store_id;
+    let mut client = RaftClient::new(channel(node, leader)).max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX);
+    client = client.max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX);
+    let mut request = addressed(Body { data: command }, id, &store_id);
+    let name = MetadataValue::try_from(caller.to_string()).map_err(|error| Status::internal(error.to_string()))?;
+    request.metadata_mut().insert(CALLER_METADATA, name);
+    decode_request(client.propose(request).await.map_err(passed_on)?.get_ref())
+}
+
+/// Forwards a linearizable read to the leader.
+///
+/// # Errors
+/// The status that the leader returned.
+pub async fn forward_get(
+    node: &Arc<Node>,
+    voter: &Arc<Voter>,
+    request: proto::GetRequest,
+) -> Result<Response<proto::GetResponse>, Status> {
+    KvClient::new(leader_channel(node, voter)?).max_decoding_message_size(MESSAGE_BYTES_MAX).get(request).await
+}
+
+/// A channel to the leader, for calls that only the leader answers.
+///
+/// # Errors
+/// `UNAVAILABLE` if no other voter is known to be the leader.
+pub fn leader_channel(node: &Arc<Node>, voter: &Arc<Voter>) -> Result<Channel, Status> {
+    let (id, leader) = voter.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
+    if id == voter.id() {
+        return Err(Status::unavailable("leadership is changing; try again"));
+    }
+    Ok(channel(node, &leader))
+}
+
+/// A channel to another voter. The last one is kept, because it usually goes to the leader.
+fn channel(node: &Arc<Node>, to: &raft::Node) -> Channel {
+    let mut kept = node.leader_channel.lock();
+    if let Some((voter, channel)) = &*kept
+        && voter == to
+    {
+        return channel.clone();
+    }
+    let channel = to.channel(&node.tls, &node.env);
+    *kept = Some((to.clone(), channel.clone()));
+    channel
+}
+
+/// Converts a leader's refusal of a forwarded call, for the caller: if this voter was removed, another one can help.
+pub fn passed_on(status: Status) -> Status {
+    match status.code() {
+        tonic::Code::PermissionDenied => Status::unavailable(format!("ask another voter: {}", status.message())),
+        _ => status,
+    }
+}
