@@ -159,7 +159,7 @@ storm: ## kills, partitions, snapshots and full disks under checked load: make s
 	$(BUILD)
 	$(STORM) $(CLUSTER) $(STORM_ARGS) disk_full partition rolling snapshot storm
 	$(STORM) WIRING=mesh $(CLUSTER) $(STORM_ARGS) partition
-	STATE_MIB=1024 $(CARGO) test $(PACKAGES) --test memory -- $(STORM_ARGS) installing
+	STATE_MIB=1024 $(CARGO) test $(PACKAGES) --test store -- $(STORM_ARGS) memory::installing
 	RENEWALS=$(RENEWALS) $(CLUSTER) $(STORM_ARGS) renewals_by_a_newer_authority
 
 sim: sim-world sim-faults ## sim-world, then sim-faults

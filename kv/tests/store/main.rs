@@ -1,16 +1,19 @@
 //! Attacks on the store, in one process: real sockets, real mutual TLS, real certificates, real disks.
 //!
-//! Each module is one kind of attack: a caller without permission (`access`), a removed voter (`removed`), a node that
+//! Most modules are one kind of attack: a caller without permission (`access`), a removed voter (`removed`), a node that
 //! is not the intended one (`wiped`), a write that comes late or under another client's name (`sessions`), a relay that
 //! alters what it passes on (`frames`, `relays`, `snapshots`, `fetches`), a wrong state (`integrity`), an old state
 //! (`rollback`), a restored store (`restores`), a caller that asks for too much (`limits`, `slow`, `streams`),
 //! certificates that are replaced (`reload`) or revoked (`revoked`), nodes that join (`joining`), and bytes that follow
 //! no format (`fuzzed`), and a service that leaves its prefix (`services`). `fixture`, `outsider`, `forge` and
 //! `hostile` are their tools. Invariant: a refused request leaves no trace.
+//!
+//! `memory` and `simulation` are no attacks. They measure a whole process, so each test runs in a `child`.
 
 mod access;
 #[path = "../../fuzz/bodies.rs"]
 mod bodies;
+mod child;
 mod fetches;
 mod fixture;
 mod forge;
@@ -20,6 +23,7 @@ mod hostile;
 mod integrity;
 mod joining;
 mod limits;
+mod memory;
 mod outsider;
 mod relays;
 mod reload;
@@ -31,6 +35,7 @@ mod rollback;
 mod seeds;
 mod services;
 mod sessions;
+mod simulation;
 mod slow;
 mod snapshots;
 mod streams;

@@ -2,8 +2,7 @@
 //! freed yet, and free memory that an allocator keeps, stay for the whole process.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::sync::Arc;
 
 use cinnabar_kv::limits::INSTALL_MEMORY_BYTES_MAX;
@@ -13,25 +12,13 @@ use cinnabar_kv::store::{Engine, SledEngine};
 use cinnabar_kv_api::{ClientId, Command as Entry, Key, Op, StoreId, Write};
 use cinnabar_runtime::Allocator;
 
+use crate::child;
+
 /// The same allocator as in the processes that run the store.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-const CHILD: &str = "CINNABAR_TEST_MEMORY_CHILD";
 const MIB: u64 = 1024 * 1024;
-
-/// In the child process: the path from the parent. In the parent: runs the test again in a child process.
-fn child(test: &str, hand_on: impl FnOnce() -> PathBuf) -> Option<PathBuf> {
-    if let Some(handed) = std::env::var_os(CHILD) {
-        return Some(handed.into());
-    }
-    let mut child = Command::new(std::env::current_exe().unwrap());
-    let output = child.args(["--exact", "--nocapture", test]).env(CHILD, hand_on()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
-    println!("{text}");
-    None
-}
 
 /// A line of this process's status, in bytes: `VmRSS` now, `VmHWM` at its highest.
 fn memory(name: &str) -> u64 {
@@ -92,12 +79,16 @@ fn snapshot_file(path: &Path) {
 #[test]
 fn installing_a_snapshot_takes_little_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("state.snap");
-    let made = || {
-        snapshot_file(&file);
-        file.clone()
+    let Some(file) = child::argument() else {
+        // The first child writes the file, the second installs it.
+        for _ in 0..2 {
+            child::run("memory::installing_a_snapshot_takes_little_memory", &dir.path().join("state.snap"));
+        }
+        return;
     };
-    let Some(file) = child("installing_a_snapshot_takes_little_memory", made) else { return };
+    if !file.exists() {
+        return snapshot_file(&file);
+    }
     let local = Local::open(LocalOptions { dir: Some(dir.path().to_owned()), ..LocalOptions::default() }).unwrap();
     let idle = begin();
     let header = local.install(&file).unwrap();
@@ -122,10 +113,11 @@ const OVERWRITE_DISK_BYTES_MAX: u64 = 140 * MIB;
 
 #[test]
 fn overwritten_values_stay_neither_in_memory_nor_on_disk() {
-    let test = "overwritten_values_stay_neither_in_memory_nor_on_disk";
-    let Some(_) = child(test, PathBuf::new) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let engine: Arc<dyn Engine> = Arc::new(SledEngine::open(&dir.path().join("engine"), 16 * MIB).unwrap());
+    let Some(dir) = child::argument() else {
+        let dir = tempfile::tempdir().unwrap();
+        return child::run("memory::overwritten_values_stay_neither_in_memory_nor_on_disk", dir.path());
+    };
+    let engine: Arc<dyn Engine> = Arc::new(SledEngine::open(&dir.join("engine"), 16 * MIB).unwrap());
     let idle = begin();
     for round in 0..=OVERWRITES {
         for batch in 0..BATCHES {
