@@ -107,7 +107,7 @@ impl Canaries {
         let written = self.uploads.publisher.transact(|directory| {
             let mut plan = Plan::new();
             if let Some(info) = directory.canaries().get(id) {
-                serving::end(directory, &mut plan, id, &info.hostnames, self.uploads.env.clock.unix_ms() / 1_000);
+                serving::end(directory, &mut plan, id, &info.hostnames);
                 plan.end::<Cert>(key.clone());
             }
             Ok::<_, Problem>((plan, ()))
@@ -192,7 +192,7 @@ impl Draft {
         cert.policy = record.reference();
         let (rng, cluster) = (&*uploads.env.rng, &uploads.cluster);
         cert.wrapped_key = wrapped(rng, record.public_key, &cert.context(cluster), &self.private_key)?;
-        serving::put(directory, &mut plan, &cert, &[], now_ms / 1_000);
+        serving::put(directory, &mut plan, &cert, &[]);
         plan.put(cert);
         Ok(plan)
     }

@@ -636,7 +636,7 @@ fn check_newcomer(
     if !own.contains(data_center) {
         return refused(format!("The certificate does not name the data centre of machine {machine}."));
     }
-    // For machines that enrolled with older versions, only the machine's record shows it.
+    // Either record shows it, also if the store has lost the other.
     if directory.enrolled(machine).is_some() || directory.machines().contains_key(machine) {
         return refused(format!("Machine {machine} enrolled before."));
     }

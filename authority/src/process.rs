@@ -373,12 +373,9 @@ fn serve_callers(
 ) -> Result<(), ProcessError> {
     let reports = Arc::new(Reports::new(app.env.clock.clone(), app.measured.clone()));
     let raised = format::run(app.publisher.directory().clone(), reports.clone(), app.record_format);
-    let (publisher, clock) = (app.publisher.clone(), app.env.clock.clone());
-    until_shutdown(shutdown, async move {
-        serving::run(&publisher, &*clock).await;
-        raised.await;
-        serving::run(&publisher, &*clock).await;
-    });
+    until_shutdown(shutdown, raised);
+    let publisher = app.publisher.clone();
+    until_shutdown(shutdown, async move { serving::run(&publisher).await });
     let process = process_name(&app.conf);
     let sharing = Sharing::new(&process, app.publisher.clone(), reports.clone(), app.env.clock.clone());
     until_shutdown(shutdown, sharing.run());

@@ -55,7 +55,7 @@ pub struct ReportRequest {
     /// At most 64.
     #[prost(message, repeated, tag = "6")]
     pub round_trips: ::prost::alloc::vec::Vec<RoundTrip>,
-    /// Newest format of the authority's records that it reads; 0 from builds that read only the first.
+    /// Newest format of the authority's records that it reads; 0 is 1.
     #[prost(uint32, tag = "7")]
     pub record_format: u32,
     /// 16 bytes: the store that its copy belongs to; empty from builds that do not report it.

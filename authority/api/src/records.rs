@@ -49,7 +49,7 @@ use crate::limits::RECORD_BYTES_MAX;
 
 /// Newest format of records that this build reads: their first byte. Formats count from 1. The authority writes a new
 /// one only once every machine reads it, so a build that brings one can still write the format before.
-pub const FORMAT: u8 = 3;
+pub const FORMAT: u8 = 1;
 /// The domain of a record's signature.
 pub const DOMAIN: &str = "cinnabar record v1";
 
@@ -59,8 +59,6 @@ pub trait Content: Serialize + DeserializeOwned + Clone + fmt::Debug + Send + Sy
     const KIND: Kind;
     /// Can a tombstone replace it?
     const ENDS: bool;
-    /// Its type in format 1: the same type if format 2 changed nothing.
-    type First: First<Self>;
 
     /// The key that it belongs under.
     fn key(&self) -> RecordKey;
@@ -70,35 +68,6 @@ pub trait Content: Serialize + DeserializeOwned + Clone + fmt::Debug + Send + Sy
     /// # Errors
     /// Description of the error, with the field's name.
     fn check(&self, cluster: &ClusterId) -> Result<(), String>;
-
-    /// The oldest format whose readers understand this content.
-    fn format_least(&self) -> u8 {
-        1
-    }
-
-    /// The fields that format 3 appends to a certificate. Other kinds have none.
-    fn appended(&mut self) -> Option<&mut TlsOptions> {
-        None
-    }
-}
-
-/// A content as format 1 has it.
-pub trait First<T>: Serialize + DeserializeOwned {
-    /// Keeps the fields that format 1 can represent.
-    fn of(content: T) -> Self;
-
-    /// The content of a record that was signed at `time_ms`.
-    fn into_content(self, time_ms: u64) -> T;
-}
-
-impl<T: Content> First<T> for T {
-    fn of(content: T) -> Self {
-        content
-    }
-
-    fn into_content(self, _: u64) -> T {
-        self
-    }
 }
 
 /// The signed body of a record.
@@ -118,45 +87,13 @@ pub(crate) struct Body<T> {
     pub content: Option<T>,
 }
 
-impl<T> Body<T> {
-    fn map<U>(self, map: impl FnOnce(T) -> U) -> Body<U> {
-        let Self { cluster, key, version, previous, time_ms, content } = self;
-        Body { cluster, key, version, previous, time_ms, content: content.map(map) }
-    }
-}
-
 impl<T: Content> Body<T> {
     pub(crate) fn encode(&self, format: u8) -> Vec<u8> {
-        match format {
-            1 => codec::encode(format, &self.clone().map(T::First::of)),
-            3.. if T::KIND == Kind::Cert => {
-                let split = |mut content: T| {
-                    let appended = content.appended().copied().unwrap_or_default();
-                    (content, appended)
-                };
-                codec::encode(format, &self.clone().map(split))
-            }
-            _ => codec::encode(format, self),
-        }
+        codec::encode(format, self)
     }
 
     pub(crate) fn decode(format: u8, bytes: &[u8]) -> Result<Self, CodecError> {
-        let kind = T::KIND.as_str();
-        if format >= 3 && T::KIND == Kind::Cert {
-            let join = |(mut content, appended): (T, TlsOptions)| {
-                if let Some(fields) = content.appended() {
-                    *fields = appended;
-                }
-                content
-            };
-            return Ok(codec::decode::<Body<(T, TlsOptions)>, RECORD_BYTES_MAX>(kind, format, bytes)?.map(join));
-        }
-        if format != 1 {
-            return codec::decode::<Self, RECORD_BYTES_MAX>(kind, format, bytes);
-        }
-        let first = codec::decode::<Body<T::First>, RECORD_BYTES_MAX>(kind, format, bytes)?;
-        let time_ms = first.time_ms;
-        Ok(first.map(|content| content.into_content(time_ms)))
+        codec::decode::<Self, RECORD_BYTES_MAX>(T::KIND.as_str(), format, bytes)
     }
 }
 
@@ -223,9 +160,6 @@ impl Signer<'_> {
         time_ms: u64,
     ) -> Result<Bytes, SignError> {
         let checked = match &content {
-            Some(content) if (1..content.format_least()).contains(&format) => {
-                Err(format!("format {format} cannot represent it"))
-            }
             Some(content) => content.check(self.cluster),
             None if T::ENDS && key.kind() == T::KIND && previous > 0 => Ok(()),
             None => Err("there is nothing to end".to_owned()),

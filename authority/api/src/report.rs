@@ -212,7 +212,7 @@ mod tests {
         let Replication { upstream_path, behind_ms, behind_entries } = report.replication().unwrap();
         assert_eq!((upstream_path[1].as_str(), *behind_ms, *behind_entries), ("relay", 40, 2));
         assert_eq!((report.store_id(), silent.store_id()), (Some([3; 16]), None));
-        assert_eq!((report.record_format(), silent.record_format()), (2, 1), "older builds do not say");
+        assert_eq!((report.record_format(), silent.record_format()), (2, 1), "0 is 1");
     }
 
     #[test]

@@ -52,8 +52,8 @@ pub async fn accept(publisher: &Publisher, zone: &ZoneId, decision: &Decision) {
         holders: preview.holders.count.try_into().unwrap_or(u16::MAX),
         waits_ms: preview.latency.regions.iter().map(rounded).collect(),
     };
-    // Written separately from the upload: the previous release ignores a whole entry that contains a kind of record
-    // unknown to it. Most uploads under a policy find the record of the previous upload and write nothing.
+    // Written separately, so that no upload fails because of it.
+    // Most uploads under a policy find the record of the previous upload and write nothing.
     let written = publisher.transact(|directory| {
         let mut plan = Plan::new();
         if !directory.accepted(zone, &decision.id).is_some_and(|known| is_alike(known, &now)) {

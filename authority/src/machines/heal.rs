@@ -216,7 +216,7 @@ impl Healer {
     fn end_certificate(&self, directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
         let known = directory.certs().get(&(zone.clone(), id.clone()));
         let hostnames = known.map(|info| info.hostnames.as_slice()).unwrap_or_default();
-        serving::end(directory, plan, id, hostnames, self.clock.unix_ms() / 1_000);
+        serving::end(directory, plan, id, hostnames);
         plan.end::<Cert>(RecordKey::Cert(zone.clone(), id.clone()));
     }
 
@@ -264,7 +264,7 @@ impl Healer {
             RecordKey::Narrowed(id) => put(plan, directory.rotations().narrowed(id)),
             RecordKey::Sni(hostname) => match directory.sni(hostname) {
                 None if directory.is_referred_to(key) => {
-                    serving::again(directory, plan, hostname, self.clock.unix_ms() / 1_000);
+                    serving::again(directory, plan, hostname);
                     true
                 }
                 known => put_or_end::<Sni>(plan, key, known),

@@ -301,8 +301,7 @@ impl Directory {
         let key = found.key().clone();
         self.put(found, mod_index);
         if is_back {
-            // Edge nodes of older versions accept only a newer version of it. So do all edge nodes if the store was
-            // restored since.
+            // Edge nodes accept only a newer version of it if the store was restored since.
             self.miss(&key);
         }
         Ok(true)
@@ -666,7 +665,7 @@ impl Directory {
         self.tokens.values()
     }
 
-    /// The certificate that a token was made with; none for a token of an older version.
+    /// The certificate that a token was made with; none if the store has no record of it.
     pub fn maker(&self, token: &CertId) -> Option<&Maker> {
         self.makers.get(token)
     }

@@ -65,7 +65,6 @@ type Sign = Box<dyn Fn(&Signer<'_>, u8, u64, u64) -> Result<Bytes, SignError> + 
 /// The records that a change writes and deletes, and those that it depends on.
 #[derive(Default)]
 pub struct Plan {
-    first: Option<Box<Self>>,
     changes: Vec<(RecordKey, Sign)>,
     rests_on: BTreeSet<RecordKey>,
     not_before_ms: u64,
@@ -105,12 +104,6 @@ impl Plan {
             signer.sign_in(format, name.clone(), content.clone(), previous, time_ms)
         };
         self.changes.push((key, Box::new(sign)));
-        self
-    }
-
-    /// Writes another plan before this one, as a separate log entry. It stays written even if this plan fails.
-    pub fn first(&mut self, plan: Self) -> &mut Self {
-        self.first = Some(Box::new(plan));
         self
     }
 
@@ -159,8 +152,6 @@ impl Plan {
 
 /// A plan with the versions and log indexes of its records, all read from one state of the directory.
 struct Draft {
-    /// Written before this one, as a separate log entry.
-    first: Option<Box<Self>>,
     /// The records to sign, each with its previous version.
     changes: Vec<(Key, u64, Sign)>,
     conditions: Vec<Condition>,
@@ -170,7 +161,6 @@ struct Draft {
 
 impl Draft {
     fn new(planned: Plan, directory: &Directory) -> Result<Self, PublishError> {
-        let first = planned.first.map(|first| Self::new(*first, directory)).transpose()?.map(Box::new);
         let (mut changes, mut conditions) = (Vec::new(), Vec::new());
         for (name, sign) in planned.changes {
             let (key, standing) = (Key::new(name.to_bytes())?, directory.standing(&name));
@@ -188,7 +178,7 @@ impl Draft {
         let history = directory.standing(&RecordKey::History);
         let after_history = if history.live { history.time_ms + 1 } else { 0 };
         let not_before_ms = planned.not_before_ms.max(after_history);
-        Ok(Self { first, changes, conditions, not_before_ms, signed_ms: planned.signed_ms })
+        Ok(Self { changes, conditions, not_before_ms, signed_ms: planned.signed_ms })
     }
 }
 
@@ -364,11 +354,6 @@ impl Publisher {
             let index = if draft.changes.is_empty() {
                 drop(locks.take());
                 self.confirm(draft.conditions).await?.then_some(0)
-            } else if let Some(first) = draft.first.take()
-                // It stays written, so it is not written for a change that cannot follow.
-                && (!self.confirm(draft.conditions.clone()).await? || self.write(*first).await?.is_none())
-            {
-                None
             } else {
                 self.write(draft).await?
             };

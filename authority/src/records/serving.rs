@@ -1,16 +1,15 @@
 //! The certificates that may serve a name, and its `sni/` record.
 //!
 //! Flow: an upload or a deletion updates the records of its names in its own log entry, with [`put`] and [`end`].
-//! [`run`] checks every name when the authority starts, and again when records are written in a newer format, and
-//! rewrites those with a wrong list. [`crate::machines::heal`] restores missing records.
+//! [`run`] checks every name when the authority starts, and rewrites those with a wrong list.
+//! [`crate::machines::heal`] restores missing records.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_authority_api::records::{Cert, Sni, SniCert};
+use cinnabar_authority_api::records::{Cert, Sni};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey};
-use cinnabar_runtime::Clock;
 
 use crate::records::directory::Directory;
 use crate::records::directory::names::{Candidate, listed};
@@ -29,38 +28,32 @@ pub fn uploaded_ms(directory: &Directory, hostnames: &[Hostname], now_ms: u64) -
 }
 
 /// Plans the records of a certificate's names, and of the names that it had before.
-pub fn put(directory: &Directory, plan: &mut Plan, cert: &Cert, before: &[Hostname], now_s: u64) {
+pub fn put(directory: &Directory, plan: &mut Plan, cert: &Cert, before: &[Hostname]) {
     let fresh = Candidate::from(cert);
     for hostname in cert.hostnames.iter().chain(before).collect::<BTreeSet<_>>() {
         let fresh = cert.hostnames.contains(hostname).then_some(&fresh);
-        name(directory, plan, (&cert.id, fresh), hostname, now_s);
+        name(directory, plan, &cert.id, fresh, hostname);
     }
 }
 
 /// Plans the records of the names of a certificate that is deleted.
-pub fn end(directory: &Directory, plan: &mut Plan, id: &CertId, hostnames: &[Hostname], now_s: u64) {
-    hostnames.iter().for_each(|hostname| name(directory, plan, (id, None), hostname, now_s));
+pub fn end(directory: &Directory, plan: &mut Plan, id: &CertId, hostnames: &[Hostname]) {
+    hostnames.iter().for_each(|hostname| name(directory, plan, id, None, hostname));
 }
 
 /// Plans the record of a name as if its latest certificate were uploaded again.
-pub fn again(directory: &Directory, plan: &mut Plan, hostname: &Hostname, now_s: u64) {
+pub fn again(directory: &Directory, plan: &mut Plan, hostname: &Hostname) {
     if let Some(latest) = directory.names().of(hostname).first() {
         plan.rest_on(RecordKey::Cert(latest.zone.clone(), latest.id.clone()));
-        name(directory, plan, (&latest.id, Some(latest)), hostname, now_s);
+        name(directory, plan, &latest.id, Some(latest), hostname);
     }
 }
 
-fn name(
-    directory: &Directory,
-    plan: &mut Plan,
-    (id, fresh): (&CertId, Option<&Candidate>),
-    hostname: &Hostname,
-    now_s: u64,
-) {
+fn name(directory: &Directory, plan: &mut Plan, id: &CertId, fresh: Option<&Candidate>, hostname: &Hostname) {
     let others = directory.names().of(hostname).iter().map(Arc::as_ref).filter(|other| other.id != *id);
     let mut candidates: Vec<&Candidate> = others.chain(fresh).collect();
     candidates.sort_by_key(|candidate| candidate.order());
-    let certs = serving(directory, candidates, now_s);
+    let certs = listed(candidates.into_iter());
     let before = directory.sni(hostname).map(|sni| sni.certs.as_slice()).unwrap_or_default();
     // A changed certificate rewrites even an equal list, so that a concurrent change of this name is planned again.
     let stored = directory.names().of(hostname).iter().find(|stored| stored.id == *id);
@@ -78,35 +71,18 @@ fn name(
     plan.put(Sni { hostname: hostname.clone(), certs });
 }
 
-/// The list of a record for these certificates, the latest upload first, in the present format.
-fn serving(directory: &Directory, mut candidates: Vec<&Candidate>, now_s: u64) -> Vec<SniCert> {
-    if directory.format() > 1 {
-        return listed(candidates.into_iter());
-    }
-    // Readers of the first format cannot choose: an expired certificate is listed only if there is no other.
-    if candidates.iter().any(|candidate| candidate.not_after_s >= now_s) {
-        candidates.retain(|candidate| candidate.not_after_s >= now_s);
-    }
-    let mut certs = listed(candidates.into_iter());
-    certs.dedup_by_key(|cert| cert.kind);
-    certs
-}
-
 /// Rewrites every record with a wrong list, and returns when all are correct.
-pub async fn run(publisher: &Publisher, clock: &dyn Clock) {
-    // A change that was planned before the format was raised lists only one certificate.
-    publisher.settle().await;
-    let now_s = || clock.unix_ms() / 1000;
+pub async fn run(publisher: &Publisher) {
     let behind: Vec<Hostname> = {
         let directory = publisher.directory().read();
         let is_behind = |hostname: &&Hostname| {
-            let candidates = directory.names().of(hostname).iter().map(Arc::as_ref).collect();
-            directory.sni(hostname).is_some_and(|sni| sni.certs != serving(&directory, candidates, now_s()))
+            let candidates = directory.names().of(hostname).iter().map(Arc::as_ref);
+            directory.sni(hostname).is_some_and(|sni| sni.certs != listed(candidates))
         };
         directory.names().all().filter(is_behind).cloned().collect()
     };
     for names in behind.chunks(NAMES_AT_ONCE) {
-        while let Err(error) = write(publisher, names, now_s()).await {
+        while let Err(error) = write(publisher, names).await {
             tracing::warn!(%error, "cannot update hostnames from their certificates; retrying");
             tokio::time::sleep(PAUSE).await;
         }
@@ -116,11 +92,11 @@ pub async fn run(publisher: &Publisher, clock: &dyn Clock) {
     }
 }
 
-async fn write(publisher: &Publisher, names: &[Hostname], now_s: u64) -> Result<(), PublishError> {
+async fn write(publisher: &Publisher, names: &[Hostname]) -> Result<(), PublishError> {
     let written = publisher.transact(|directory| {
         let mut plan = Plan::new();
         for hostname in names {
-            again(directory, &mut plan, hostname, now_s);
+            again(directory, &mut plan, hostname);
         }
         Ok::<_, PublishError>((plan, ()))
     });

@@ -29,8 +29,6 @@ use crate::records::publisher::{Plan, Publisher};
 
 /// Interval between two checks.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// First format of records whose readers know replaced record-signing keys.
-const FORMAT_LEAST: u8 = 2;
 
 /// The record-signing key as operators see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -167,10 +165,6 @@ impl Signers {
             }
             if known.outgoing().is_some() {
                 return Err(under_way(known));
-            }
-            if directory.format() < FORMAT_LEAST {
-                let detail = "A machine runs a version that does not support replaced record-signing keys.";
-                return Err(Problem::new(Code::Conflict, detail).hint("Upgrade every machine first."));
             }
             if known.keys.len() == SIGNERS_MAX {
                 return Err(Problem::new(Code::TooMany, format!("There were {SIGNERS_MAX} record-signing keys.")));

@@ -50,8 +50,6 @@ use crate::rotation::others::{self, PeerTallies, Tally};
 
 /// Time between two checks of a change.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// First format of records whose readers know of changes of the CA.
-const FORMAT_LEAST: u8 = 2;
 /// Largest number of processes that a refusal names.
 const WAITS_NAMED_MAX: usize = 10;
 /// Name of the CA in the audit log.
@@ -370,14 +368,13 @@ impl ClusterCa {
         }
         let detail = format!("Machines would be locked out, their keys are not on record: {}.", listed(unknown));
         Err(Problem::new(Code::Conflict, detail).hint(
-            "Keys are recorded when certificates are renewed: within a minute, on older versions within a day. \
+            "Keys are recorded when certificates are renewed: within a minute. \
              Revoke machines that cannot wait, or enrol them with new tokens.",
         ))
     }
 
     async fn introduce(&self, hurried: bool, stolen: bool) -> Result<(), Problem> {
         // Before the new CA is made: one that no record names would stay in the issuer until the next change.
-        check_format(&self.deps.publisher.directory().read())?;
         let made = self.deps.certifier.make_next(stolen).await?;
         let (next, link) = (der(&made.certificate_pem)?, der(&made.link_pem)?);
         let Some(last) = self.deps.tls.authorities().into_iter().find(|ca| is_issued_by(&link, ca)) else {
@@ -388,7 +385,6 @@ impl ClusterCa {
         };
         let (last, now_ms) = (Bytes::from(last), self.deps.env.clock.unix_ms());
         let written = self.deps.publisher.transact(|directory| {
-            check_format(directory)?;
             let before =
                 directory.ca().filter(|before| before.started_ms <= now_ms.saturating_add(CHANGE_AHEAD_MS_MAX));
             let started_ms = before.map_or(now_ms, |before| now_ms.max(before.started_ms + 1));
@@ -656,14 +652,6 @@ fn still_needed(change: &CaChange, waits: &[CaWait]) -> Problem {
     let waits = listed(waits.iter().map(ToString::to_string));
     let detail = format!("The old CA is still needed: {waits}. {consequence}");
     Problem::new(Code::RotationWaits, detail).hint("`cinnabar rotate ca status` shows all.")
-}
-
-fn check_format(directory: &Directory) -> Result<(), Problem> {
-    if directory.format() < FORMAT_LEAST {
-        let detail = "A machine runs a version that does not support changes of the CA.";
-        return Err(Problem::new(Code::Conflict, detail).hint("Upgrade every machine first."));
-    }
-    Ok(())
 }
 
 /// Error for a theft that is reported during a change: a thief may have the new CA's key, or certificates of it.

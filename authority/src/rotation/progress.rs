@@ -19,7 +19,7 @@ use crate::issuer::Access;
 use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
 use crate::metrics::RotationLeft;
 use crate::records::directory::Directory;
-use crate::rotation::wrapping::{FORMAT_WITH_EARLIER, Pending};
+use crate::rotation::wrapping::Pending;
 
 /// Step of a rotation. The steps follow in this order; a rotation goes back to an earlier step when there is new work
 /// for it.
@@ -398,11 +398,6 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
         )),
     });
     let mut waits: Vec<Blocker> = sealed.collect();
-    if matches!(step, Step::Renew | Step::Wrap) && seen.directory.format() < FORMAT_WITH_EARLIER {
-        let reason = "a machine is silent, or runs a version that does not read keys which are wrapped again: upgrade \
-                      it, or revoke it if it is gone";
-        waits.push(other(reason.to_owned(), "cinnabar machine list".to_owned()));
-    }
     if matches!(step, Step::Switch | Step::Destroy) && !fleet.may_decide(step) {
         let (behind, (heard, silent)) = (fleet.behind_elsewhere(step), fleet.heard());
         let named: Vec<Blocker> = fleet.named_elsewhere(step).map(|id| waits_elsewhere(id, step, rotation)).collect();

@@ -384,8 +384,6 @@ fn the_old_generation_stays_until_everything_that_was_lost_is_wrapped_again() {
     assert_eq!(sim.look(), Next::Switch);
     (1..4).for_each(|n| sim.say(n, 2, 2));
     assert_eq!((sim.step(), sim.look()), (Step::Renew, Next::Wait));
-    assert!(sim.waits().0[0].contains("does not read keys which are wrapped again"), "{:?}", sim.waits());
-    sim.directory.raise_format(2);
     assert_eq!(sim.waits().0, Vec::<String>::new());
     sim.pending = Pending { policy_keys: 0, customer_keys: 9 };
     assert_eq!((sim.step(), sim.look()), (Step::Wrap, Next::Wait));

@@ -52,8 +52,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_secs(5);
 /// Reason for opening policy keys, in the audit log.
 const WHY: &str = "wrap keys again";
-/// The first format of records that contains the policy keys to which a secret was wrapped before.
-pub const FORMAT_WITH_EARLIER: u8 = 2;
 
 /// Work that the two rules still require.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -181,13 +179,6 @@ impl Wrapping {
             return Ok(left);
         }
         self.publisher().guard().check()?;
-        if self.publisher().directory().read().format() < FORMAT_WITH_EARLIER {
-            let detail =
-                "Keys cannot be wrapped again before every machine runs a version that reads the newer records.";
-            return Err(
-                Problem::new(Code::Unavailable, detail).hint("Upgrade the machines, or revoke those that are lost.")
-            );
-        }
         loop {
             self.renew().await?;
             self.wrap().await?;

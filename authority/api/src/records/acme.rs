@@ -28,7 +28,6 @@ pub struct Order {
 }
 
 impl Content for Order {
-    type First = Self;
     const KIND: Kind = Kind::Order;
     const ENDS: bool = true;
 
@@ -53,7 +52,6 @@ pub struct Challenge {
 }
 
 impl Content for Challenge {
-    type First = Self;
     const KIND: Kind = Kind::Challenge;
     const ENDS: bool = true;
 

@@ -94,7 +94,6 @@ impl CaChange {
 }
 
 impl Content for CaChange {
-    type First = Self;
     const KIND: Kind = Kind::Ca;
     const ENDS: bool = false;
 

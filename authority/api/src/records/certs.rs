@@ -8,7 +8,7 @@ use cinnabar_runtime::id::ClusterId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CompiledPolicy, Content, First, PolicyIdField, bounded};
+use super::{CompiledPolicy, Content, PolicyIdField, bounded};
 use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{
     CERT_HOSTNAMES_MAX, CHAIN_BYTES_MAX, CHAIN_CERTIFICATES_MAX, EARLIER_POLICIES_MAX, POLICY_TEXT_BYTES_MAX,
@@ -28,7 +28,7 @@ pub enum KeyType {
     /// ECDSA on P-384.
     #[display("P-384")]
     P384,
-    /// Ed25519; from format 3 on.
+    /// Ed25519.
     #[display("Ed25519")]
     Ed25519,
 }
@@ -86,8 +86,7 @@ pub struct Cert {
     pub sent: EchoedOptions,
     /// Policy keys that the private key was wrapped to before: see [`wrapped_before`].
     pub earlier: Vec<PolicyRef>,
-    /// TLS settings of its names. Format 3 appends them: see [`Content::appended`].
-    #[serde(skip)]
+    /// TLS settings of its names.
     pub tls: TlsOptions,
 }
 
@@ -112,13 +111,6 @@ pub enum TlsVersion {
     #[serde(rename = "1.3")]
     #[display("1.3")]
     Tls13,
-}
-
-impl TlsOptions {
-    /// The oldest format that can represent them.
-    pub fn format_least(self) -> u8 {
-        if self == Self::default() { 1 } else { 3 }
-    }
 }
 
 /// Options of a customer that change nothing here: they are returned as they were sent.
@@ -171,7 +163,6 @@ impl Cert {
 }
 
 impl Content for Cert {
-    type First = FirstCert;
     const KIND: Kind = Kind::Cert;
     const ENDS: bool = true;
 
@@ -184,76 +175,6 @@ impl Content for Cert {
         bounded("chain bytes", 1, CHAIN_BYTES_MAX, self.chain.iter().map(Bytes::len).sum())?;
         check_earlier(&self.earlier)?;
         check_key(&self.hostnames, &self.policy_text, self.served_by.as_ref(), &self.wrapped_key)
-    }
-
-    fn format_least(&self) -> u8 {
-        self.key_type.kind().format_least().max(self.tls.format_least())
-    }
-
-    fn appended(&mut self) -> Option<&mut TlsOptions> {
-        Some(&mut self.tls)
-    }
-}
-
-/// Earlier policy keys of a secret, which format 1 leaves out. The secret may have been under any version of its
-/// policy.
-fn first_version(policy: PolicyRef) -> Vec<PolicyRef> {
-    let first = PolicyRef { version: PolicyKeyVersion::FIRST, ..policy };
-    if policy == first { Vec::new() } else { vec![first] }
-}
-
-/// A certificate in format 1.
-#[derive(Serialize, Deserialize)]
-pub struct FirstCert {
-    zone: ZoneId,
-    id: CertId,
-    chain: Vec<Bytes>,
-    hostnames: Vec<Hostname>,
-    key_type: KeyType,
-    spki_sha256: [u8; 32],
-    policy: PolicyRef,
-    policy_text: String,
-    wrapped_key: Bytes,
-    served_by: Option<CompiledPolicy>,
-    created_ms: u64,
-}
-
-impl First<Cert> for FirstCert {
-    fn of(cert: Cert) -> Self {
-        Self {
-            zone: cert.zone,
-            id: cert.id,
-            chain: cert.chain,
-            hostnames: cert.hostnames,
-            key_type: cert.key_type,
-            spki_sha256: cert.spki_sha256,
-            policy: cert.policy,
-            policy_text: cert.policy_text,
-            wrapped_key: cert.wrapped_key,
-            served_by: cert.served_by,
-            created_ms: cert.created_ms,
-        }
-    }
-
-    fn into_content(self, time_ms: u64) -> Cert {
-        Cert {
-            zone: self.zone,
-            id: self.id,
-            chain: self.chain,
-            hostnames: self.hostnames,
-            key_type: self.key_type,
-            spki_sha256: self.spki_sha256,
-            policy: self.policy,
-            policy_text: self.policy_text,
-            wrapped_key: self.wrapped_key,
-            served_by: self.served_by,
-            created_ms: self.created_ms,
-            // Writers of format 1 write a certificate when it is uploaded, and show every label that the policy fits.
-            uploaded_ms: time_ms,
-            sent: EchoedOptions { policy_by_label: true, ..EchoedOptions::default() },
-            earlier: first_version(self.policy),
-            tls: TlsOptions::default(),
-        }
     }
 }
 
@@ -295,7 +216,6 @@ impl CertRequest {
 }
 
 impl Content for CertRequest {
-    type First = Self;
     const KIND: Kind = Kind::Request;
     const ENDS: bool = true;
 
@@ -313,14 +233,13 @@ impl Content for CertRequest {
 /// A certificate as it was before it was replaced, kept for some days so that its owner can go back to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undo {
-    /// The certificate without its TLS settings; its private key is still wrapped.
+    /// The certificate; its private key is still wrapped. An undo does not restore its TLS settings.
     pub cert: Cert,
     /// Last moment to go back, in milliseconds since 1970.
     pub until_ms: u64,
 }
 
 impl Content for Undo {
-    type First = Self;
     const KIND: Kind = Kind::Undo;
     const ENDS: bool = true;
 
@@ -381,7 +300,6 @@ impl Secret {
 }
 
 impl Content for Secret {
-    type First = FirstSecret;
     const KIND: Kind = Kind::Secret;
     const ENDS: bool = true;
 
@@ -393,29 +311,6 @@ impl Content for Secret {
         bounded("policy text", 0, POLICY_TEXT_BYTES_MAX, self.policy_text.len())?;
         check_earlier(&self.earlier)?;
         WrappedSecret::from_bytes(&self.wrapped).map(drop).map_err(|error| format!("wrapped: {error}"))
-    }
-}
-
-/// A secret in format 1.
-#[derive(Serialize, Deserialize)]
-pub struct FirstSecret {
-    zone: ZoneId,
-    name: SecretName,
-    policy: PolicyRef,
-    policy_text: String,
-    wrapped: Bytes,
-    created_ms: u64,
-}
-
-impl First<Secret> for FirstSecret {
-    fn of(secret: Secret) -> Self {
-        let Secret { zone, name, policy, policy_text, wrapped, created_ms, earlier: _ } = secret;
-        Self { zone, name, policy, policy_text, wrapped, created_ms }
-    }
-
-    fn into_content(self, _: u64) -> Secret {
-        let Self { zone, name, policy, policy_text, wrapped, created_ms } = self;
-        Secret { zone, name, policy, policy_text, wrapped, created_ms, earlier: first_version(policy) }
     }
 }
 
@@ -439,13 +334,6 @@ pub enum KeyKind {
     Ed25519,
 }
 
-impl KeyKind {
-    /// The oldest format that has this kind.
-    pub fn format_least(self) -> u8 {
-        if self == Self::Ed25519 { 3 } else { 1 }
-    }
-}
-
 /// A certificate that may serve a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SniCert {
@@ -458,7 +346,6 @@ pub struct SniCert {
 }
 
 impl Content for Sni {
-    type First = FirstSni;
     const KIND: Kind = Kind::Sni;
     const ENDS: bool = true;
 
@@ -476,24 +363,5 @@ impl Content for Sni {
             return Err("certificates: duplicate entry".to_owned());
         }
         Ok(())
-    }
-
-    fn format_least(&self) -> u8 {
-        self.certs.iter().map(|cert| cert.kind.format_least()).max().unwrap_or(1)
-    }
-}
-
-/// The same in format 1: one certificate of each kind of key.
-#[derive(Serialize, Deserialize)]
-pub struct FirstSni(Sni);
-
-impl First<Sni> for FirstSni {
-    fn of(mut sni: Sni) -> Self {
-        sni.certs.dedup_by_key(|cert| cert.kind);
-        Self(sni)
-    }
-
-    fn into_content(self, _: u64) -> Sni {
-        self.0
     }
 }

@@ -38,7 +38,6 @@ impl Client {
 }
 
 impl Content for Client {
-    type First = Self;
     const KIND: Kind = Kind::Client;
     const ENDS: bool = true;
 

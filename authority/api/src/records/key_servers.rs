@@ -44,7 +44,6 @@ impl KeyServer {
 }
 
 impl Content for KeyServer {
-    type First = Self;
     const KIND: Kind = Kind::KeyServer;
     const ENDS: bool = true;
 

@@ -64,7 +64,6 @@ pub struct Machine {
 }
 
 impl Content for Machine {
-    type First = Self;
     const KIND: Kind = Kind::Machine;
     const ENDS: bool = true;
 
@@ -93,7 +92,6 @@ pub struct PastIssued {
 }
 
 impl Content for PastIssued {
-    type First = Self;
     const KIND: Kind = Kind::PastIssued;
     const ENDS: bool = false;
 
@@ -118,7 +116,6 @@ pub struct Revoked {
 }
 
 impl Content for Revoked {
-    type First = Self;
     const KIND: Kind = Kind::Revoked;
     const ENDS: bool = false;
 
@@ -144,7 +141,6 @@ pub struct Enrolled {
 }
 
 impl Content for Enrolled {
-    type First = Self;
     const KIND: Kind = Kind::Enrolled;
     const ENDS: bool = false;
 

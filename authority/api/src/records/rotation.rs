@@ -58,7 +58,6 @@ fn ascending(field: &str, machines: &[MachineId]) -> Result<(), String> {
 }
 
 impl Content for Rotation {
-    type First = Self;
     const KIND: Kind = Kind::Rotation;
     const ENDS: bool = false;
 
@@ -92,7 +91,6 @@ pub struct Restriction {
 }
 
 impl Content for Restriction {
-    type First = Self;
     const KIND: Kind = Kind::Restriction;
     const ENDS: bool = true;
 
@@ -121,7 +119,6 @@ pub struct Narrowed {
 }
 
 impl Content for Narrowed {
-    type First = Self;
     const KIND: Kind = Kind::Narrowed;
     const ENDS: bool = false;
 

@@ -144,7 +144,6 @@ impl Signers {
 }
 
 impl Content for Signers {
-    type First = Self;
     const KIND: Kind = Kind::Signers;
     const ENDS: bool = false;
 

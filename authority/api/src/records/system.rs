@@ -74,7 +74,6 @@ pub struct System {
 }
 
 impl Content for System {
-    type First = Self;
     const KIND: Kind = Kind::System;
     const ENDS: bool = false;
 
@@ -121,7 +120,6 @@ pub struct SchemaRecord {
 }
 
 impl Content for SchemaRecord {
-    type First = Self;
     const KIND: Kind = Kind::Schema;
     const ENDS: bool = false;
 
@@ -148,7 +146,6 @@ pub struct Head {
 }
 
 impl Content for Head {
-    type First = Self;
     const KIND: Kind = Kind::Head;
     const ENDS: bool = false;
 
@@ -180,7 +177,6 @@ pub struct History {
 }
 
 impl Content for History {
-    type First = Self;
     const KIND: Kind = Kind::History;
     const ENDS: bool = false;
 

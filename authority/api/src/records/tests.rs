@@ -1,8 +1,10 @@
 //! Attacks on records: whatever is done to one, it is refused, and says why.
 
+mod golden;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_runtime::id::ClusterId;
@@ -10,7 +12,7 @@ use cinnabar_runtime::id::ClusterId;
 use super::*;
 use crate::verify::{AnyContent, Checked, RecordError, Verifier};
 
-/// The golden files' cluster and key: see `examples/golden_records.rs`.
+/// The golden files' cluster and key.
 fn cluster() -> ClusterId {
     "acme".parse().unwrap()
 }
@@ -27,8 +29,15 @@ fn sign<T: Content>(content: T, previous: u64) -> Bytes {
     Signer { cluster: &cluster(), key: &authority() }.sign(content, previous, 1_800_000_000_000).unwrap()
 }
 
+fn testdata(folder: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(folder)
+}
+
 fn golden(folder: &str) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(folder);
+    records_in(&testdata(folder))
+}
+
+fn records_in(folder: &Path) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
     let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     let mut found = BTreeMap::new();
     for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "record")) {
@@ -103,44 +112,26 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
 
 #[test]
 fn every_kind_has_a_golden_file_that_is_read_and_written_alike() {
-    for format in 1..=FORMAT {
-        let mut kinds = BTreeSet::new();
-        for (name, (key, record)) in golden(&format!("records/{format}")) {
-            let found = verifier().read_any(&key, &record).unwrap_or_else(|error| panic!("{name}: {error}"));
-            kinds.insert(found.key().kind());
-            assert_eq!((found.format(), signed_again(&found)), (format, record.into()), "{name}");
-        }
-        if format == 3 {
-            assert!(kinds.is_superset(&[Kind::Cert, Kind::Sni].into()), "the kinds that format 3 changed");
-            continue;
-        }
-        // Kinds that came with a later format have no file of an earlier one.
-        let later = |kind: &&Kind| {
-            let kinds = [
-                Kind::Signers,
-                Kind::Ca,
-                Kind::Request,
-                Kind::Order,
-                Kind::Challenge,
-                Kind::Undo,
-                Kind::KeyServer,
-                Kind::PastIssued,
-                Kind::Client,
-                Kind::Accepted,
-                Kind::Rotation,
-                Kind::Restriction,
-                Kind::Narrowed,
-            ];
-            format == 1 && kinds.contains(kind)
-        };
-        let expected: Vec<Kind> = Kind::ALL.iter().filter(|kind| !later(kind)).copied().collect();
-        assert_eq!(kinds.into_iter().collect::<Vec<_>>(), expected, "format {format}");
+    check_every_kind(&testdata("records/1"), 1);
+}
+
+fn check_every_kind(folder: &Path, format: u8) {
+    let mut kinds = BTreeSet::new();
+    for (name, (key, record)) in records_in(folder) {
+        let found = verifier().read_any(&key, &record).unwrap_or_else(|error| panic!("{name}: {error}"));
+        kinds.insert(found.key().kind());
+        assert_eq!((found.format(), signed_again(&found)), (format, record.into()), "{name}");
     }
+    assert_eq!(kinds.into_iter().collect::<Vec<_>>(), Kind::ALL);
 }
 
 #[test]
 fn every_bad_golden_file_is_refused_for_its_reason() {
-    let files = golden("records/bad");
+    check_every_reason(&testdata("records/bad"));
+}
+
+fn check_every_reason(folder: &Path) {
+    let files = records_in(folder);
     let mut reasons = BTreeSet::new();
     for (name, (key, record)) in &files {
         let (_, expected) = name.rsplit_once('.').unwrap();
@@ -151,54 +142,19 @@ fn every_bad_golden_file_is_refused_for_its_reason() {
     assert_eq!(reasons, RecordError::REASONS.into_iter().collect(), "a reason without a file");
 }
 
-/// In format 1, `sni/` and `cert/` contain only a part of the data of format 2.
 #[test]
-fn format_1_names_the_latest_certificate_of_each_kind_of_key() {
+fn a_name_lists_each_certificate_once_in_the_order_of_their_kinds() {
     let (cluster, authority) = (cluster(), authority());
     let signer = Signer { cluster: &cluster, key: &authority };
-    let in_first = |sni: Sni| signer.sign_in(1, sni.key(), Some(sni), 0, 5).unwrap();
     let named = |kind, n: u8| SniCert { kind, zone: "acme".parse().unwrap(), id: format!("{n:032x}").parse().unwrap() };
     let (ecdsa, rsa) = (KeyKind::Ecdsa, KeyKind::Rsa);
     let certs = vec![named(ecdsa, 4), named(ecdsa, 2), named(rsa, 3), named(rsa, 1)];
     let sni = Sni { hostname: "shop.example".parse().unwrap(), certs };
-    let key = sni.key().to_bytes();
-    let read = |record: &[u8]| verifier().read::<Sni>(&key, record).map(|found| found.live().unwrap().certs.clone());
-    assert_eq!(read(&in_first(sni.clone())).unwrap(), [named(ecdsa, 4), named(rsa, 3)]);
-    // Bytes that only format 2 allows are no record of format 1.
-    let second = signer.sign(sni.clone(), 0, 5).unwrap();
-    assert_eq!(read(&second).unwrap(), sni.certs);
-    let body = [&[1], &second[1..second.len() - cinnabar_abe::signature::SIGNATURE_BYTES]].concat();
-    let forged = [&body[..], &authority.sign(DOMAIN, &body).unwrap()].concat();
-    assert_eq!(read(&forged).unwrap_err().reason(), "malformed");
+    let read = verifier().read::<Sni>(&sni.key().to_bytes(), &sign(sni.clone(), 0)).unwrap();
+    assert_eq!(read.live().unwrap().certs, sni.certs);
     for bad in [vec![], vec![named(rsa, 1), named(ecdsa, 2)], vec![named(rsa, 1), named(rsa, 1)]] {
         assert!(signer.sign(Sni { certs: bad.clone(), ..sni.clone() }, 0, 5).is_err(), "{bad:?}");
     }
-
-    let (key, record) = golden("records/1")["cert"].clone();
-    let cert = verifier().read::<Cert>(&key, &record).unwrap().live().unwrap();
-    assert_eq!((cert.uploaded_ms, cert.sent.bundle_method), (cert.time_ms(), BundleMethod::Ubiquitous));
-}
-
-#[test]
-fn an_older_format_never_drops_a_setting_and_never_names_an_unknown_key() {
-    let (cluster, authority) = (cluster(), authority());
-    let signer = Signer { cluster: &cluster, key: &authority };
-    let (key, record) = golden("records/2")["cert"].clone();
-    let read = |record: &[u8]| verifier().read::<Cert>(&key, record).unwrap().into_content().unwrap();
-    let plain = read(&record);
-    let with = |http2, min_tls_version| Cert { tls: TlsOptions { http2, min_tls_version }, ..plain.clone() };
-    assert_eq!(plain, with(false, TlsVersion::Tls12));
-    let ed25519 = Cert { key_type: KeyType::Ed25519, ..plain.clone() };
-    for cert in [with(true, TlsVersion::Tls12), with(false, TlsVersion::Tls13), ed25519] {
-        let sign = |format| signer.sign_in(format, cert.key(), Some(cert.clone()), 0, 5);
-        assert!(sign(1).is_err() && sign(2).is_err(), "{:?}", cert.tls);
-        let record = sign(3).unwrap();
-        assert_eq!(read(&record), cert);
-        assert!(verifier().reading(2).read::<Cert>(&key, &record).is_err());
-    }
-    let certs = vec![SniCert { kind: KeyKind::Ed25519, zone: plain.zone, id: plain.id }];
-    let sni = Sni { hostname: "shop.example".parse().unwrap(), certs };
-    assert!(signer.sign_in(2, sni.key(), Some(sni), 0, 5).is_err());
 }
 
 #[test]
@@ -236,7 +192,7 @@ fn a_build_reads_the_formats_up_to_its_newest() {
 
 #[test]
 fn no_flipped_bit_and_no_cut_record_is_taken() {
-    for (name, (key, record)) in golden("records/2").into_iter().chain(golden("records/3")) {
+    for (name, (key, record)) in golden("records/1") {
         // The large ones by samples, prime so that no field is passed over in step.
         let step = if record.len() > 4_000 { 97 } else { 1 };
         for at in (0..record.len()).step_by(step) {
@@ -252,7 +208,7 @@ fn no_flipped_bit_and_no_cut_record_is_taken() {
 
 #[test]
 fn a_set_in_another_order_is_no_record() {
-    let (key, record) = golden("records/2").into_values().find(|(key, _)| key.starts_with(b"schema/")).unwrap();
+    let (key, record) = golden("records/1").into_values().find(|(key, _)| key.starts_with(b"schema/")).unwrap();
     let mut body = record[..record.len() - cinnabar_abe::signature::SIGNATURE_BYTES].to_vec();
     // The first region of the default ones becomes one that belongs at their end.
     let at = body.windows(3).position(|word| word == b"AFR").unwrap();
@@ -264,7 +220,7 @@ fn a_set_in_another_order_is_no_record() {
 
 #[test]
 fn a_record_under_any_other_key_is_refused_as_moved() {
-    let files = golden("records/2");
+    let files = golden("records/1");
     for (name, (key, _)) in &files {
         for (other, (_, record)) in files.iter().filter(|(_, (other, _))| other != key) {
             let refused = verifier().read_any(key, record).unwrap_err();

@@ -36,7 +36,6 @@ pub struct ZoneLimits {
 }
 
 impl Content for Zone {
-    type First = Self;
     const KIND: Kind = Kind::Zone;
     const ENDS: bool = true;
 
@@ -111,7 +110,6 @@ impl PolicyRecord {
 }
 
 impl Content for PolicyRecord {
-    type First = Self;
     const KIND: Kind = Kind::Policy;
     const ENDS: bool = false;
 
@@ -146,7 +144,6 @@ pub struct PolicyCiphertext {
 }
 
 impl Content for PolicyCiphertext {
-    type First = Self;
     const KIND: Kind = Kind::PolicyCiphertext;
     const ENDS: bool = true;
 
@@ -175,7 +172,6 @@ pub struct Minted {
 }
 
 impl Content for Minted {
-    type First = Self;
     const KIND: Kind = Kind::Minted;
     const ENDS: bool = false;
 
@@ -203,7 +199,6 @@ pub struct Accepted {
 }
 
 impl Content for Accepted {
-    type First = Self;
     const KIND: Kind = Kind::Accepted;
     const ENDS: bool = false;
 
@@ -263,7 +258,6 @@ pub struct Token {
 }
 
 impl Content for Token {
-    type First = Self;
     const KIND: Kind = Kind::Token;
     const ENDS: bool = true;
 
@@ -291,7 +285,6 @@ pub struct Maker {
 }
 
 impl Content for Maker {
-    type First = Self;
     const KIND: Kind = Kind::Maker;
     const ENDS: bool = true;
 

@@ -92,11 +92,7 @@ impl PolicyKey {
         } else {
             let Some(new) = self.new.as_ref().filter(|new| new.is_next(directory)) else { return Ok(None) };
             if let Some(minted) = budget(directory, zone, &self.user, &self.policy, now_ms)? {
-                // In a separate entry: the previous release ignores a whole entry that has a condition on a kind of
-                // record unknown to it.
-                let mut budget = Plan::new();
-                budget.put(minted);
-                plan.first(budget);
+                plan.put(minted);
             }
             new.put(plan);
             &new.record

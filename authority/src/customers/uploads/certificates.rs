@@ -177,7 +177,6 @@ impl Uploads {
         let mut checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
         self.check_names(zone, &checked.hostnames)?;
         let tls = tls::changed(TlsOptions::default(), upload);
-        tls::check_format(self.publisher.directory().read().format(), checked.key_type, tls)?;
         let key_server = key_servers::check(upload, (&zone.id, id), &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
         let sealed = self.check_sealed(upload, (&zone.id, id), &checked, &decision)?;
@@ -420,13 +419,12 @@ impl Uploads {
             cert.earlier = earlier_of_key(directory, &cert);
             check_earlier(&cert.earlier)?;
             let now_ms = self.env.clock.unix_ms();
-            // In format 1, the record's time is used in place of this field.
-            if cert.uploaded_ms == 0 || directory.format() == 1 {
+            if cert.uploaded_ms == 0 {
                 cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
                 plan.not_before(cert.uploaded_ms);
             }
             let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
-            serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
+            serving::put(directory, &mut plan, &cert, before);
             if key_server.is_some() || key_servers::is_registered(directory, &cert.zone, &cert.id) {
                 // A copy would lack its key server, or keep a key that its owner has taken home.
                 undo::end(directory, &mut plan, &cert.zone, &cert.id);
@@ -463,7 +461,7 @@ impl Uploads {
         let written = self.publisher.transact(|directory| {
             let found = info(directory)?;
             let mut plan = Plan::new();
-            serving::end(directory, &mut plan, id, &found.hostnames, self.env.clock.unix_ms() / 1000);
+            serving::end(directory, &mut plan, id, &found.hostnames);
             undo::end(directory, &mut plan, zone, id);
             key_servers::end(directory, &mut plan, zone, id);
             requests::end(directory, &mut plan, zone, id);

@@ -1,5 +1,5 @@
 //! Missing records: they were deleted from the store without a tombstone, or replaced by a record that the authority
-//! did not write. A record that returned unchanged counts, too, because edge nodes of older versions refuse it.
+//! did not write. A record that returned unchanged counts, too, because edge nodes refuse it after a restore.
 //!
 //! Invariant: the content of a missing record stays in force, as it does at the edge nodes, and its next version can be
 //! written.

@@ -75,8 +75,8 @@ fn missing(process: &str, report: Option<&Report>, change: &CaChange, now: Insta
     let is_machine = process.starts_with(Role::Edge.as_str());
     let report = report.filter(|report| now.duration_since(report.at) < TRUST_REPORT_LIVE);
     let missing = match report {
-        None if is_machine => "does not report which CAs it trusts: upgrade it",
-        None => "does not report which CAs it trusts: it is off, lacks `renew_from`, or runs an older version",
+        None if is_machine => "does not report which CAs it trusts",
+        None => "does not report which CAs it trusts: it is off, or lacks `renew_from`",
         Some(report) if report.change != change.started_ms || !report.trusts => "does not trust the new CA yet",
         Some(report) if change.step() == CaStep::Trust || report.renewed => return None,
         Some(_) => lacks_certificate(change, is_machine),

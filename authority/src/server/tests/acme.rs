@@ -344,7 +344,7 @@ async fn a_process_that_does_not_know_an_order_leaves_none_behind() {
     requested(&world, json!({ "replaces": id, "acme": true })).await;
     assert_eq!(behind.delete("test", &shop(), &id).await.unwrap_err().code(), Code::Conflict);
 
-    // An older version deletes only the certificate.
+    // Only the certificate is deleted.
     let deleted = world.api.uploads.publisher.transact(|_| {
         let mut plan = Plan::new();
         plan.end::<Cert>(RecordKey::Cert(shop(), id.clone()));

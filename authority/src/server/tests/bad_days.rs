@@ -217,7 +217,7 @@ async fn a_record_that_somebody_deleted_and_put_back_as_it_was_is_written_once_m
         let index = forge(&world, key, &record);
         assert!(publisher.directory().write().take(&key.to_bytes(), &record, index).unwrap());
     }
-    // Edge nodes of older versions saw them deleted without a tombstone: they refuse the versions that they know.
+    // Edge nodes saw them deleted without a tombstone: they may refuse the versions that they know.
     assert_eq!(healer(&world, &publisher).look().await.unwrap(), 2);
     assert_eq!(version::<Cert>(&world, &cert), Some((before.0.0 + 1, before.0.1)));
     assert_eq!(version::<Zone>(&world, &zone), Some((before.1.0 + 1, before.1.1)));
@@ -283,14 +283,14 @@ async fn a_forged_record_of_the_signing_keys_keeps_nobody_from_writing() {
 
 #[tokio::test]
 async fn a_record_that_a_newer_authority_wrote_is_not_taken_for_a_forged_one() {
-    let world = World::in_format(1).await;
+    let world = World::before_new_format().await;
     let publisher = world.api.uploads.publisher.clone();
     let key = RecordKey::Zone("shop".parse().unwrap());
-    let mut older = Directory::new(publisher.directory().read().verifier().clone().reading(1));
+    let mut older = Directory::new(publisher.directory().read().verifier().clone().reading(FORMAT));
     let stored = || world.store.0.lock().records[&key.to_bytes()].clone();
     let (record, index) = stored();
     older.take(&key.to_bytes(), &record, index).unwrap();
-    publisher.directory().write().raise_format(FORMAT);
+    publisher.directory().write().raise_format(FORMAT + 1);
     let written = publisher.transact(|directory| {
         let mut plan = Plan::new();
         plan.put::<Zone>(directory.zones().values().last().unwrap().clone());

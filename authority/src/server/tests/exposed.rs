@@ -134,8 +134,8 @@ async fn a_new_key_is_not_lost_and_an_old_one_is_wherever_it_is_stored() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_renewed_in_the_first_format_stays_lost() {
-    let world = World::in_format(1).await;
+async fn a_key_that_is_renewed_stays_lost() {
+    let world = World::new().await;
     world.unseal();
     let key = new_key();
     let mut body =

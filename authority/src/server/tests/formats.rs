@@ -1,20 +1,20 @@
 //! A new format of records is written once every machine reads it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use cinnabar_authority_api::records::{FORMAT, KeyKind, Revoked};
+use cinnabar_authority_api::records::{FORMAT, KeyKind, Revoked, Sni};
 use cinnabar_authority_api::{MachineId, proto};
 use cinnabar_runtime::env::SystemClock;
 use serde_json::json;
 
-use super::world::{DAY_S, World, certificate_for, new_key, upload, upload_until};
+use super::world::{World, certificate_for, new_key, upload_until};
 use crate::fleet::format::look;
 use crate::fleet::reports::Reports;
 use crate::problem::Problem;
 use crate::records::publisher::Plan;
 use crate::records::serving;
 
+const NEWER: u8 = FORMAT + 1;
 /// Number of renewals while an older edge node runs.
 const RENEWALS: usize = 50;
 
@@ -27,9 +27,9 @@ fn report(reports: &Reports, machine: &MachineId, record_format: u32) {
 
 #[tokio::test]
 async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
-    let world = World::in_format(1).await;
+    let world = World::before_new_format().await;
     let publisher = &world.api.uploads.publisher;
-    let old_edge = publisher.directory().read().verifier().clone().reading(1);
+    let old_edge = publisher.directory().read().verifier().clone().reading(FORMAT);
     let refused = || {
         let store = world.store.0.lock();
         // Edge nodes ignore replaced certificates.
@@ -39,11 +39,10 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     let reports = Reports::new(Arc::new(SystemClock), Arc::default());
     let machines: Vec<MachineId> = publisher.directory().read().machines().keys().cloned().collect();
     let (last, others) = machines.split_last().unwrap();
-    assert_eq!(look(publisher.directory(), &reports, FORMAT), 1, "nobody has reported");
-    others.iter().for_each(|machine| report(&reports, machine, FORMAT.into()));
-    assert_eq!(look(publisher.directory(), &reports, FORMAT), 1, "one has not");
-    // Builds from before the second format do not report the formats that they read.
-    report(&reports, last, 0);
+    assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT, "nobody has reported");
+    others.iter().for_each(|machine| report(&reports, machine, NEWER.into()));
+    assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT, "one has not");
+    report(&reports, last, FORMAT.into());
 
     let key = new_key();
     let body = || json!({ "certificate": certificate_for(&["www.shop.example"], &key, |_| ()) });
@@ -56,7 +55,7 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     };
     for _ in 0..RENEWALS {
         renew().await;
-        assert_eq!(look(publisher.directory(), &reports, FORMAT), 1);
+        assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT);
     }
     assert_eq!(refused(), 0);
 
@@ -67,59 +66,33 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
         Ok((plan, ()))
     });
     revoke.await.unwrap();
-    assert_eq!(look(publisher.directory(), &reports, FORMAT), FORMAT);
+    assert_eq!(look(publisher.directory(), &reports, NEWER), NEWER);
     renew().await;
     assert_eq!(refused(), 3, "the records of the certificate and of its name, and what its zone accepted");
     // Another process has no reports yet, and continues in the format that the store has.
     let restarted = world.rival_uploads();
     let silent = Reports::new(Arc::new(SystemClock), Arc::default());
-    assert_eq!(look(restarted.publisher.directory(), &silent, FORMAT), FORMAT);
+    assert_eq!(look(restarted.publisher.directory(), &silent, NEWER), NEWER);
 }
 
 #[tokio::test]
-async fn names_list_all_of_their_certificates_once_every_machine_can_choose() {
-    let world = World::in_format(1).await;
+async fn a_wrong_list_of_a_name_is_rewritten_at_the_start() {
+    let world = World::new().await;
     let name = "www.shop.example";
-    let until = |days| upload_until(name, days);
-    let long = world.stored(&until(90)).await;
-    // In the first format the time of the record is that of the upload.
-    world.clock.ahead_ms.store(1, Ordering::Relaxed);
-    let short = world.stored(&until(3)).await;
-    world.clock.ahead_ms.store(2, Ordering::Relaxed);
-    let day = world.stored(&until(1)).await;
-    assert_eq!(world.serving(name), [(KeyKind::Ecdsa, day.clone())], "an older machine cannot choose");
-    world.clock.ahead_ms.store(4 * DAY_S * 1_000, Ordering::Relaxed);
-    assert_eq!(world.shop("DELETE", &format!("certificates/{day}"), &json!({})).await.status, 200);
-    assert_eq!(world.serving(name), [(KeyKind::Ecdsa, long.clone())], "the later one has ended");
-
+    let long = world.stored(&upload_until(name, 90)).await;
+    let short = world.stored(&upload_until(name, 3)).await;
     let publisher = &world.api.uploads.publisher;
-    publisher.directory().write().raise_format(FORMAT);
-    serving::run(publisher, &*world.clock).await;
+    let cut = publisher.transact::<_, Problem>(|directory| {
+        let mut sni = Sni::clone(directory.sni(&name.parse().unwrap()).unwrap());
+        sni.certs.truncate(1);
+        let mut plan = Plan::new();
+        plan.put(sni);
+        Ok((plan, ()))
+    });
+    cut.await.unwrap();
+    serving::run(publisher).await;
     assert_eq!(world.serving(name), [(KeyKind::Ecdsa, short), (KeyKind::Ecdsa, long)]);
     let written = world.touched();
-    serving::run(publisher, &*world.clock).await;
+    serving::run(publisher).await;
     assert_eq!(world.touched(), written, "there is nothing left to write");
-}
-
-#[tokio::test]
-async fn certificates_served_in_the_first_format_still_serve_after_a_restart() {
-    let world = World::in_format(1).await;
-    let name = "www.shop.example";
-    let served_after = async |ahead_ms: u64, id: &str| {
-        assert_eq!(world.serving(name)[0].1, id, "{ahead_ms}");
-        let written = world.touched();
-        serving::run(&world.api.uploads.publisher, &*world.clock).await;
-        assert_eq!(world.touched(), written, "{ahead_ms}: another certificate serves");
-    };
-    world.clock.ahead_ms.store(5_000, Ordering::Relaxed);
-    let first = world.stored(&upload(&[name])).await;
-    // The clock was ahead.
-    world.clock.ahead_ms.store(0, Ordering::Relaxed);
-    let second = world.stored(&upload(&[name])).await;
-    served_after(0, &second).await;
-    // In the first format, every change of a certificate counts as an upload.
-    world.clock.ahead_ms.store(9_000, Ordering::Relaxed);
-    let changed = world.shop("PUT", &format!("certificates/{first}"), &json!({ "served_by": "country: DE" })).await;
-    assert_eq!(changed.status, 200, "{changed:?}");
-    served_after(9_000, &first).await;
 }

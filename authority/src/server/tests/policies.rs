@@ -179,16 +179,6 @@ async fn a_clock_that_was_ahead_does_not_lock_a_zone_out() {
     assert_eq!(world.put("one", "region: EU").await.status, 200);
 }
 
-/// The previous release takes nothing from an entry with a condition on a kind of record that it does not know.
-#[tokio::test]
-async fn a_zones_budget_is_written_in_a_separate_entry() {
-    let world = World::new().await;
-    assert_eq!(world.put("one", "region: EU").await.status, 200);
-    let store = world.store.0.lock();
-    let (_, index) = &store.records[&RecordKey::Minted(shop()).to_bytes()[..]];
-    assert_eq!(store.records.values().filter(|(_, other)| other == index).count(), 1);
-}
-
 #[tokio::test]
 async fn names_left_behind_by_a_zone_are_bounded() {
     let world = World::new().await;

@@ -259,7 +259,7 @@ async fn an_upload_is_not_ordered_against_a_certificate_that_was_replaced_meanwh
     let second = Cert { id: "0".repeat(32).parse().unwrap(), uploaded_ms: first.uploaded_ms + 1, ..first };
     let written = stale.transact(|directory| {
         let mut plan = Plan::new();
-        serving::put(directory, &mut plan, &second, &[], 0);
+        serving::put(directory, &mut plan, &second, &[]);
         Ok::<_, PublishError>((plan, ()))
     });
     assert!(matches!(written.await, Err(PublishError::Contended)));

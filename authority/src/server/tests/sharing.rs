@@ -12,6 +12,9 @@ use crate::fleet::format;
 use crate::fleet::reports::{Reports, SILENT_MS, Sharing};
 use crate::records::publisher::Publisher;
 
+/// The format of records that the machines read.
+const NEWER: u8 = FORMAT + 1;
+
 struct Process {
     publisher: Arc<Publisher>,
     reports: Arc<Reports>,
@@ -30,7 +33,7 @@ impl Process {
 
     fn report(&self) {
         for machine in &self.machines {
-            let report = proto::ReportRequest { record_format: FORMAT.into(), generation: 1, ..Default::default() };
+            let report = proto::ReportRequest { record_format: NEWER.into(), generation: 1, ..Default::default() };
             let center = machine.as_str().trim_end_matches("-1").parse().unwrap();
             self.reports.forget(machine);
             self.reports.take(machine, &center, report.try_into().unwrap(), |_| true).unwrap();
@@ -50,7 +53,7 @@ async fn pass(ms: u64) {
 
 #[tokio::test]
 async fn a_running_process_shares_machine_reports_with_the_others() {
-    let world = World::in_format(1).await;
+    let world = World::new().await;
     let all: Vec<MachineId> = world.api.uploads.publisher.directory().read().machines().keys().cloned().collect();
     let (first, second) = all.split_at(all.len() / 2);
     let (one, two) = (Process::new(&world, "one", first), Process::new(&world, "two", second));
@@ -67,7 +70,7 @@ async fn a_running_process_shares_machine_reports_with_the_others() {
         assert!(process.silent(&all).is_empty());
         let centers: Vec<_> = all.iter().map(|id| id.as_str().trim_end_matches("-1").parse().unwrap()).collect();
         assert_eq!(process.reports.silent(&centers), []);
-        assert_eq!(format::look(process.publisher.directory(), &process.reports, FORMAT), FORMAT);
+        assert_eq!(format::look(process.publisher.directory(), &process.reports, NEWER), NEWER);
         assert_eq!(process.reports.hearing().elsewhere.len(), all.len() / 2);
     }
     let written = world.store.touched().1;
@@ -82,7 +85,7 @@ async fn a_running_process_shares_machine_reports_with_the_others() {
 
 #[tokio::test]
 async fn a_process_that_starts_listens_first_and_believes_only_those_that_run() {
-    let world = World::in_format(1).await;
+    let world = World::new().await;
     let all: Vec<MachineId> = world.api.uploads.publisher.directory().read().machines().keys().cloned().collect();
     let (first, second) = all.split_at(all.len() / 2);
     let (one, ended) = (Process::new(&world, "one", first), Process::new(&world, "ended", second));

@@ -1,6 +1,6 @@
 //! Tests of a site's TLS settings and of Ed25519 keys.
 
-use cinnabar_authority_api::records::{FORMAT, KeyKind};
+use cinnabar_authority_api::records::KeyKind;
 use rcgen::{KeyPair, PKCS_ED25519};
 use serde_json::{Value, json};
 
@@ -51,22 +51,9 @@ async fn settings_stay_until_their_owner_changes_them() {
 }
 
 #[tokio::test]
-async fn settings_and_ed25519_keys_wait_until_every_machine_reads_them() {
-    let world = World::in_format(2).await;
+async fn an_ed25519_key_serves_next_to_an_ecdsa_key() {
+    let world = World::new().await;
     let ecdsa = world.stored(&with("http2", false.into())).await;
-    let (before, replace) = (world.touched(), format!("certificates/{ecdsa}"));
-    for (pointer, body) in [
-        ("/certificate", ed25519()),
-        ("/http2", with("http2", true.into())),
-        ("/min_tls_version", with("min_tls_version", "1.3".into())),
-    ] {
-        for (method, path) in [("POST", "certificates"), ("POST", "certificates?dry_run=true"), ("PUT", &replace)] {
-            let refused = world.shop(method, path, &body).await;
-            assert_eq!((refused.code().as_str(), &refused.json()["pointer"]), ("conflict", &json!(pointer)), "{path}");
-        }
-    }
-    assert_eq!(world.touched(), before);
-    world.api.uploads.publisher.directory().write().raise_format(FORMAT);
     let newer = world.stored(&ed25519()).await;
     assert_eq!(world.serving(NAME), [(KeyKind::Ecdsa, ecdsa), (KeyKind::Ed25519, newer)]);
 }

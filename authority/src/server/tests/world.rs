@@ -172,11 +172,15 @@ fn custody(folder: &Path, cluster: &ClusterId, opener: &OperatorSecretKey, env: 
 
 impl World {
     pub async fn new() -> Self {
-        Self::in_format(FORMAT).await
+        Self::reading(FORMAT).await
     }
 
-    /// A world whose records are written in this format.
-    pub async fn in_format(format: u8) -> Self {
+    /// A world whose authority knows one more format of records than it writes.
+    pub async fn before_new_format() -> Self {
+        Self::reading(FORMAT + 1).await
+    }
+
+    async fn reading(newest: u8) -> Self {
         let (folder, store, clock) = (tempfile::tempdir().unwrap(), Store::default(), Arc::new(TestClock::default()));
         let cluster: ClusterId = "acme".parse().unwrap();
         let socket = folder.path().join("kv.sock");
@@ -185,9 +189,9 @@ impl World {
         let opener = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
         let NewCustody { custody, ca, records: key, system_public } = custody(folder.path(), &cluster, &opener, &env);
         let key_bytes = key.to_bytes().expose().try_into().unwrap();
-        let mut directory = Directory::new(Verifier::new(cluster.clone(), key.verifying_key()));
+        let mut directory = Directory::new(Verifier::new(cluster.clone(), key.verifying_key()).reading(newest));
         let schema = Schema::default();
-        let signer = (Signer { cluster: &cluster, key: &key }, format);
+        let signer = Signer { cluster: &cluster, key: &key };
         let public_key = Bytes::from(system_public.to_bytes());
         let system = System { generation: Generation::FIRST, public_key, state: State::Active, mode: Mode::Production };
         put(&store, &mut directory, &signer, system);
@@ -370,9 +374,9 @@ async fn token(api: &Api, zone: &str) -> String {
     made.text.expose().to_owned()
 }
 
-fn put<T: Content>(store: &Store, directory: &mut Directory, (signer, format): &(Signer<'_>, u8), content: T) {
+fn put<T: Content>(store: &Store, directory: &mut Directory, signer: &Signer<'_>, content: T) {
     let key = content.key().to_bytes();
-    let record = signer.sign_in(*format, content.key(), Some(content), 0, NOW_S * 1_000).unwrap();
+    let record = signer.sign(content, 0, NOW_S * 1_000).unwrap();
     let mut inner = store.0.lock();
     inner.index += 1;
     let index = inner.index;

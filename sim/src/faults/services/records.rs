@@ -14,9 +14,6 @@ use cinnabar_runtime::Clock;
 
 use super::moment::Name;
 
-/// First format in which a name lists every certificate that may serve it.
-const LISTS_ALL: u8 = 2;
-
 /// A record, and its encoded bytes.
 struct EncodedRecord {
     mod_index: u64,
@@ -111,18 +108,12 @@ impl Records {
             let AnyContent::Cert(cert) = record else { continue };
             cert.hostnames.iter().for_each(|name| candidates.entry(name).or_default().push(cert.into()));
         }
-        let lists_all = |key: &RecordKey| {
-            let record = self.known.get(key).and_then(|known| known.record.as_ref());
-            record.is_some_and(|record| record.format() >= LISTS_ALL)
-        };
         let mut names = Vec::new();
-        for (key, record) in self.all() {
+        for (_, record) in self.all() {
             let AnyContent::Sni(sni) = record else { continue };
             let wanted = wanted(candidates.remove(&sni.hostname).unwrap_or_default());
             let listed = sni.certs.iter().map(|cert| cert.id.to_string()).collect();
-            if lists_all(key) {
-                names.push(Name { hostname: sni.hostname.to_string(), listed, wanted });
-            }
+            names.push(Name { hostname: sni.hostname.to_string(), listed, wanted });
         }
         // A name without a record lists nothing.
         let without = candidates.into_iter().map(|(hostname, own)| (hostname.to_string(), wanted(own)));

@@ -297,13 +297,8 @@ impl Uploads {
             check_earlier(&cert.earlier)?;
         }
         let mut plan = Plan::new();
-        // In format 1, the record's time is used in place of this field. Later formats keep the order of uploads.
-        if directory.format() == 1 {
-            cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
-            plan.not_before(cert.uploaded_ms);
-        }
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
-        serving::put(directory, &mut plan, &cert, &present.hostnames, now_ms / 1000);
+        serving::put(directory, &mut plan, &cert, &present.hostnames);
         end(directory, &mut plan, &cert.zone, &cert.id);
         standing::withdraw(directory, &mut plan, &cert, false, now_ms);
         plan.put(cert);

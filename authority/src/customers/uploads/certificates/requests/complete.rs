@@ -195,14 +195,13 @@ impl Uploads {
         if order.is_some() {
             plan.put(fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
         }
-        // In format 1, the record's time is used in place of this field.
-        if cert.uploaded_ms == 0 || directory.format() == 1 {
+        if cert.uploaded_ms == 0 {
             cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
             plan.not_before(cert.uploaded_ms);
         }
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
         let before = old.as_ref().map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
-        serving::put(directory, &mut plan, &cert, before, now_ms / 1000);
+        serving::put(directory, &mut plan, &cert, before);
         if is_remote {
             key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
         } else if let Some(old) = old {

@@ -214,7 +214,7 @@ impl Uploads {
             let owner = directory.zones().get(zone).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, names)?;
             plan.rest_on(owner.key());
-            // An older version deletes a certificate without its order.
+            // A certificate that the store lost is ended without its order.
             if directory.standing(&RecordKey::Cert(zone.clone(), id.clone())).version > 0 {
                 rest_on_cert(directory, &mut plan, zone, id)?;
             }

@@ -1,38 +1,39 @@
-//! Writes the golden records of the newest format under `testdata/records`: one of each kind in the format's folder,
-//! and in `bad` some that are refused, named after their reason.
+//! Writes golden records: one of each kind in the format's directory, and in `bad` some that are refused, named after
+//! their reason.
 //!
-//! `cargo run -p cinnabar-authority-api --example golden_records`. Run it for a new format only: old files stay
-//! readable. Keep only the files of kinds that the format changed or added.
+//! The test writes to a temporary directory. With `UPDATE_GOLDEN=1` it rewrites `testdata/records`: do that only for a
+//! new format or a new kind.
 
 use std::fs;
 use std::num::NonZeroU32;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64ct::{Base64, Encoding};
 use bytes::Bytes;
 use cinnabar_abe::envelope::{PolicySecretKey, wrap};
 use cinnabar_abe::signature::{RecordSigningKey, SIGNATURE_BYTES};
 use cinnabar_abe::{Policy, PolicyId, setup};
-use cinnabar_authority_api::records::*;
-use cinnabar_authority_api::{CertId, Generation, PolicyKeyVersion, RecordKey, Schema, SchemaVersion};
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::id::ClusterId;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use getrandom::SysRng;
 use getrandom::rand_core::UnwrapErr;
 
+use crate::records::*;
+use crate::{CertId, Generation, PolicyKeyVersion, RecordKey, Schema, SchemaVersion};
+
 const TIME_MS: u64 = 1_800_000_000_000;
 
 struct Golden {
+    dir: PathBuf,
     cluster: ClusterId,
     key: RecordSigningKey,
 }
 
 impl Golden {
     fn write(&self, name: &str, key: &RecordKey, record: &[u8]) {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/records");
         let text = format!("{key}\n{}\n", hex::encode(record));
-        fs::write(folder.join(format!("{name}.record")), text).expect("the folder is there");
+        fs::write(self.dir.join(format!("{name}.record")), text).expect("the folder is there");
     }
 
     fn good<T: Content>(&self, content: T) -> Bytes {
@@ -233,8 +234,24 @@ fn bad(golden: &Golden, record: &[u8], key: &RecordKey) {
     golden.write("bad/revoked_end.ended", &revoked.key(), &golden.forge(&end));
 }
 
-fn main() {
-    let golden = Golden { cluster: "acme".parse().expect("a name"), key: RecordSigningKey::from_bytes(&[7; 32]) };
+#[test]
+fn golden_records_can_be_written_again() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = match std::env::var_os("UPDATE_GOLDEN") {
+        Some(_) => Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/records"),
+        None => temporary.path().to_owned(),
+    };
+    let (good, bad) = (dir.join(FORMAT.to_string()), dir.join("bad"));
+    for dir in [&good, &bad] {
+        fs::create_dir_all(dir).unwrap();
+    }
+    write_all(dir);
+    super::check_every_kind(&good, FORMAT);
+    super::check_every_reason(&bad);
+}
+
+fn write_all(dir: PathBuf) {
+    let golden = Golden { dir, cluster: super::cluster(), key: super::authority() };
     secrets(&golden);
     key_server(&golden);
     acme(&golden);
@@ -268,6 +285,22 @@ fn main() {
     let waits_ms = vec![("APAC".to_owned(), 240), ("ENAM".to_owned(), 90)];
     let policy = PolicyIdField(PolicyId::from_bytes([6; 32]));
     golden.good(Accepted { zone: "acme".parse().expect("a zone"), policy, holders: 7, waits_ms });
+    rotation(&golden);
+    golden.good(Head { index: 12, chain_head: [1; 32], state_hash: [2; 32], time_ms: TIME_MS });
+    golden.good(History {
+        number: TIME_MS / 1000,
+        replaced: [3; 16],
+        store_id: [4; 16],
+        index: 12,
+        chain_head: [1; 32],
+        state_hash: [2; 32],
+    });
+    let record = golden.good(machine());
+    golden.good(PastIssued { machine: machine().id, issued: machine().issued[0].clone() });
+    bad(&golden, &record, &machine().key());
+}
+
+fn rotation(golden: &Golden) {
     let second = Generation(NonZeroU32::new(2).expect("two"));
     golden.good(Rotation {
         generation: second,
@@ -287,16 +320,4 @@ fn main() {
     let (text, canonical) = ("region: EU".to_owned(), "region: EU".to_owned());
     let [id, by] = [6, 7].map(|byte| PolicyIdField(PolicyId::from_bytes([byte; 32])));
     golden.good(Narrowed { id, by, text, canonical, compiled: (&eu).into() });
-    golden.good(Head { index: 12, chain_head: [1; 32], state_hash: [2; 32], time_ms: TIME_MS });
-    golden.good(History {
-        number: TIME_MS / 1000,
-        replaced: [3; 16],
-        store_id: [4; 16],
-        index: 12,
-        chain_head: [1; 32],
-        state_hash: [2; 32],
-    });
-    let record = golden.good(machine());
-    golden.good(PastIssued { machine: machine().id, issued: machine().issued[0].clone() });
-    bad(&golden, &record, &machine().key());
 }
