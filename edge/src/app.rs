@@ -131,7 +131,6 @@ pub async fn run_seen(
         directory: directory.clone(),
         keyring: keyring.clone(),
         address: conf.address(),
-        has_old_terminators: conf.signer.sign_anything,
         version: version.to_owned(),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
         upstream_path: upstream_path(replica.replica().clone()),
@@ -365,7 +364,6 @@ impl SigningSetup {
             secret_uids: users(&self.conf.local.secret_uids),
             staleness: self.conf.staleness(),
             insecure: self.conf.machine.insecure_machine_key,
-            sign_anything: self.conf.signer.sign_anything,
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
         });
@@ -455,7 +453,6 @@ impl SigningSetup {
             router: router.clone(),
             rates: Rates::new(SignRates::default(), clock.clone()),
             uids: users(&self.conf.local.allow_uids),
-            sign_anything: self.conf.signer.sign_anything,
             clock,
             metrics: metrics.clone(),
             shutdown: self.shutdown.clone(),

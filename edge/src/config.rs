@@ -53,10 +53,6 @@ pub struct SignerConfig {
     /// `host:port` under which peers reach this machine. Default: `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// Sign any digest and any message, not only TLS handshakes. Only for the time of an upgrade, while older
-    /// terminators still send digests.
-    #[serde(default)]
-    pub sign_anything: bool,
 }
 
 /// `[local]`

@@ -218,8 +218,6 @@ pub const RELAYS_PER_SECOND: u32 = 500;
 pub const RELAYS_OPEN_PER_MACHINE_MAX: usize = 96;
 /// The same for all machines together.
 pub const RELAYS_OPEN_MAX: usize = POD_MACHINES_MAX * RELAYS_OPEN_PER_MACHINE_MAX;
-/// Time for which an owner relays nothing to a data centre with a machine of a version without pods.
-pub const RELAY_PAUSE: Duration = Duration::from_secs(60);
 /// Time without a request after which direct connections to a data centre with usable owners are closed.
 pub const DIRECT_IDLE: Duration = Duration::from_secs(5);
 /// Requests for each hedge: a budget of 2 %.

@@ -21,10 +21,8 @@ use crate::metrics;
 
 /// Time between two reports.
 pub const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// Shortest time after a report that failed. An older authority accepts only one report in 5 s.
+/// Shortest time after a report that failed.
 pub const REPORT_AGAIN: Duration = Duration::from_secs(6);
-/// The last format of records without TLS settings.
-const FORMAT_OF_OLD_TERMINATORS: u8 = 2;
 
 /// Round trips to other data centres, in microseconds, as the router measures them.
 pub type RoundTrips = Arc<dyn Fn() -> BTreeMap<DataCenterId, u32> + Send + Sync>;
@@ -44,8 +42,6 @@ pub struct Reports {
     pub address: String,
     /// Version of the program.
     pub version: String,
-    /// May terminators of this machine still send digests? They ignore the TLS settings of a site.
-    pub has_old_terminators: bool,
     /// The round trips that the router measured.
     pub round_trips: RoundTrips,
     /// The path of the store's log to this machine.
@@ -76,7 +72,7 @@ impl Reports {
             version: self.version.chars().filter(visible).take(VERSION_BYTES_MAX).collect(),
             address: self.address.clone(),
             round_trips: trips.take(ROUND_TRIPS_MAX).collect(),
-            record_format: if self.has_old_terminators { FORMAT_OF_OLD_TERMINATORS } else { FORMAT }.into(),
+            record_format: FORMAT.into(),
             proven_generation: self.keyring.proven_generation(),
             refuses_record: self.directory.refuses_own_record(),
             canaries: self.canaries.windows(self.clock.unix_ms()),
@@ -151,8 +147,7 @@ mod tests {
         let trips: BTreeMap<DataCenterId, u32> = (0..100)
             .map(|n| (format!("dc{n}").parse().unwrap(), if n == 0 { 0 } else { ROUND_TRIP_US_MAX - 50 + n }))
             .collect();
-        let mut reports = Reports {
-            has_old_terminators: false,
+        let reports = Reports {
             authority: MachineClient::new(mtls::uds_channel(std::path::Path::new("/nowhere"))),
             keyring: Keyring::new(directory.clone(), MachineKeys::default()),
             directory,
@@ -170,7 +165,5 @@ mod tests {
         assert_eq!(report.address(), "[::1]:7001");
         assert_eq!(report.replication().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
         assert_eq!(reports.report().record_format, u32::from(FORMAT));
-        reports.has_old_terminators = true;
-        assert_eq!(reports.report().record_format, 2, "no site may rely on its minimum TLS version yet");
     }
 }

@@ -205,7 +205,7 @@ async fn a_certificate_fails_closed_without_the_record_of_its_key_server() {
     let (cert, server) = rig.register("shop", &[rig.home.start().to_string()], None);
     let dialler = rig.dialler(true);
     sign(&dialler, &cert, LONG).await.unwrap();
-    // An older node does this: it takes the wrapped key for that of the certificate.
+    // A node that overlooks the key server takes the wrapped key for that of the certificate.
     assert!(dialler.keyring.key(&dialler.directory.cert(&cert.zone, &cert.id).unwrap()).await.is_err());
     rig.world.store.delete_raw(&server.key());
     dialler.directory.catch_up();

@@ -1,30 +1,25 @@
 //! Data that the directory stores on disk: the highest head and generation that it has seen, the keys whose records it
 //! refused, and the newest restore of the store.
 //!
-//! File `directory` in the data folder: `format (1) | bincode | crc32c (4)`. A machine writes the oldest format that
-//! can contain its data, so that older versions can read it. Invariant: this file can only forbid records. It never
-//! allows one that a machine without this file would refuse. If the file cannot be read, the process does not start:
-//! only an operator may remove it.
+//! File `directory` in the data folder: `format (1) | bincode | crc32c (4)`.
+//! Invariant: this file can only forbid records. It never allows one that a machine without this file would refuse. If
+//! the file cannot be read, the process does not start: only an operator may remove it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cinnabar_authority_api::{Fingerprint, Verifier};
+use cinnabar_authority_api::Verifier;
 use cinnabar_kv::files;
-use cinnabar_runtime::codec::{self, CodecError};
+use cinnabar_runtime::codec;
 use serde::{Deserialize, Serialize};
 
-use super::standing::{KeyHash, Refused};
+use super::standing::Refused;
 use crate::limits::REFUSED_MAX;
 
 const FILE: &str = "directory";
 /// File with the unchanged record that names the record-signing keys.
 const SIGNERS_FILE: &str = "signers";
-const FORMAT: u8 = 3;
-/// The format without fingerprints of refused keys.
-const SECOND_FORMAT: u8 = 2;
-/// The format without fingerprints and without a restore.
-const FIRST_FORMAT: u8 = 1;
+const FORMAT: u8 = 1;
 /// Maximum size of the file, in bytes: all refusals, and space for the rest.
 const FILE_BYTES_MAX: usize = 30 * REFUSED_MAX + 4096;
 
@@ -62,39 +57,6 @@ pub(super) struct Kept {
     pub history: Option<KeptHistory>,
 }
 
-/// [`Kept`] in the first format.
-type KeptV1 = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>);
-/// [`Kept`] in the second format.
-type KeptV2 = (Option<KeptHead>, bool, u32, Vec<(KeyHash, u64)>, Option<KeptHistory>);
-
-impl Kept {
-    fn encode(&self) -> Vec<u8> {
-        let Self { head, covered, generation, refused, history } = self;
-        match history {
-            _ if !refused.is_empty() => codec::encode(FORMAT, self),
-            // Empty lists are the same bytes in every format.
-            Some(_) => codec::encode(SECOND_FORMAT, self),
-            None => codec::encode(FIRST_FORMAT, &(head, covered, generation, refused)),
-        }
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        const WHAT: &str = "directory file";
-        let (head, covered, generation, refused, history) = match bytes.first() {
-            Some(&FIRST_FORMAT) => {
-                let first = codec::decode::<KeptV1, FILE_BYTES_MAX>(WHAT, FIRST_FORMAT, bytes)?;
-                let (head, covered, generation, refused) = first;
-                (head, covered, generation, refused, None)
-            }
-            Some(&SECOND_FORMAT) => codec::decode::<KeptV2, FILE_BYTES_MAX>(WHAT, SECOND_FORMAT, bytes)?,
-            _ => return codec::decode::<Self, FILE_BYTES_MAX>(WHAT, FORMAT, bytes),
-        };
-        let refused =
-            refused.into_iter().map(|(key, least)| Refused { key, least, fingerprint: Fingerprint::default() });
-        Ok(Self { head, covered, generation, refused: refused.collect(), history })
-    }
-}
-
 /// Deletes the stored record-signing keys, for a machine that enrols again.
 ///
 /// # Errors
@@ -123,7 +85,8 @@ impl KeptFile {
             io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}; {advice}", path.display()))
         };
         let body = files::without_checksum(&bytes).ok_or_else(|| invalid("checksum mismatch".to_owned()))?;
-        Kept::decode(body).map_err(|error| invalid(error.to_string()))
+        codec::decode::<Kept, FILE_BYTES_MAX>("directory file", FORMAT, body)
+            .map_err(|error| invalid(error.to_string()))
     }
 
     /// Adds the record-signing keys that were stored before.
@@ -143,6 +106,6 @@ impl KeptFile {
 
     pub(super) fn save(&self, kept: &Kept) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        files::replace_file(dir, FILE, &files::with_checksum(&kept.encode()))
+        files::replace_file(dir, FILE, &files::with_checksum(&codec::encode(FORMAT, kept)))
     }
 }

@@ -97,7 +97,6 @@ impl Rig {
             router: Router::new(RouterConfig::default(), place, tls, env.clone(), adapter, metrics.clone()),
             rates: Rates::new(SignRates::default(), env.clock.clone()),
             uids: Vec::new(),
-            sign_anything: false,
             clock: env.clock.clone(),
             metrics,
             shutdown: shutdown.clone(),

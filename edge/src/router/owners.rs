@@ -3,7 +3,7 @@
 //! Flow: every machine probes all members of its pod. The answer lists the data centres that the member owns, with
 //! their round trips and health. So a machine orders data centres to which it has no connection.
 //! Invariant: a data centre is left to its owners only while one of them answers probes in time and lists it. In all
-//! other cases (owners that are down, slow, older or have another setting) this node measures and connects it itself.
+//! other cases (owners that are down, slow or have another setting) this node measures and connects it itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_edge_api::micros;
 use cinnabar_edge_api::proto::Route;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::Router;
@@ -28,8 +28,6 @@ pub(super) struct Owners {
     pub pod: ArcSwap<Pod>,
     /// From each member's last probe; only of data centres that it owns.
     routes: RwLock<BTreeMap<MachineId, BTreeMap<DataCenterId, Route>>>,
-    /// Data centres with a machine that does not know relayed requests, and the end of the pause in relaying there.
-    pub paused: Mutex<BTreeMap<DataCenterId, Instant>>,
 }
 
 /// An owner that offers to relay requests to a data centre.
@@ -76,15 +74,13 @@ impl Router {
         let pod = Arc::new(Pod::new(self.config.pod_size, (&self.me, &self.data_center), peers));
         self.owners.pod.store(pod.clone());
         self.owners.routes.write().retain(|member, _| pod.has(member));
-        let now = self.env.clock.now();
-        self.owners.paused.lock().retain(|_, end| now < *end);
         pod
     }
 
     /// Does this node relay requests of this machine to the data centre?
     pub(super) fn relays(&self, member: &MachineId, data_center: &DataCenterId) -> bool {
         let pod = self.owners.pod.load();
-        pod.has(member) && pod.is_owner(&self.me, data_center) && !self.owners.paused.lock().contains_key(data_center)
+        pod.has(member) && pod.is_owner(&self.me, data_center)
     }
 
     /// The routes for the answer to a machine's probe; none unless it is in this machine's pod.

@@ -4,8 +4,8 @@
 //! problem; the answer of a holder ends the attempt. At the owner, [`Router::relay`] sends the request to one holder,
 //! and names that holder in its answer.
 //! Invariant: an owner sends each request once, directly, and only for a member of its pod to a data centre that it
-//! owns. The members together never use up the owner's share at a holder. A node that does not know pods finds no zone
-//! in a relayed request and refuses it: no holder signs without a check of the asker.
+//! owns. The members together never use up the owner's share at a holder. A relayed request has its zone only
+//! in the field `relay`, so no holder can sign it without a check of the asker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::owners::Owner;
 use super::pool::{AttemptLimit, Target};
 use super::{Ranked, Router, another_may_differ, candidates};
 use crate::directory::Holders;
-use crate::limits::{OWNER_MARGIN, RELAY_PAUSE};
+use crate::limits::OWNER_MARGIN;
 use crate::signer::metrics::SIGNED;
 
 /// A request on its way to a holder.
@@ -202,14 +202,6 @@ impl Router {
         let _permit = permit.map_err(|_| refusal(RefusalCode::Overloaded, "too many requests are open"))?;
         let target = self.pick(holders, data_center, &[]);
         let target = target.ok_or_else(|| refusal(RefusalCode::NotPermitted, "no machine there holds the key"))?;
-        let answer = self.ask_holder(&target, request, deadline, Some(asker)).await;
-        // The request was well-formed here, so the holder is of an older version.
-        if answer.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::Malformed) {
-            let end = self.env.clock.now() + RELAY_PAUSE;
-            if self.owners.paused.lock().insert(data_center.clone(), end).is_none() {
-                tracing::warn!(peer = %target.machine, %data_center, "a peer does not know pods: the pod asks directly");
-            }
-        }
-        answer
+        self.ask_holder(&target, request, deadline, Some(asker)).await
     }
 }

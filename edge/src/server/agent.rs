@@ -42,8 +42,6 @@ pub struct AgentParams {
     pub staleness: Staleness,
     /// Are the attribute keys in an unencrypted file?
     pub insecure: bool,
-    /// Does the node sign more than handshakes?
-    pub sign_anything: bool,
     pub version: String,
     pub shutdown: Shutdown,
 }
@@ -204,9 +202,6 @@ impl Agent for AgentService {
         let generation = self.params.keyring.generation();
         if self.params.insecure {
             alarms.push("this machine's attribute keys are in a plain file".to_owned());
-        }
-        if self.params.sign_anything {
-            alarms.push("signer.sign_anything is set: this machine signs more than TLS handshakes".to_owned());
         }
         if generation == 0 {
             alarms.push("this machine has no attribute key: it signs nothing itself".to_owned());

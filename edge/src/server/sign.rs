@@ -129,8 +129,6 @@ pub struct SignParams {
     pub rates: Rates,
     /// Users of this machine who may request signatures, by number.
     pub uids: Vec<u32>,
-    /// Sign anything, not only handshakes: `signer.sign_anything`.
-    pub sign_anything: bool,
     pub clock: Arc<dyn Clock>,
     pub metrics: SignMetrics,
     pub shutdown: Shutdown,
@@ -423,8 +421,7 @@ impl SignService {
             return self.check_client(client, cert, door);
         }
         let problem = match &request.input {
-            _ if self.params.sign_anything && cert.key_server.is_none() => return Ok(()),
-            Input::Digest(_) => "digest: only unhashed TLS handshakes are signed; upgrade the terminator".to_owned(),
+            Input::Digest(_) => "digest: only unhashed TLS handshakes are signed".to_owned(),
             Input::Message(message) => match handshake::check(request.scheme, message) {
                 Ok(_) => return Ok(()),
                 Err(problem) => format!("message: only TLS handshakes are signed; this is refused: {problem}"),

@@ -95,7 +95,7 @@ impl Resolver {
     /// Reads the edge node's notices, for ever.
     pub async fn watch(self: Arc<Self>) {
         loop {
-            // An older edge node does not know this call. It is then asked at every handshake.
+            // Without this stream, the edge node is asked at every handshake.
             if let Ok(stream) = self.edge.agent().watch_certificates(WatchCertificatesRequest {}).await {
                 let mut stream = stream.into_inner();
                 while let Ok(Some(notice)) = stream.message().await {

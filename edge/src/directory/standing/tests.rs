@@ -224,19 +224,17 @@ fn a_node_that_first_read_an_old_record_accepts_its_repair() {
 }
 
 #[test]
-fn a_kept_refusal_of_an_older_version_ends_with_a_newer_record() {
+fn a_file_of_another_layout_or_format_is_refused() {
+    use crate::directory::kept::{Kept, KeptFile};
+    use cinnabar_runtime::codec::encode;
+
     let folder = tempfile::tempdir().unwrap();
-    let (mut world, certs) = served();
-    let key = certs[0].key();
-    // Format 1: no head, not covered, no generation, one refused key, and no fingerprint of the newest record.
-    let hash = super::key_hash(&key.to_bytes());
-    let kept = (None::<()>, false, 0_u32, vec![(hash, 3_u64)]);
-    let bytes = cinnabar_kv::files::with_checksum(&cinnabar_runtime::codec::encode(1, &kept));
-    std::fs::write(folder.path().join("directory"), bytes).unwrap();
-    world.store.put(certs[0].clone());
-    let directory = world.store.directory(Some(folder.path()));
-    assert_eq!(reason(&directory, "a.example"), "version");
-    world.store.put(certs[0].clone());
-    directory.catch_up();
-    usable(&directory, "a.example").unwrap();
+    // No head, not covered, no generation, a refused key without its fingerprint; the restore is missing.
+    let short = (None::<()>, false, 0_u32, vec![(super::key_hash(b"key"), 3_u64)]);
+    for (body, is_read) in
+        [(encode(1, &short), false), (encode(2, &Kept::default()), false), (encode(1, &Kept::default()), true)]
+    {
+        std::fs::write(folder.path().join("directory"), cinnabar_kv::files::with_checksum(&body)).unwrap();
+        assert_eq!(KeptFile::new(Some(folder.path().to_owned())).load().is_ok(), is_read);
+    }
 }

@@ -1,16 +1,9 @@
 //! A pod of three machines over real connections: its owners, their failures, and attacks with relayed requests.
 
-use cinnabar_edge_api::proto::sign_answer::Outcome;
-use cinnabar_edge_api::proto::signer_server::{Signer, SignerServer};
-use cinnabar_edge_api::proto::{self, SignAnswer};
-use cinnabar_runtime::{Acceptor, grpc};
-use futures::StreamExt;
-use futures::stream::BoxStream;
-use tonic::{Request, Response, Status, Streaming};
+use cinnabar_edge_api::proto;
 
 use super::*;
 use crate::limits::{OWNER_SLOW, RELAYS_OPEN_PER_MACHINE_MAX};
-use crate::server::peer_limits;
 
 const IAD_US: u32 = 30_000;
 
@@ -256,53 +249,4 @@ async fn a_greedy_member_fills_only_its_share_and_then_asks_directly() {
     let (answers, parked) =
         tokio::join!(join_all((0..GREEDY).map(|_| pod.sign())), tokio::time::timeout(PATIENCE, parked));
     assert!(parked.is_ok() && answers.iter().all(Result::is_ok));
-}
-
-/// A holder of a version without pods: it reads no field `relay`, and signs every request that it can parse.
-struct Older(Arc<Node>);
-
-#[tonic::async_trait]
-impl Signer for Older {
-    type SignStreamStream = BoxStream<'static, Result<SignAnswer, Status>>;
-
-    async fn sign(&self, _: Request<proto::SignRequest>) -> Result<Response<Signature>, Status> {
-        Err(Status::unimplemented("peers use the stream"))
-    }
-
-    async fn sign_stream(
-        &self,
-        requests: Request<Streaming<proto::SignRequest>>,
-    ) -> Result<Response<Self::SignStreamStream>, Status> {
-        let node = self.0.clone();
-        let answers = requests.into_inner().then(move |message| {
-            let node = node.clone();
-            async move {
-                let message = proto::SignRequest { relay: None, ..message? };
-                let id = message.id;
-                let outcome = match SignRequest::try_from(message) {
-                    Ok(request) => Outcome::Signature(node.local().sign(request).await?),
-                    Err(refusal) => Outcome::Refusal(refusal.into()),
-                };
-                Ok::<_, Status>(SignAnswer { id, outcome: Some(outcome) })
-            }
-        });
-        Ok(Response::new(answers.boxed()))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_holder_signs_no_relayed_request_and_is_asked_directly() {
-    let pod = Pod3::new(PATIENCE, None).await;
-    let older = Arc::new(pod.cluster.node("iad-2", "iad").start().await);
-    let listener = Env::system().net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
-    let holder = Holder { machine: older.machine.clone(), address: listener.local_addr().unwrap().to_string() };
-    let incoming = Acceptor::new(listener, older.tls.clone(), peer_limits());
-    tokio::spawn(grpc::server().add_service(SignerServer::new(Older(older.clone()))).serve_with_incoming(incoming));
-    for node in pod.all() {
-        node.records.set_all(Holders { data_centers: [(older.data_center.clone(), vec![holder.clone()])].into() });
-    }
-    assert_eq!(pod.sign().await.unwrap().machine, "iad-2");
-    assert!(pod.is_direct());
-    assert_eq!(older.service.counts().here, 1, "it signed neither request of the owners");
-    assert!(pod.owners.iter().all(|owner| owner.router.routes(&pod.asker.machine).is_empty()));
 }

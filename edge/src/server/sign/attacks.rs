@@ -42,13 +42,11 @@ fn certificate_request(public_key: &[u8]) -> Vec<u8> {
 }
 
 /// Number of valid signatures of a token and a certificate request, each as a digest and as a message: through the
-/// socket of the holder, through that of a machine that forwards, and from a peer.
-async fn forgeries(sign_anything: bool) -> usize {
+/// socket of the holder, through that of a machine without the key, and from a peer, which checks nothing.
+async fn forgeries() -> usize {
     let cluster = Cluster::new();
-    let (mut holder, mut asker) = (cluster.node("fra-1", "fra"), cluster.node("ams-1", "ams"));
-    holder.sign_anything = sign_anything;
-    // A captured machine checks nothing.
-    (asker.holds, asker.sign_anything) = (false, true);
+    let (holder, mut asker) = (cluster.node("fra-1", "fra"), cluster.node("ams-1", "ams"));
+    asker.holds = false;
     let (holder, asker) = (holder.start().await, asker.start().await);
     holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
     asker.records.set_holders(&[&holder]);
@@ -75,9 +73,8 @@ async fn forgeries(sign_anything: bool) -> usize {
 }
 
 #[tokio::test]
-async fn a_token_and_a_certificate_request_are_signed_only_by_a_holder_that_signs_anything() {
-    assert_eq!(forgeries(true).await, 12, "as in versions that signed digests");
-    assert_eq!(forgeries(false).await, 0);
+async fn a_token_and_a_certificate_request_are_never_signed() {
+    assert_eq!(forgeries().await, 0);
 }
 
 #[tokio::test]

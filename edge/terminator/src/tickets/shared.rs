@@ -23,7 +23,6 @@ impl TicketKeys {
     pub async fn follow(self: Arc<Self>, edge: EdgeClient) {
         loop {
             let mut client = edge.tickets();
-            // An older edge node does not know this call.
             if let Ok(Ok(stream)) = timeout(TICKET_KEYS_SILENCE_MAX, client.watch(WatchTicketKeysRequest {})).await {
                 let mut stream = stream.into_inner();
                 while let Ok(Ok(Some(message))) = timeout(TICKET_KEYS_SILENCE_MAX, stream.message()).await {

@@ -99,11 +99,7 @@ impl Edge {
         let conf = EdgeConfig {
             trace_collector: None,
             replica,
-            signer: SignerConfig {
-                listen: ([0, 0, 0, 0], PORT).into(),
-                advertise: Some(signer_address(host)),
-                sign_anything: false,
-            },
+            signer: SignerConfig { listen: ([0, 0, 0, 0], PORT).into(), advertise: Some(signer_address(host)) },
             local: LocalConfig { socket: file("sign.sock"), allow_uids: Vec::new(), secret_uids: Vec::new() },
             keyless: Default::default(),
             machine: MachineConfig { trust: None, sealing_key: Some(file("sealing")), insecure_machine_key: false },

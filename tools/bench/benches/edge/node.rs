@@ -154,7 +154,6 @@ impl Inside {
                 env.clock.clone(),
             ),
             uids: vec![rustix::process::getuid().as_raw()],
-            sign_anything: false,
             clock: env.clock.clone(),
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),
