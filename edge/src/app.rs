@@ -108,7 +108,7 @@ pub async fn run_seen(
     let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
 
-    let (routing, canaries) = start_signing(&conf, &replica, &env, (&directory, &keyring), version)?;
+    let (routing, canaries) = start_signing(&conf, &replica, &env, &directory, &keyring, version)?;
     let _ = begun.set((directory.clone(), keyring.clone()));
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
     shutdown.spawn(directory.clone().run(shutdown.clone()));
@@ -155,7 +155,8 @@ fn start_signing(
     conf: &EdgeConfig,
     replica: &EmbeddedReplica,
     env: &Env,
-    (directory, keyring): (&Directory, &Keyring),
+    directory: &Directory,
+    keyring: &Keyring,
     version: &str,
 ) -> Result<(Routing, Arc<History>), ProcessError> {
     let routing = Routing::default();
@@ -378,9 +379,9 @@ impl SigningSetup {
         tracing::info!(machine = %self.directory.me(), %data_center, "signing");
         let stop = self.shutdown.clone();
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
-        let local = serve_local(grpc, (local, listed), metrics.clone(), stop.clone());
-        let peers = (peers, PEER_CONNECTIONS_MAX);
-        let peers = serve_peers_with(Grpc::new(tickets), service, self.tls.clone(), peers, metrics, stop);
+        let local = serve_local(grpc, local, listed, metrics.clone(), stop.clone());
+        let peers =
+            serve_peers_with(Grpc::new(tickets), service, self.tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
         let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)
     }
@@ -441,8 +442,15 @@ impl SigningSetup {
             ..RouterConfig::default()
         };
         let me = self.directory.me().clone();
-        let place = (me.clone(), data_center.clone());
-        let router = Router::new(times, place, self.tls.clone(), env, adapter.clone(), metrics.clone());
+        let router = Router::new(
+            times,
+            me.clone(),
+            data_center.clone(),
+            self.tls.clone(),
+            env,
+            adapter.clone(),
+            metrics.clone(),
+        );
         let cores = threads::cores();
         let service = SignService::new(SignParams {
             me,

@@ -21,7 +21,6 @@ mod history;
 mod kept;
 mod key_servers;
 mod notices;
-mod siblings;
 mod signers;
 mod standing;
 #[cfg(test)]
@@ -664,6 +663,14 @@ impl Directory {
     /// ciphertexts, and its own record.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
+    }
+
+    /// Every machine whose record names this data centre, and whether it is revoked. Drained machines are included:
+    /// they may still have visitors.
+    pub fn machines_in(&self, data_center: &DataCenterId) -> Vec<(MachineId, bool)> {
+        let inner = self.shared.inner.load();
+        let there = inner.world.machines.iter().filter(|(_, view)| view.machine.data_center == *data_center);
+        there.map(|(id, _)| (id.clone(), inner.world.revoked.contains(id))).collect()
     }
 }
 

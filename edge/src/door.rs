@@ -62,8 +62,8 @@ impl Listeners {
     /// # Errors
     /// [`ProcessError`] names the setting.
     pub fn bind(conf: &KeylessConfig, directory: &Directory, env: &Env) -> Result<Option<Self>, ProcessError> {
-        let Some(files) = conf.files().map_err(config)? else { return Ok(None) };
-        let tls = DoorTls::load(files, directory.clone()).map_err(config)?;
+        let Some((cert, key)) = conf.files().map_err(config)? else { return Ok(None) };
+        let tls = DoorTls::load(cert, key, directory.clone()).map_err(config)?;
         let listen = |at| env.net.listen(at).map_err(|error| config(format!("keyless.listen: {at}: {error}")));
         // Every user may connect: the certificate decides.
         let unix = conf.socket.as_deref().map(|path| {
@@ -142,7 +142,7 @@ impl Door {
                     let permit = self.handshakes.admit(origin);
                     let (door, tls, stop) = (self.clone(), listeners.tls.clone(), shutdown.clone());
                     shutdown.spawn(async move {
-                        if let Some((stream, client)) = door.handshake(stream, &tls, (origin, permit), &stop).await {
+                        if let Some((stream, client)) = door.handshake(stream, &tls, origin, permit, &stop).await {
                             door.converse(stream, &client, &stop).await;
                         }
                     });
@@ -167,7 +167,8 @@ impl Door {
         &self,
         stream: BoxIo,
         tls: &DoorTls,
-        (origin, permit): (Origin, Permit<Origin>),
+        origin: Origin,
+        permit: Permit<Origin>,
         shutdown: &Shutdown,
     ) -> Option<(BoxIo, CertId)> {
         let outcome = tokio::select! {

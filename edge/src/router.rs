@@ -118,7 +118,8 @@ impl Router {
     /// Creates the router of the machine `me` in `data_center`; [`Router::run`] starts its measurements.
     pub fn new(
         config: RouterConfig,
-        (me, data_center): (MachineId, DataCenterId),
+        me: MachineId,
+        data_center: DataCenterId,
         tls: Arc<Tls>,
         env: Env,
         peers: Arc<dyn Peers>,
@@ -341,7 +342,7 @@ impl Router {
     /// Updates the connections to match the directory.
     fn refresh(&self, peers: &Holders) {
         let pod = self.refresh_pod(peers);
-        self.pool.refresh(peers, &self.near(peers), (&pod, &self.shared()), self.env.clock.now());
+        self.pool.refresh(peers, &self.near(peers), &pod, &self.shared(), self.env.clock.now());
         self.hedges.retain(|data_center| peers.data_centers.contains_key(data_center));
         self.latency.retain(|data_center| peers.data_centers.contains_key(data_center));
         self.surveys.lock().retain(|data_center, _| peers.data_centers.contains_key(data_center));

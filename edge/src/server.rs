@@ -62,11 +62,12 @@ pub fn peer_limits() -> AcceptorLimits {
 pub async fn serve_peers(
     service: Arc<SignService>,
     tls: Arc<Tls>,
-    listener: (BoxListener, usize),
+    listener: BoxListener,
+    connections_max: usize,
     metrics: SignMetrics,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
-    serve_peers_with(Routes::default(), service, tls, listener, metrics, shutdown).await
+    serve_peers_with(Routes::default(), service, tls, listener, connections_max, metrics, shutdown).await
 }
 
 /// As [`serve_peers`], with further services.
@@ -77,7 +78,8 @@ pub async fn serve_peers_with(
     routes: Routes,
     service: Arc<SignService>,
     tls: Arc<Tls>,
-    (listener, connections_max): (BoxListener, usize),
+    listener: BoxListener,
+    connections_max: usize,
     metrics: SignMetrics,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
@@ -102,7 +104,8 @@ pub async fn serve_peers_with(
 /// An error of the transport.
 pub async fn serve_local(
     routes: Routes,
-    (listener, listed): (LocalListener, Vec<u32>),
+    listener: LocalListener,
+    listed: Vec<u32>,
     metrics: SignMetrics,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {

@@ -431,8 +431,15 @@ impl Build<'_> {
             parked: watch::Sender::new(None),
         };
         let (keys, shutdown) = (Arc::new(keys), Shutdown::new());
-        let who = (machine.clone(), data_center.clone());
-        let router = Router::new(config, who, tls.clone(), env.clone(), records.clone(), metrics.clone());
+        let router = Router::new(
+            config,
+            machine.clone(),
+            data_center.clone(),
+            tls.clone(),
+            env.clone(),
+            records.clone(),
+            metrics.clone(),
+        );
         let service = SignService::new(SignParams {
             me: machine.clone(),
             data_center: data_center.clone(),
@@ -448,12 +455,18 @@ impl Build<'_> {
         });
         let listener = env.net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let listener = (listener, connections_max);
-        tokio::spawn(serve_peers(service.clone(), tls.clone(), listener, metrics.clone(), shutdown.clone()));
+        tokio::spawn(serve_peers(
+            service.clone(),
+            tls.clone(),
+            listener,
+            connections_max,
+            metrics.clone(),
+            shutdown.clone(),
+        ));
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("edge.sock");
         let listener = UnixListener::bind(&socket).unwrap().into();
-        tokio::spawn(serve_local(Routes::new(signer(service.clone())), (listener, uids), metrics, shutdown.clone()));
+        tokio::spawn(serve_local(Routes::new(signer(service.clone())), listener, uids, metrics, shutdown.clone()));
         let local = EdgeClient::new(&socket);
         let _folder = folder;
         Node { machine, data_center, address, socket, service, router, records, keys, shutdown, tls, local, _folder }

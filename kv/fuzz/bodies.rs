@@ -1,5 +1,5 @@
 //! Bodies of the fuzz targets: they read bytes as the store would, and check the invariants of every value that can be
-//! read. The fuzz targets and the regression test (`tests/security/fuzzed.rs`) share these functions.
+//! read. The fuzz targets and the regression test (`tests/store/fuzzed.rs`) share these functions.
 //!
 //! Each returns whether its input was valid, so that a test can check the seeds. A fuzzer cannot guess checksums and
 //! hashes, so the first byte determines whether they are corrected before the bytes are read.

@@ -87,14 +87,14 @@ impl Rig {
         let adapter = Arc::new(Adapter::new(directory.clone(), Keyring::new(directory.clone(), keys), staleness));
         let (me, data_center): (_, DataCenterId) = (directory.me().clone(), "fra".parse().unwrap());
         let (metrics, shutdown) = (SignMetrics::new(), Shutdown::new());
-        let (place, tls) = ((me.clone(), data_center.clone()), Cluster::new().tls("spiffe://acme/edge/fra-1"));
+        let (config, tls) = (RouterConfig::default(), Cluster::new().tls("spiffe://acme/edge/fra-1"));
         let service = SignService::new(SignParams {
             me,
             data_center: data_center.clone(),
             records: adapter.clone(),
             keys: adapter.clone(),
             signer: Arc::new(Signer::start(1, env.clock.clone(), &metrics).unwrap()),
-            router: Router::new(RouterConfig::default(), place, tls, env.clone(), adapter, metrics.clone()),
+            router: Router::new(config, me.clone(), data_center.clone(), tls, env.clone(), adapter, metrics.clone()),
             rates: Rates::new(SignRates::default(), env.clock.clone()),
             uids: Vec::new(),
             clock: env.clock.clone(),

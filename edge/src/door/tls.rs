@@ -5,7 +5,7 @@
 //! its key.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -35,22 +35,22 @@ const TLS12_SUITES: [CipherSuite; 2] =
 
 /// The door's certificate, which can be replaced while it is in use.
 pub(super) struct DoorTls {
-    /// Certificate and key.
-    files: (PathBuf, PathBuf),
+    cert: PathBuf,
+    key: PathBuf,
     directory: Directory,
     current: ArcSwap<ServerConfig>,
 }
 
 impl DoorTls {
     /// Reads certificate and key. The error names the setting.
-    pub(super) fn load(files: (PathBuf, PathBuf), directory: Directory) -> Result<Arc<Self>, String> {
-        let current = ArcSwap::from_pointee(config(&files, &directory)?);
-        Ok(Arc::new(Self { files, directory, current }))
+    pub(super) fn load(cert: PathBuf, key: PathBuf, directory: Directory) -> Result<Arc<Self>, String> {
+        let current = ArcSwap::from_pointee(config(&cert, &key, &directory)?);
+        Ok(Arc::new(Self { cert, key, directory, current }))
     }
 
     /// Reads the files again. Blocks. After an error the old certificate stays in use.
     pub(super) fn reload(&self) -> Result<(), String> {
-        config(&self.files, &self.directory).map(|config| self.current.store(Arc::new(config)))
+        config(&self.cert, &self.key, &self.directory).map(|config| self.current.store(Arc::new(config)))
     }
 
     /// Reads the files every [`DOOR_RELOAD_EVERY`], until the shutdown.
@@ -75,7 +75,7 @@ impl DoorTls {
     }
 }
 
-fn config((cert, key): &(PathBuf, PathBuf), directory: &Directory) -> Result<ServerConfig, String> {
+fn config(cert: &Path, key: &Path, directory: &Directory) -> Result<ServerConfig, String> {
     let of_cert = |problem: String| format!("keyless.cert: {}: {problem}", cert.display());
     let of_key = |problem: String| format!("keyless.key: {}: {problem}", key.display());
     let pem = file::read_bounded(cert, IDENTITY_FILE_BYTES_MAX).map_err(|error| of_cert(error.to_string()))?;

@@ -55,12 +55,12 @@ pub fn order(
             found.push((place, ranked));
         }
     }
-    found.sort_by(|(a, one), (b, other)| rank((*a, one), (*b, other)));
+    found.sort_by(|(a, one), (b, other)| rank(*a, one, *b, other));
     found.into_iter().map(|(_, ranked)| ranked).collect()
 }
 
 /// Compares two data centres, each with its latency in microseconds. The simulator uses the same rule.
-pub fn rank((a, one): (f64, &Ranked), (b, other): (f64, &Ranked)) -> Ordering {
+pub fn rank(a: f64, one: &Ranked, b: f64, other: &Ranked) -> Ordering {
     let health = (one.healthy == 0).cmp(&(other.healthy == 0));
     let distance = a.partial_cmp(&b).unwrap_or(Ordering::Equal);
     health.then(distance).then_with(|| one.data_center.cmp(&other.data_center))
@@ -75,7 +75,8 @@ pub fn pick(
     me: &MachineId,
     asked: &[MachineId],
     pool: &Pool,
-    (random, now): (u64, Instant),
+    random: u64,
+    now: Instant,
 ) -> Option<Arc<Target>> {
     let machines = holders.data_centers.get(data_center)?;
     let left: Vec<(&Holder, Option<Arc<Target>>)> = machines

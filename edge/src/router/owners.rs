@@ -71,7 +71,7 @@ impl Router {
 
     /// Computes the pod from the directory.
     pub(super) fn refresh_pod(&self, peers: &Holders) -> Arc<Pod> {
-        let pod = Arc::new(Pod::new(self.config.pod_size, (&self.me, &self.data_center), peers));
+        let pod = Arc::new(Pod::new(self.config.pod_size, &self.me, &self.data_center, peers));
         self.owners.pod.store(pod.clone());
         self.owners.routes.write().retain(|member, _| pod.has(member));
         pod

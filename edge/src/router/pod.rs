@@ -40,7 +40,7 @@ pub struct Pod {
 
 impl Pod {
     /// The pod of `machine` in `data_center`. `size` is the setting `router.pod_size`; `peers` are all machines.
-    pub fn new(size: Option<usize>, (machine, data_center): (&MachineId, &DataCenterId), peers: &Holders) -> Self {
+    pub fn new(size: Option<usize>, machine: &MachineId, data_center: &DataCenterId, peers: &Holders) -> Self {
         let default = if peers.data_centers.len() < PODS_FROM_DATA_CENTERS { 1 } else { POD_MACHINES_MAX };
         let size = size.unwrap_or(default).clamp(1, POD_MACHINES_MAX);
         let mut all: Vec<&Holder> = peers.data_centers.get(data_center).into_iter().flatten().collect();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn pod(size: Option<usize>, machine: &str, peers: &Holders) -> Pod {
-        Pod::new(size, (&machine.parse().unwrap(), &"dc000".parse().unwrap()), peers)
+        Pod::new(size, &machine.parse().unwrap(), &"dc000".parse().unwrap(), peers)
     }
 
     fn owners(pod: &Pod, data_center: &DataCenterId) -> Vec<String> {

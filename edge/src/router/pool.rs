@@ -401,7 +401,8 @@ impl Pool {
         &self,
         peers: &Holders,
         near: &[DataCenterId],
-        (pod, shared): (&Pod, &BTreeSet<DataCenterId>),
+        pod: &Pod,
+        shared: &BTreeSet<DataCenterId>,
         now: Instant,
     ) {
         let was_asked = |target: &Target| {

@@ -86,7 +86,7 @@ impl Router {
 
     fn pick(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Arc<Target>> {
         let asked: Vec<MachineId> = tried.iter().filter_map(|attempt| attempt.machine.parse().ok()).collect();
-        candidates::pick(holders, data_center, &self.me, &asked, &self.pool, (self.draw(), self.env.clock.now()))
+        candidates::pick(holders, data_center, &self.me, &asked, &self.pool, self.draw(), self.env.clock.now())
     }
 
     /// Makes one attempt after the earlier ones. A refusal lists the owners that did not answer, and the holder.
@@ -189,7 +189,8 @@ impl Router {
     /// this machine, `OVERLOADED` if the machine has too many open requests.
     pub async fn relay(
         &self,
-        (asker, data_center): (&MachineId, &DataCenterId),
+        asker: &MachineId,
+        data_center: &DataCenterId,
         request: &SignRequest,
         holders: &Holders,
         deadline: Instant,

@@ -13,7 +13,6 @@
 
 #[cfg(test)]
 mod attacks;
-mod canary;
 mod clients;
 mod key_server;
 mod relay;
@@ -395,7 +394,7 @@ impl SignService {
         self.check_input(&cert, &request, Some(&machine.machine.data_center))?;
         if let Sender::Member(to) = &sender {
             let holders = self.params.records.holders(&cert);
-            return self.params.router.relay((peer, to), &request, &holders, arrived + request.budget).await;
+            return self.params.router.relay(peer, to, &request, &holders, arrived + request.budget).await;
         }
         self.check_throttle(&zone)?;
         self.params.rates.take_key(&zone, &id)?;
@@ -411,6 +410,17 @@ impl SignService {
             found => found?,
         };
         self.sign_here(key, request, arrived, Lane::Forwarded).await
+    }
+
+    /// Signs for a probe, on this machine or on another one. A probe passes the same checks, queues and router as the
+    /// request of a local service. It is not counted as one, so a failing canary raises no alert about visitors.
+    ///
+    /// # Errors
+    /// The refusal that a terminator would get.
+    pub async fn sign_canary(&self, request: SignRequest) -> Result<Signature, Refusal> {
+        let (arrived, us) = (self.params.clock.now(), Caller::Local(rustix::process::getuid().as_raw()));
+        let mut permit = self.permit(&us, None, request.scheme.code().into())?;
+        self.sign_local(request.into(), arrived, &mut SignPath::Local, &mut permit).await
     }
 
     /// Refuses everything but the message of a TLS handshake. The holder of a key checks this itself: it does not trust
@@ -559,7 +569,7 @@ impl SignerRpc for SignService {
         let Some(service) = self.itself.upgrade() else {
             return Err(Refusal::new(RefusalCode::Internal, "the node is stopping").into());
         };
-        self.params.shutdown.spawn(service.serve(caller, (request.into_inner(), connection), stream, (sender, cut)));
+        self.params.shutdown.spawn(service.serve(caller, request.into_inner(), connection, stream, sender, cut));
         Ok(Response::new(answers))
     }
 }

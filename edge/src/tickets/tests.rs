@@ -251,8 +251,8 @@ async fn only_listed_users_get_keys_and_each_change_is_pushed() {
     let watch = async |listed: u32| {
         let socket = folder.path().join(listed.to_string());
         let routes = Routes::new(TicketService::server(node.tickets.clone(), vec![listed], shutdown.clone()));
-        let listener = (tokio::net::UnixListener::bind(&socket).unwrap().into(), vec![listed]);
-        tokio::spawn(serve_local(routes, listener, SignMetrics::new(), shutdown.clone()));
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap().into();
+        tokio::spawn(serve_local(routes, listener, vec![listed], SignMetrics::new(), shutdown.clone()));
         EdgeClient::new(&socket).tickets().watch(proto::WatchTicketKeysRequest {}).await
     };
     assert_eq!(watch(user + 1).await.err().map(|status| status.code()), Some(Code::PermissionDenied));

@@ -93,7 +93,8 @@ impl TlsServer {
         edge: EdgeClient,
         env: Env,
         metrics: Metrics,
-        (resolver, ticket_keys): (Arc<Resolver>, Arc<TicketKeys>),
+        resolver: Arc<Resolver>,
+        ticket_keys: Arc<TicketKeys>,
     ) -> Self {
         let (both_versions, only_tls13) = (base(conf, &[&TLS13, &TLS12]), base(conf, &[&TLS13]));
         let tracer = Tracer::start(conf.trace_collector, Service { name: "cinnabar-terminator", machine: None }, &env);

@@ -97,7 +97,7 @@ impl Terminator {
         let tickets = TicketKeys::new(env.clone(), limits.ticket_key_life.as_duration()).map_err(failed)?;
         tokio::spawn(tickets.clone().rotate());
         tokio::spawn(tickets.clone().follow(client.clone()));
-        let tls = TlsServer::new(&conf, client.clone(), env.clone(), metrics.clone(), (resolver, tickets));
+        let tls = TlsServer::new(&conf, client.clone(), env.clone(), metrics.clone(), resolver, tickets);
         let edge = Arc::<EdgeStatus>::default();
         let visitors = Visitors::new(conf.clone(), env.clone(), tls, metrics, edge.clone());
         let health = Health::new(asked.clone());

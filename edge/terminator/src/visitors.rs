@@ -202,7 +202,7 @@ impl Visitors {
         let of_http2 = self.conf.upstream_http2.as_ref().filter(|_| session.alpn.as_deref() == Some(HTTP2));
         let served = async {
             match of_http2.or(self.conf.upstream.as_ref()) {
-                Some(upstream) => self.pass_on(upstream, &mut stream, &session, (peer, local), &permit).await,
+                Some(upstream) => self.pass_on(upstream, &mut stream, &session, peer, local, &permit).await,
                 None => self.respond(&mut stream, &session, peer).await,
             }
         };
@@ -236,7 +236,8 @@ impl Visitors {
         upstream: &Upstream,
         stream: &mut Plain,
         session: &Session,
-        (peer, local): (SocketAddr, SocketAddr),
+        peer: SocketAddr,
+        local: SocketAddr,
         permit: &Permit<Source>,
     ) {
         let header = self.conf.proxy_protocol.then(|| upstream::proxy_header(peer, local, session));

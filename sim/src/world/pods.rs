@@ -104,7 +104,7 @@ impl Fleet {
             near.truncate(used - 1);
             for (Holder { machine, .. }, me) in machines.iter().zip(positions.clone()) {
                 if !pod.has(machine) {
-                    pod = Pod::new(Some(pod_size), (machine, *own), &self.peers);
+                    pod = Pod::new(Some(pod_size), machine, own, &self.peers);
                 }
                 let owned =
                     near.iter().filter(|other| pod.members().is_empty() || pod.is_owner(machine, centers[**other].0));

@@ -160,7 +160,7 @@ impl Routes {
                 return Vec::new();
             }
             let mut order = holders.clone();
-            order.sort_by(|one, other| rank((distances[*one], &ranked[*one]), (distances[*other], &ranked[*other])));
+            order.sort_by(|one, other| rank(distances[*one], &ranked[*one], distances[*other], &ranked[*other]));
             order.truncate(ROUTE_ATTEMPTS_MAX);
             order
         });

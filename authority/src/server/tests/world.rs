@@ -292,7 +292,7 @@ impl World {
 
     pub fn rival_publisher(&self) -> Arc<Publisher> {
         let key = RecordSigningKey::from_bytes(&self.key_bytes);
-        self.publisher(Verifier::new("acme".parse().unwrap(), key.verifying_key()), key)
+        self.publisher(Verifier::new("acme".parse().unwrap(), key.verifying_key()).reading(FORMAT + 1), key)
     }
 
     /// The publisher of a process that starts with these keys and has read the store.

@@ -130,8 +130,8 @@ impl NewMachine {
         let needed = ["replica.upstreams", "authority.address"];
         let is_missing = |(key, value): &&Pair| value.is_empty() && needed.contains(&key.as_str());
         if let Some((key, _)) = keys.pairs.iter().find(is_missing) {
-            let older = "the authority runs an older version and does not send";
-            return Err(CliError::Failed(format!("{older} `{key}`: make a new token, and add --set {key}=HOST:PORT")));
+            let unsent = "the authority did not send";
+            return Err(CliError::Failed(format!("{unsent} `{key}`: make a new token, and add --set {key}=HOST:PORT")));
         }
         keys.read()
     }

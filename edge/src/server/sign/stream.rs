@@ -30,9 +30,11 @@ impl SignService {
     pub(super) async fn serve(
         self: Arc<Self>,
         caller: Caller,
-        requests: (Streaming<proto::SignRequest>, Option<PeerPermit>),
+        requests: Streaming<proto::SignRequest>,
+        connection: Option<PeerPermit>,
         stream: Permit<Caller>,
-        (answers, mut cut): (mpsc::Sender<Answered>, Cut<Answered>),
+        answers: mpsc::Sender<Answered>,
+        mut cut: Cut<Answered>,
     ) {
         let shutdown = self.params.shutdown.clone();
         let unread = Arc::new(Notify::new());
@@ -42,7 +44,7 @@ impl SignService {
             () = self.until_cut(&caller, &stream) => false,
             () = unread.notified() => false,
             () = async {
-                self.clone().read(&caller, requests, answers, unread.clone()).await;
+                self.clone().read(&caller, requests, connection, answers, unread.clone()).await;
                 // A stream counts until its last answer was read.
                 cut.read_to_its_end().await;
             } => return,
@@ -73,7 +75,8 @@ impl SignService {
     async fn read(
         self: Arc<Self>,
         caller: &Caller,
-        (mut requests, connection): (Streaming<proto::SignRequest>, Option<PeerPermit>),
+        mut requests: Streaming<proto::SignRequest>,
+        connection: Option<PeerPermit>,
         answers: mpsc::Sender<Answered>,
         unread: Arc<Notify>,
     ) {

@@ -138,12 +138,19 @@ impl Inside {
             keys: held.map(|held| Ok((held.shown.id.parse()?, held.key.clone()))).collect::<Fallible<_>>()?,
         });
         let (me, data_center, tls) = (name.parse::<MachineId>()?, name.parse()?, material.tls(name)?);
-        let who = (me.clone(), data_center);
         let times = RouterConfig::default();
-        let router = Router::new(times, who.clone(), tls.clone(), env.clone(), facts.clone(), metrics.clone());
+        let router = Router::new(
+            times,
+            me.clone(),
+            data_center.clone(),
+            tls.clone(),
+            env.clone(),
+            facts.clone(),
+            metrics.clone(),
+        );
         let service = SignService::new(SignParams {
             me,
-            data_center: who.1,
+            data_center,
             records: facts.clone(),
             keys: facts.clone(),
             signer: Arc::new(Signer::start(cpus(), env.clock.clone(), &metrics)?),
@@ -163,15 +170,16 @@ impl Inside {
         tokio::spawn(serve_peers(
             service.clone(),
             tls,
-            (listener, PEER_CONNECTIONS_MAX),
+            listener,
+            PEER_CONNECTIONS_MAX,
             metrics.clone(),
             shutdown.clone(),
         ));
         let socket = material.folder.join(format!("{name}-{}.sock", std::process::id()));
         let shown = material.customers.iter().map(|customer| (customer.hostname, customer.shown.clone())).collect();
         let routes = Routes::new(signer(service)).add_service(AgentServer::new(Names { me: name.to_owned(), shown }));
-        let listener = (UnixListener::bind(&socket)?.into(), vec![rustix::process::getuid().as_raw()]);
-        tokio::spawn(serve_local(routes, listener, metrics, shutdown.clone()));
+        let (listener, listed) = (UnixListener::bind(&socket)?.into(), vec![rustix::process::getuid().as_raw()]);
+        tokio::spawn(serve_local(routes, listener, listed, metrics, shutdown.clone()));
         tokio::spawn(router.clone().run(shutdown));
         Ok(Self { address, socket, facts, router, distances })
     }
