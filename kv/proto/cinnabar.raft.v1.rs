@@ -12,8 +12,7 @@ pub struct InstallSnapshotRequest {
     /// host:port of the leader's replication service.
     #[prost(string, tag = "2")]
     pub from: ::prost::alloc::string::String,
-    /// Log index and term that the leader expects the follower to have after its answer: no older snapshot is enough. 0
-    /// from a leader that does not send them.
+    /// Log index and term that the leader expects the follower to have after its answer: no older snapshot is enough.
     #[prost(uint64, tag = "3")]
     pub index: u64,
     #[prost(uint64, tag = "4")]

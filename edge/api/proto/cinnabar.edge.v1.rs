@@ -34,7 +34,7 @@ pub struct SignRequest {
 pub mod sign_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Input {
-        /// Digest with the scheme's hash function. It could be the digest of anything, so nodes normally refuse it.
+        /// Digest with the scheme's hash function. It could be that of anything: only for Keyless clients.
         #[prost(bytes, tag = "6")]
         Digest(::prost::bytes::Bytes),
         /// The unhashed content of a TLS 1.3 server CertificateVerify, or of a TLS 1.2 ServerKeyExchange with ECDHE.

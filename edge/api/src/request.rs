@@ -16,7 +16,7 @@ use crate::{handshake, proto};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
     /// The digest, made with the scheme's hash; its length is checked. It could be the digest of anything, so nodes
-    /// normally refuse it.
+    /// refuse it, except for a Keyless client.
     Digest(Bytes),
     /// A message that is hashed first; at most 16 KiB. Nodes sign it if it passes [`handshake::check`].
     Message(Bytes),
