@@ -532,8 +532,7 @@ mod tests {
 
     #[test]
     fn no_replica_starts_as_a_voter_and_no_voter_as_another() {
-        let starts =
-            |identity: &str, roles: &[Role]| check_identity(&identity.parse().unwrap(), expected.roles, None).is_ok();
+        let starts = |identity: &str, roles: &[Role]| check_identity(&identity.parse().unwrap(), roles, None).is_ok();
         assert!(starts("spiffe://prod/voter/v1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/replica/r1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/voter/v1", &[Role::Replica, Role::Edge]));

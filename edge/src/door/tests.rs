@@ -89,12 +89,12 @@ impl Rig {
         let (metrics, shutdown) = (SignMetrics::new(), Shutdown::new());
         let (config, tls) = (RouterConfig::default(), Cluster::new().tls("spiffe://acme/edge/fra-1"));
         let service = SignService::new(SignParams {
-            me,
+            me: me.clone(),
             data_center: data_center.clone(),
             records: adapter.clone(),
             keys: adapter.clone(),
             signer: Arc::new(Signer::start(1, env.clock.clone(), &metrics).unwrap()),
-            router: Router::new(config, me.clone(), data_center.clone(), tls, env.clone(), adapter, metrics.clone()),
+            router: Router::new(config, me, data_center, tls, env.clone(), adapter, metrics.clone()),
             rates: Rates::new(SignRates::default(), env.clock.clone()),
             uids: Vec::new(),
             clock: env.clock.clone(),

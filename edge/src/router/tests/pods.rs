@@ -1,7 +1,5 @@
 //! A pod of three machines over real connections: its owners, their failures, and attacks with relayed requests.
 
-use cinnabar_edge_api::proto;
-
 use super::*;
 use crate::limits::{OWNER_SLOW, RELAYS_OPEN_PER_MACHINE_MAX};
 

@@ -137,7 +137,8 @@ impl Inside {
             holders: RwLock::default(),
             keys: held.map(|held| Ok((held.shown.id.parse()?, held.key.clone()))).collect::<Fallible<_>>()?,
         });
-        let (me, data_center, tls) = (name.parse::<MachineId>()?, name.parse()?, material.tls(name)?);
+        let (me, tls) = (name.parse::<MachineId>()?, material.tls(name)?);
+        let data_center: cinnabar_authority_api::DataCenterId = name.parse()?;
         let times = RouterConfig::default();
         let router = Router::new(
             times,
