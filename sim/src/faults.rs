@@ -68,6 +68,9 @@ pub struct FaultsArgs {
     /// Plants each defect, one after the other, and succeeds only if all are found.
     #[arg(long, conflicts_with_all = ["planted", "replay", "input", "trace"])]
     every_defect: bool,
+    /// Writes the history that shows a planted defect to sim/kept/planted, where the next search begins.
+    #[arg(long)]
+    keep: bool,
     /// Gives every history an authority and edge nodes.
     #[arg(long, conflicts_with = "input")]
     with_authority: bool,
@@ -99,7 +102,7 @@ pub fn run(args: &FaultsArgs) -> anyhow::Result<()> {
         return Defect::value_variants().iter().try_for_each(|defect| search(args, Some(*defect)));
     }
     let input = match &args.input {
-        Some(path) => Some(serde_json::from_slice::<Input>(&std::fs::read(path)?).context("not a history")?),
+        Some(path) => Some(Input::read(path)?),
         None if args.trace.is_some() || args.log.is_some() => Some(args.history(args.seed, args.planted)),
         None => None,
     };
@@ -108,7 +111,7 @@ pub fn run(args: &FaultsArgs) -> anyhow::Result<()> {
     let verdict = run_one(&input, options, args.trace.as_deref())?;
     println!("{verdict:?}");
     match args.planted {
-        Some(defect) => found(defect, verdict.failure.map(|failure| (input, failure)), options),
+        Some(defect) => found(args, defect, verdict.failure.map(|failure| (input, failure)), options),
         None => kept(verdict.failure),
     }
 }
@@ -125,11 +128,11 @@ fn search(args: &FaultsArgs, planted: Option<Defect>) -> anyhow::Result<()> {
         None => *n < args.iterations,
     };
     let random = (0..).take_while(goes_on).map(|n| args.history(args.seed.wrapping_add(n), planted));
-    let inputs = planted.and_then(Defect::written_history).into_iter().chain(random);
+    let inputs = planted.map(Defect::kept_history).transpose()?.flatten().into_iter().chain(random);
     let (sum, failed) = run_all(inputs, options, |_| true, true)?;
     println!("{sum}\n{}", sum.details());
     match (failed, planted) {
-        (failed, Some(defect)) => found(defect, failed, options),
+        (failed, Some(defect)) => found(args, defect, failed, options),
         (Some((input, failure)), None) => report(input, failure, options),
         (None, None) => {
             ensure!(2 * sum.say_little < sum.histories, "too few requests were answered for a meaningful run");
@@ -147,12 +150,20 @@ fn kept(failure: Option<Failure>) -> anyhow::Result<()> {
 }
 
 /// Succeeds if a planted defect made a history fail.
-fn found(defect: Defect, failed: Option<(Input, Failure)>, options: Options<'_>) -> anyhow::Result<()> {
+fn found(
+    args: &FaultsArgs,
+    defect: Defect,
+    failed: Option<(Input, Failure)>,
+    options: Options<'_>,
+) -> anyhow::Result<()> {
     let (input, failure) = failed.with_context(|| format!("{} was not found", defect.name()))?;
     // A failure that also happens without the defect, such as a simulator that cannot start, does not count.
     kept(run_one(&input, Options { planted: None, ..options }, None)?.failure)
         .with_context(|| format!("seed {} fails without {}, too", input.seed, defect.name()))?;
     println!("{} is found by seed {}: {}: {}", defect.name(), input.seed, failure.invariant, failure.problem);
+    if args.keep {
+        std::fs::write(defect.kept_path(), serde_json::to_string(&input)? + "\n")?;
+    }
     Ok(())
 }
 

@@ -1,19 +1,21 @@
-//! Histories that once broke an invariant, each kept by name: `sim/kept/NAME.json` is the shortest list of steps that
-//! did.
+//! The fault simulator's program: its histories repeat, and those that once broke an invariant (`sim/kept/NAME.json`)
+//! now pass.
 
-use std::path::Path;
 use std::process::Command;
 
+use cinnabar_harness::process::{built, root};
+
 fn simulate(args: &[&str]) {
-    let output = Command::new(env!("CARGO_BIN_EXE_cinnabar-sim")).arg("faults").args(args).output().unwrap();
+    let output = Command::new(built("cinnabar-sim")).arg("faults").args(args).output().unwrap();
     let said = [&output.stdout[..], &output.stderr[..]].concat();
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&said));
 }
 
 #[test]
-fn inputs_that_once_failed_now_pass() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept");
-    let paths: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+fn histories_that_once_failed_now_pass() {
+    let paths = std::fs::read_dir(root().join("sim/kept")).unwrap().map(|entry| entry.unwrap().path());
+    // The directory `planted` is for `--every-defect`.
+    let paths: Vec<_> = paths.filter(|path| path.is_file()).collect();
     assert!(!paths.is_empty());
     for path in paths {
         simulate(&["--input", path.to_str().unwrap()]);
@@ -21,22 +23,13 @@ fn inputs_that_once_failed_now_pass() {
 }
 
 #[test]
-fn seeds_that_once_failed_now_pass() {
-    for (name, args) in [
-        ("a watch restarts after a snapshot", "--seed 107"),
-        ("hosts end while their disks are simulated", "--seed 210"),
-        ("several losses on one link", "--seed 12529"),
-        ("a replacement races with an upload", "--seed 122 --with-authority"),
-        ("the repair of a machine's record is refused", "--seed 124 --with-authority"),
-    ] {
-        println!("{name}");
-        simulate(&args.split(' ').collect::<Vec<_>>());
-    }
+fn a_seed_repeats_byte_for_byte() {
+    // The largest seed, and 0 after it.
+    simulate(&["--replay", &u64::MAX.to_string(), "--iterations", "2"]);
 }
 
 #[test]
-fn a_seed_repeats_byte_for_byte() {
-    simulate(&["--replay", "2", "--iterations", "2"]);
+fn a_seed_repeats_byte_for_byte_with_an_authority() {
     simulate(&["--replay", "2", "--iterations", "2", "--with-authority"]);
 }
 

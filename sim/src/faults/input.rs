@@ -4,8 +4,10 @@
 //! show what only a few kinds together do (Groce and others, "Swarm Testing", ISSTA 2012).
 
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context;
 use cinnabar_harness::random::Random;
 use cinnabar_kv::limits::{DISK_RESERVE_BYTES, SNAPSHOT_RESERVE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -337,6 +339,15 @@ impl Input {
         Self::new(seed, true)
     }
 
+    /// The input in a JSON file.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or is not a history.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
+        serde_json::from_slice(&bytes).with_context(|| format!("{} is not a history", path.display()))
+    }
+
     fn new(seed: u64, with_authority: bool) -> Self {
         let mut random = Random::from_seed(seed ^ 0x0066_6175_6c74_7300);
         let random = &mut random;
@@ -403,7 +414,7 @@ mod tests {
 
     #[test]
     fn an_input_is_the_same_after_it_was_written_down() {
-        let input = Input::of(3);
+        let input = Input::with_authority(u64::MAX);
         let written = serde_json::to_string(&input).unwrap();
         assert_eq!(serde_json::from_str::<Input>(&written).unwrap(), input);
     }

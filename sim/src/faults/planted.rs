@@ -1,5 +1,7 @@
 //! Defects that are planted on purpose: a simulator that does not find them protects against nothing.
 
+use std::path::{Path, PathBuf};
+
 use clap::ValueEnum;
 
 use super::disk::Forgetful;
@@ -52,14 +54,18 @@ impl Defect {
         matches!(self, Self::LowerGeneration | Self::SecondHop | Self::NewerConditions | Self::AndShare)
     }
 
-    /// A history that shows a defect which random ones seldom reach.
-    pub fn written_history(self) -> Option<Input> {
-        let text = match self {
-            // A voter must ask for a snapshot within the second after a purge.
-            Self::OldSnapshot => include_str!("../../kept/a-voter-needs-a-second-snapshot.json"),
-            _ => return None,
-        };
-        Some(serde_json::from_str(text).expect("the tests run every kept history"))
+    /// The file for a history that shows the defect.
+    pub fn kept_path(self) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("kept/planted/{}.json", self.name()))
+    }
+
+    /// The history in that file; `None` if there is no such file.
+    ///
+    /// # Errors
+    /// If the file is not a history.
+    pub fn kept_history(self) -> anyhow::Result<Option<Input>> {
+        let path = self.kept_path();
+        path.exists().then(|| Input::read(&path)).transpose()
     }
 
     /// Activates a defect whose code does not check which defect is planted.
@@ -95,5 +101,13 @@ mod tests {
         for defect in Defect::value_variants() {
             assert_eq!(defect.to_possible_value().unwrap().get_name(), defect.name());
         }
+    }
+
+    #[test]
+    fn kept_histories_can_be_read() {
+        for defect in Defect::value_variants() {
+            defect.kept_history().unwrap();
+        }
+        assert!(Defect::OldSnapshot.kept_path().exists(), "random histories do not reach this defect");
     }
 }

@@ -8,7 +8,7 @@ use cinnabar_kv_api::{Checkpoint, ClientId, Command, Entry, Frame, Key, Op, Sign
 
 use self::tree::{Costs, Hop, Node, Run, send};
 use super::cities::{self, City};
-use super::costs::{APPLY_S, PUT_S, SHIP_S};
+use super::costs::MEASURED;
 use super::events::Times;
 use super::figures::{bytes, count, number, time};
 use super::progress::Progress;
@@ -138,9 +138,9 @@ fn model(args: &Args, cities: usize, frame_bytes: f64, entry_bytes: f64) -> Vec<
         format!(
             "As measured (docs/performance.md): a put takes {}, a relay's processor {} for each downstream of \
              a frame, and a node {} to verify and apply it. Relays have {PROCESSORS} processors.",
-            time(PUT_S),
-            time(SHIP_S),
-            time(APPLY_S)
+            time(MEASURED.put_s),
+            time(MEASURED.ship_s),
+            time(MEASURED.apply_s)
         ),
         format!(
             "Nodes wait between two frames by the store's own rule: longer with more downstreams. A node takes \
@@ -171,7 +171,7 @@ fn limits() -> Vec<String> {
 /// If no frame can be encoded.
 pub fn run(args: &Args) -> anyhow::Result<Report> {
     let (frame_bytes, entry_bytes) = weigh()?;
-    let costs = Costs { send_s: SHIP_S / PROCESSORS, receive_s: APPLY_S, frame_bytes, entry_bytes };
+    let costs = Costs { send_s: MEASURED.ship_s / PROCESSORS, receive_s: MEASURED.apply_s, frame_bytes, entry_bytes };
     let cities = cities::built_in();
     let data_centres = usize::from(args.data_centres);
     let (mut times, mut lines, mut loads) = (Vec::new(), Vec::new(), Vec::new());
@@ -282,31 +282,30 @@ mod tests {
     use cinnabar_runtime::{Env, Identity, Role};
 
     use super::*;
-    use crate::world::costs::tests::measured;
 
     /// The benchmark's hundred replicas share two processors with their relay: each waits for those before it.
     #[test]
     fn a_hundred_replicas_behind_one_relay_are_as_late_as_measured() {
-        let us = |row| measured(row, 2) * 1e-6;
-        let work_s = us("relay's CPU an entry and subscriber") + us("a replica's CPU an entry");
+        let work_s = MEASURED.hundred_replicas_work_s;
         let relay = Node { upstreams: vec![(0, 0.0)], machines: 100, ..Node::default() };
         let (rate, frames) = (100.0, 1.0 / 0.046);
         let costs = Costs {
             send_s: work_s * rate / frames / PROCESSORS,
-            receive_s: APPLY_S,
+            receive_s: MEASURED.apply_s,
             frame_bytes: 0.0,
             entry_bytes: 0.0,
         };
         let late = send(&mut [Node::default(), relay], costs, &Run { rate, changes: 2_000, lost: &[] });
         let [half, ..] = typical(&late);
-        let measured_s = measured("lag", 2) / 1e3;
+        let measured_s = MEASURED.hundred_replicas_lag_s;
         assert!((half / measured_s - 1.0).abs() < 0.33, "{half} s here, {measured_s} s measured");
     }
 
     #[test]
     fn a_change_is_on_25_000_machines_within_a_second() {
         let (frame_bytes, entry_bytes) = weigh().unwrap();
-        let costs = Costs { send_s: SHIP_S / PROCESSORS, receive_s: APPLY_S, frame_bytes, entry_bytes };
+        let costs =
+            Costs { send_s: MEASURED.ship_s / PROCESSORS, receive_s: MEASURED.apply_s, frame_bytes, entry_bytes };
         let mut nodes = world(&cities::built_in(), 500, 25_000);
         assert_eq!(nodes.iter().map(|node| node.machines).sum::<usize>(), 25_000);
         let late = send(&mut nodes, costs, &Run { rate: 100.0, changes: 500, lost: &[] });

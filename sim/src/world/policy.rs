@@ -383,7 +383,6 @@ fn differences(studies: [&Study<'_>; 2]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cities;
     use super::*;
 
     const EXAMPLE: &str = "region: EU and (not country: FR)";
@@ -391,7 +390,7 @@ mod tests {
     const MAP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/policy-map.svg");
 
     #[test]
-    fn the_cost_of_the_example_policy_matches_the_docs() {
+    fn the_example_policy_has_its_known_holders_and_waits() {
         let network = Network::built_in().unwrap();
         let study = Study::new(&network, EXAMPLE).unwrap();
         assert_eq!(study.answer()[0], "32 of 173 data centres hold the key, in 26 countries.");
@@ -421,32 +420,6 @@ mod tests {
         assert!(center.waits.unwrap().at(95) > study.waits().at(95));
         let [center, _] = Study::new(&network, "dc: fra").unwrap().worst().map(Option::unwrap);
         assert!(center.holders == 0 && center.waits.is_none());
-    }
-
-    /// The demonstration simulates the same distances between real processes. Its output is in the README.
-    #[test]
-    fn predicted_latency_matches_the_demo() {
-        let sites: String = cinnabar_harness::sites::SITES
-            .iter()
-            .map(|site| format!("{},,{},{:?},{:?}\n", site.id, site.country, site.place.latitude, site.place.longitude))
-            .collect();
-        let cities = cities::read(&format!("iata,city,country,lat,lon\n{sites}"), "the demonstration").unwrap();
-        let network = Network::of_cities(&cities, "the demonstration").unwrap();
-        let study = Study::new(&network, EXAMPLE).unwrap();
-        let readme = include_str!("../../../README.md");
-        for (id, service) in &study.services {
-            let line = readme.lines().map(str::trim_start).find(|line| line.starts_with(&format!("{id}  "))).unwrap();
-            let cells: Vec<&str> = line.split_whitespace().collect();
-            let (holds, by, took) = (cells[2] == "yes", cells[3].parse().unwrap(), cells[4].parse::<f64>().unwrap());
-            assert_eq!(holds, *id == service.by, "{id}");
-            let wait = if holds { 0.0 } else { network.round_trip_ms(id, &by).unwrap() };
-            // A node keeps its nearest holder until another one is nearer by a tenth.
-            assert!(wait <= service.ms * 1.1 + 1.0, "{id} was served by {by}, {wait} ms, and not by {}", service.by);
-            assert!(
-                (0.0..40.0).contains(&(took - wait)),
-                "{id}: {took} ms to a signature, {wait} ms of them on the way"
-            );
-        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use cinnabar_authority::limits::ENDED_AT_ONCE;
 use cinnabar_edge::limits::{KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, REOPENED_AT_ONCE};
 use cinnabar_edge::reports::REPORT_EVERY;
 
-use super::costs::{ENCRYPT_S, MACHINE_KEY_S, OPEN_S, PUT_S, WRITES_PER_S};
+use super::costs::MEASURED;
 use super::events::Chance;
 use super::figures::{bytes, count, time};
 use super::weights::{POLICY, Weights};
@@ -55,13 +55,13 @@ impl Steps {
         let (policies, processors) = (f64::from(args.policies), f64::from(args.processors));
         let lost = if because_of_a_machine { 1.0 } else { 0.0 };
         Self {
-            encrypt: policies * (OPEN_S + ENCRYPT_S) / processors,
+            encrypt: policies * (MEASURED.open_s + MEASURED.encrypt_s) / processors,
             issue: issue_s(machines, args.processors, seed) + REPORT_EVERY.as_secs_f64(),
-            renew: lost * policies * ENCRYPT_S / processors,
-            wrap: lost * f64::from(args.keys) / WRITES_PER_S,
-            prove: policies * OPEN_S / REOPENED_AT_ONCE as f64
+            renew: lost * policies * MEASURED.encrypt_s / processors,
+            wrap: lost * f64::from(args.keys) / MEASURED.writes_per_s,
+            prove: policies * MEASURED.open_s / REOPENED_AT_ONCE as f64
                 + REPORT_EVERY.as_secs_f64()
-                + (policies / ENDED_AT_ONCE as f64).ceil() * PUT_S,
+                + (policies / ENDED_AT_ONCE as f64).ceil() * MEASURED.put_s,
         }
     }
 
@@ -82,7 +82,7 @@ fn issue_s(machines: u32, processors: u16, seed: u64) -> f64 {
     let mut last = 0.0f64;
     for at in asked {
         let start = free.pop().map_or(0.0, |Reverse(free)| free as f64 / 1e9).max(at);
-        let end = start + GENERATIONS * MACHINE_KEY_S;
+        let end = start + GENERATIONS * MEASURED.machine_key_s;
         free.push(Reverse((end * 1e9) as u64));
         last = last.max(end);
     }
@@ -113,10 +113,10 @@ fn model(args: &Args, weights: &Weights) -> Vec<String> {
         format!(
             "As measured (docs/performance.md): a policy key is opened in {} and encrypted in {}, a machine's \
              key made in {}; the store takes {} writes a second.",
-            time(OPEN_S),
-            time(ENCRYPT_S),
-            time(MACHINE_KEY_S),
-            count(WRITES_PER_S as usize)
+            time(MEASURED.open_s),
+            time(MEASURED.encrypt_s),
+            time(MEASURED.machine_key_s),
+            count(MEASURED.writes_per_s as usize)
         ),
         format!(
             "Machines spread their requests for keys as edge nodes do: over {} for each machine, at most {}. \

@@ -4,7 +4,7 @@ use std::collections::BinaryHeap;
 
 use cinnabar_edge::limits::ROUTE_DEADLINE;
 
-use crate::world::costs::SIGN_P256_S;
+use crate::world::costs::MEASURED;
 use crate::world::events::{Chance, Times};
 use crate::world::figures::{number, percent, time};
 use crate::world::{Chart, Line, Report, Table};
@@ -65,7 +65,7 @@ fn run_one(args: &Args, remote_per_second: f64, way: Strategy, seed: u64) -> Res
             gave_up += usize::from(!is_far);
             continue;
         }
-        let end = start + SIGN_P256_S + if is_far { args.remote_ms / 1e3 } else { 0.0 };
+        let end = start + MEASURED.sign_p256_s + if is_far { args.remote_ms / 1e3 } else { 0.0 };
         free_at.pop();
         free_at.push(std::cmp::Reverse((end * 1e9) as u64));
         if !is_far {
@@ -119,7 +119,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
                  here: a P-256 signature takes {} of a processor, as measured (docs/performance.md). Some keys are \
                  {} away and back.",
                 number(args.per_second),
-                time(SIGN_P256_S),
+                time(MEASURED.sign_p256_s),
                 time(remote_s)
             ),
             format!(
