@@ -36,8 +36,9 @@ pub fn make(
     openers: &Openers<'_>,
     env: &Env,
 ) -> Result<NewCustody, CustodyError> {
+    // A demonstration protects nothing, and tests create many of them.
+    let cost = if mode == Mode::Demo { PassphraseCost::LEAST } else { PassphraseCost::default() };
     let recipients = |passphrase| {
-        let cost = PassphraseCost::default();
         let operators = openers.operators.iter().map(|key| Recipient::Operator(*key));
         std::iter::once(Recipient::Passphrase { passphrase, cost }).chain(operators).collect::<Vec<_>>()
     };
