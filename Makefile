@@ -161,6 +161,7 @@ storm: ## kills, partitions, snapshots and full disks under checked load: make s
 	$(STORM) WIRING=mesh $(CLUSTER) $(STORM_ARGS) partition
 	STATE_MIB=1024 $(CARGO) test $(PACKAGES) --test store -- $(STORM_ARGS) memory::installing
 	RENEWALS=$(RENEWALS) $(CLUSTER) $(STORM_ARGS) renewals_by_a_newer_authority
+	KEYS=5000 $(CLUSTER) $(STORM_ARGS) keys_are_replaced_and_restricted
 
 sim: sim-world sim-faults ## sim-world, then sim-faults
 

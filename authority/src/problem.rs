@@ -355,9 +355,12 @@ mod tests {
 
     #[test]
     fn no_code_is_also_the_code_of_a_policy_error() {
-        let policy_page = include_str!("../../docs/policy.md");
+        // The kinds of policy errors cannot be enumerated, so their codes are read from the `match` that defines them.
+        let (_, source) = include_str!("../../abe/src/error/syntax.rs").split_once("pub fn code(").unwrap();
+        let taken: Vec<&str> = source.split_once("\n    }\n").unwrap().0.split('"').skip(1).step_by(2).collect();
+        assert!(taken.contains(&cinnabar_abe::PolicyErrorKind::LeftOver.code()), "{taken:?}");
         for code in Code::ALL {
-            assert!(!policy_page.contains(&format!("\n| `{}` |", code.as_str())), "{code:?}");
+            assert!(!taken.contains(&code.as_str()), "{code:?}");
         }
     }
 

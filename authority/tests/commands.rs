@@ -193,7 +193,9 @@ fn an_operators_key_opens_the_system_keys_and_no_other_key_does() {
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase", "--operator-key"];
     let made = run(at, &[&init[..], &[public.trim()]].concat());
     assert!(made.status.success(), "{}", told(&made));
-    let admin = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    // A loopback address of this process only, so that no other test takes the port before the issuer does.
+    let admin = TcpListener::bind((std::net::Ipv4Addr::from(0x7f80_0000 | std::process::id()), 0));
+    let admin = admin.unwrap().local_addr().unwrap();
     let _issuing = issuing_with(at, &format!("admin_listen = \"{admin}\"\n"));
 
     let unseal = |file| {

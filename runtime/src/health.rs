@@ -394,8 +394,11 @@ mod tests {
         assert!(matches!(Admin::bind(taken.local_addr(), &SystemNet), Err(AdminError::Listen { .. })));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn silent_connections_keep_no_probe_waiting() {
+        // Paused time stands still while a blocking task runs. It moves only if the probe waits for a timeout.
+        let (_running, finished) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || finished.recv_timeout(Duration::from_secs(60)));
         let served = serve();
         let mut silent = Vec::new();
         for _ in 0..2 * ADMIN_CONNECTIONS_MAX {

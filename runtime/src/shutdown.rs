@@ -192,8 +192,9 @@ mod tests {
         shutdown.clone().wait().await;
     }
 
-    /// The process that `signals_end_a_process_in_two_steps` sends signals to; does nothing when run with the others.
+    /// The process that `signals_end_a_process_in_two_steps` sends signals to.
     #[tokio::test]
+    #[ignore = "entry point of a child process"]
     async fn child_that_drains_for_ever() {
         if std::env::var_os("DAEMON_TEST_CHILD").is_none() {
             return;
@@ -213,23 +214,25 @@ mod tests {
         use std::io::{BufRead, BufReader};
         use std::process::{Command, Stdio};
 
-        for (name, code) in [("TERM", EXIT_SIGTERM), ("INT", EXIT_SIGINT)] {
+        use rustix::process::{Pid, Signal, kill_process};
+
+        for (signal, code) in [(Signal::TERM, EXIT_SIGTERM), (Signal::INT, EXIT_SIGINT)] {
             let mut child = Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "shutdown::tests::child_that_drains_for_ever", "--nocapture"])
+                .args(["--exact", "shutdown::tests::child_that_drains_for_ever", "--ignored", "--nocapture"])
                 .env("DAEMON_TEST_CHILD", "1")
                 .stdout(Stdio::piped())
                 .spawn()
                 .unwrap();
             let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-            let id = child.id().to_string();
-            let send = |name: &str| assert!(Command::new("kill").args(["-s", name, &id]).status().unwrap().success());
-            let mut until = |word: &str| assert!(lines.any(|line| line.ends_with(word)), "{name}: no {word}");
+            let id = Pid::from_child(&child);
+            let send = |signal| kill_process(id, signal).unwrap();
+            let mut until = |word: &str| assert!(lines.any(|line| line.ends_with(word)), "{signal:?}: no {word}");
             until("listening");
-            send("HUP");
+            send(Signal::HUP);
             until("hung up");
-            send(name);
+            send(signal);
             until("draining");
-            send(name);
+            send(signal);
             assert_eq!(child.wait().unwrap().code(), Some(code));
         }
     }

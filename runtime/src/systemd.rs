@@ -50,8 +50,9 @@ mod tests {
     use super::*;
     use crate::shutdown::Shutdown;
 
-    /// The process that systemd would have started; does nothing when run with the others.
-    #[tokio::test]
+    /// The process that systemd would have started.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "entry point of a child process"]
     async fn child_that_serves() {
         if std::env::var_os("DAEMON_TEST_CHILD").is_none() {
             return;
@@ -76,7 +77,7 @@ mod tests {
         let socket = UnixDatagram::bind(&path).unwrap();
         // Only a few reports: they are read after the process has ended, and the socket keeps ten.
         let ended = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "systemd::tests::child_that_serves"])
+            .args(["--exact", "systemd::tests::child_that_serves", "--ignored"])
             .envs([("DAEMON_TEST_CHILD", "1"), ("WATCHDOG_USEC", "200000")])
             .env("NOTIFY_SOCKET", &path)
             .env_remove("WATCHDOG_PID")

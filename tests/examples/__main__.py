@@ -25,7 +25,7 @@ def other_pages(shell, pages, report):
         for line, reason in page.not_run:
             try:
                 check_names(shell, line.command)
-                report("skipped", f"{line.place}: {reason}")
+                report("not run", f"{line.place}: {reason}")
             except Failure as failure:
                 report("failed", f"{line.place}: {failure}")
 
@@ -38,7 +38,8 @@ def main():
 
     def report(result, text):
         counts[result] += 1
-        print(f"{'ok' if result == 'passed' else result.upper():8}{text}", flush=True)
+        stream = sys.stderr if result == "skipped" else sys.stdout
+        print(f"{'ok' if result == 'passed' else result.upper():8}{text}", file=stream, flush=True)
 
     files = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
     pages = {name: Page(name, report) for name in (str(file.relative_to(ROOT)) for file in files)}
@@ -55,8 +56,8 @@ def main():
         print(f"files and logs are kept in {folder}")
     else:
         shutil.rmtree(folder)
-    skipped = counts["skipped"] + sum(len(page.pending) for page in pages.values())
-    print(f"docs: {counts['passed']} passed, {counts['failed']} failed, {skipped} skipped")
+    not_run = counts["not run"] + sum(len(page.pending) for page in pages.values())
+    print(f"docs: {counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped, {not_run} not run")
     return 1 if counts["failed"] else 0
 
 

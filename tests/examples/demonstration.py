@@ -38,7 +38,7 @@ def run(shell, pages, report):
     if prometheus:
         check_dashboards(shell, prometheus, report)
     else:
-        report("skipped", "deploy/grafana: prometheus is missing: run make setup")
+        report("skipped", "dashboards: prometheus is missing: run make setup")
     readme.rest(shell)
 
 

@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
+use hyper::Request;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value as Json;
@@ -19,6 +20,7 @@ use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
 use cinnabar_harness::cluster::{Cluster, Credentials};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::edge::{EdgeRig, ZONE};
+use cinnabar_harness::https::{exchange, presenting, trusting};
 use cinnabar_harness::ports::Folder;
 use cinnabar_harness::process::{BINARY, run};
 use cinnabar_harness::visitors::Visitors;
@@ -141,20 +143,20 @@ fn the_ca_is_replaced_while_everything_runs() {
 
 /// Begins a session of the console with a certificate; returns its cookie.
 fn sign_in(rig: &Rig, who: &Credentials) -> String {
-    let mut curl = Command::new("curl");
-    // As a browser does after its warning about this port's certificate.
-    curl.args(["-sSi", "--insecure", "-H", "Content-Type: application/json", "--data", "{}"]);
-    curl.arg("--cert").arg(&who.cert).arg("--key").arg(&who.key).arg(format!("https://{}/v1/session", rig.listen));
-    let answer = run(&mut curl, COMMAND_MAX).unwrap();
-    answer.split([' ', ';']).find(|word| word.starts_with("__Host-")).expect(&answer).to_owned()
+    let request =
+        Request::post(format!("https://{}/v1/session", rig.listen)).header("content-type", "application/json");
+    let response = exchange(&presenting(who).unwrap(), request.body("{}".to_owned()).unwrap()).unwrap();
+    let cookie = response.headers().get("set-cookie").unwrap_or_else(|| panic!("{response:?}"));
+    cookie.to_str().unwrap().split(';').next().unwrap().to_owned()
 }
 
 /// Asks without a certificate, so that only the session is checked.
 fn has_session(rig: &Rig, cookie: &str) -> bool {
-    let mut curl = Command::new("curl");
-    curl.args(["-sS", "--fail-with-body", "--cookie", cookie, "--cacert"]).arg(rig.folder.join("web.pem"));
-    let answer = run(curl.arg(format!("https://{}/v1/session", rig.customers)), COMMAND_MAX).unwrap();
-    serde_json::from_str::<Json>(&answer).unwrap()["session"].is_object()
+    let request = Request::get(format!("https://{}/v1/session", rig.customers)).header("cookie", cookie);
+    let config = trusting(&rig.folder.join("web.pem")).unwrap();
+    let response = exchange(&config, request.body(String::new()).unwrap()).unwrap();
+    assert!(response.status().is_success(), "{response:?}");
+    serde_json::from_str::<Json>(response.body()).unwrap()["session"].is_object()
 }
 
 /// Replaces the CA with an operator's commands.

@@ -5,14 +5,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use cinnabar_harness::ports::Folder;
-use cinnabar_harness::process::run;
+use cinnabar_harness::process::{built, run};
 
 #[test]
 fn a_folder_of_somebody_else_is_not_touched() {
     let folder = Folder::new();
     fs::write(folder.join("mine"), "precious").unwrap();
     for verb in ["up", "down"] {
-        let mut demo = Command::new(env!("CARGO_BIN_EXE_cinnabar-demo"));
+        let mut demo = Command::new(built("cinnabar-demo"));
         let refused = run(demo.args([verb, "--dir"]).arg(folder.path()), Duration::from_secs(20)).unwrap_err();
         assert_eq!(refused.code, Some(1), "{refused}");
         assert!(refused.told.contains(&folder.path().display().to_string()), "{refused}");

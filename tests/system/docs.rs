@@ -84,25 +84,29 @@ fn metrics() -> BTreeMap<&'static str, Vec<&'static str>> {
     all
 }
 
+/// The text of every file below these directories.
+fn sources(directories: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut paths: Vec<PathBuf> = directories.iter().map(|directory| root().join(directory)).collect();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else {
+            found.push(String::from_utf8_lossy(&fs::read(path).unwrap()).into_owned());
+        }
+    }
+    found
+}
+
 /// Names of metrics in string literals of the store, the process kit and the terminator.
 fn spelled_out() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    let mut folders: Vec<PathBuf> =
-        ["kv/src", "kv/api/src", "runtime/src", "edge/terminator/src"].map(|dir| root().join(dir)).into();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                folders.push(path);
-                continue;
-            }
-            let text = fs::read_to_string(&path).unwrap();
-            for word in text.split("\"cinnabar_").skip(1).filter_map(|rest| rest.split('"').next()) {
-                let groups = ["raft_", "kv_", "store_", "log_", "disk_", "feed_", "replica_", "tls_", "terminator_"];
-                let plain = word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-                if plain && groups.iter().any(|group| word.starts_with(group)) {
-                    found.insert(format!("cinnabar_{word}"));
-                }
+    for text in sources(&["kv/src", "kv/api/src", "runtime/src", "edge/terminator/src"]) {
+        for word in text.split("\"cinnabar_").skip(1).filter_map(|rest| rest.split('"').next()) {
+            let groups = ["raft_", "kv_", "store_", "log_", "disk_", "feed_", "replica_", "tls_", "terminator_"];
+            let plain = word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+            if plain && groups.iter().any(|group| word.starts_with(group)) {
+                found.insert(format!("cinnabar_{word}"));
             }
         }
     }
@@ -125,47 +129,17 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
 
 #[test]
 fn every_metric_of_the_edge_node_has_its_row() {
-    use cinnabar_edge::{
-        canary::metrics as canary, metrics as agent, router::metrics as router, signer::metrics as signer,
-    };
+    let sources = sources(&["edge/src", "edge/api/src"]);
+    let declarations = sources.iter().flat_map(|text| text.split(" = \"cinnabar_").skip(1));
+    // A declaration reads `NAME = "cinnabar_name", describe_counter(..)`.
+    let declared = declarations.filter_map(|rest| {
+        let (name, rest) = rest.split_once("\",")?;
+        let (kind, _) = rest.trim_start().strip_prefix("describe_")?.split_once('(')?;
+        Some((format!("cinnabar_{name}"), kind))
+    });
     let page = page("metrics.md");
-    let rows = rows(section(&page, "Edge node"));
-    let names = BTreeSet::from([
-        signer::SIGN,
-        signer::SIGN_SECONDS,
-        signer::QUEUE_SECONDS,
-        signer::FORWARD_SECONDS,
-        signer::ATTEMPTS,
-        signer::EJECTIONS,
-        signer::RETRIES_WITHHELD,
-        signer::PROBES,
-        router::HEDGES,
-        router::RELAYS,
-        router::CONNECTIONS,
-        router::POD_MACHINES,
-        signer::DENIED,
-        signer::CLOSED,
-        canary::PROBES,
-        canary::SECONDS,
-        canary::SIGNERS,
-        cinnabar_edge::door::metrics::CONNECTIONS,
-        cinnabar_edge::door::metrics::REQUESTS,
-        agent::REJECTED,
-        agent::POLICIES_OPENED,
-        agent::KEY_SERVER_REQUESTS,
-        agent::KEY_SERVER_CONNECTIONS,
-        agent::HEAD_AGE,
-        agent::TRUSTED,
-        agent::DRAINING,
-        cinnabar_edge_api::trace::SPANS,
-        agent::REFUSED,
-        agent::POLICIES_OPEN,
-        agent::TICKET_FETCHES,
-        agent::TICKET_RESETS,
-        agent::INSECURE,
-        agent::REPORTS,
-    ]);
-    assert_eq!(rows.keys().copied().collect::<BTreeSet<_>>(), names);
+    let listed = rows(section(&page, "Edge node")).into_iter().map(|(name, cells)| (name.to_owned(), cells[0]));
+    assert_eq!(listed.collect::<BTreeMap<_, _>>(), declared.collect::<BTreeMap<_, _>>());
 }
 
 #[test]

@@ -12,8 +12,9 @@ use std::time::Duration;
 use cinnabar_runtime::timestamp::rfc3339;
 use serde_json::Value;
 
-use cinnabar_harness::deadline::{Stopwatch, eventually};
-use cinnabar_harness::edge::{EdgeRig, READY_MAX, ZONE};
+use cinnabar_harness::cluster::Cluster;
+use cinnabar_harness::deadline::eventually;
+use cinnabar_harness::edge::{EdgeRig, PATIENT, READY_MAX, ZONE};
 use cinnabar_harness::ports::free_address;
 use cinnabar_harness::process::{BINARY, Failed, run};
 
@@ -426,7 +427,7 @@ fn commands(user: &User<'_>, path: &str, found: &mut BTreeSet<String>) {
 
 #[test]
 fn text_output_has_the_same_facts_as_json() {
-    let mut rig = EdgeRig::running(93, &["fra", "ams", "cdg"]);
+    let mut rig = EdgeRig::tested(Cluster::running(3, 93), &["fra", "ams", "cdg"], PATIENT);
     let mut words = BTreeMap::new();
     let policy = "region: EU and (not country: FR)";
     rig.upload("shop", &["shop.example"], false, policy);
@@ -468,8 +469,8 @@ fn text_output_has_the_same_facts_as_json() {
     silent_nodes(&mut rig, words);
 }
 
-/// Nodes that do not answer are listed by name and cost no more than the given time; a stopped data centre is marked;
-/// an edge node that is not ready is reported as such, immediately.
+/// Nodes that do not answer are listed by name; a stopped data centre is marked; an edge node that is not ready is
+/// reported as such. The unit tests of these commands check their timeouts, in paused time.
 fn silent_nodes(rig: &mut EdgeRig, words: BTreeMap<String, String>) {
     rig.edge_mut("ams").kill_9();
     let explained = || {
@@ -481,9 +482,7 @@ fn silent_nodes(rig: &mut EdgeRig, words: BTreeMap<String, String>) {
         rig.rig.cluster.child(name).pause();
     }
     let user = User { rig: &*rig, words };
-    let begun = Stopwatch::start();
     let text = user.run("status --timeout 2").unwrap();
-    assert!(begun.elapsed() < Duration::from_millis(3_900), "two silent nodes took {:?}", begun.elapsed());
     for name in ["ams-1", "voter2", "voter3"] {
         let line = text.lines().find(|line| line.starts_with(&format!("{name} ")));
         assert!(line.is_some_and(|line| line.contains("silent")), "{name}: {text}");
@@ -497,10 +496,8 @@ fn silent_nodes(rig: &mut EdgeRig, words: BTreeMap<String, String>) {
     rig.join("iad", &[free_address()]);
     rig.edge_mut("iad").launch_node();
     eventually(READY_MAX, "the socket is there", || rig.edge("iad").socket().exists().then_some(()));
-    let begun = Stopwatch::start();
     let failed = rig.edge("iad").ask(&["explain", "shop.example"]).unwrap_err();
     assert!(failed.code == Some(3) && failed.told.contains("not ready"), "{failed}");
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     // If no voter answers, no member can report the names of the others.
     let voters = ["voter1", "voter2", "voter3"];
     for name in voters {

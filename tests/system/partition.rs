@@ -12,11 +12,13 @@ use crate::run::{Run, tree};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::load::Mix;
 use cinnabar_harness::netns::Net;
+use cinnabar_harness::process::skipped;
 use cinnabar_harness::random::Random;
 use cinnabar_harness::scale::{scale, seed};
 
-/// Duration of a fault: one or two elections.
+/// Shortest duration of a fault: longer than the election timeout, and than the timeouts of impatient clients.
 const BREAK_MS_MIN: u64 = 2_500;
+/// Random addition to it, for a second election, if there are several rounds.
 const BREAK_MS_SPREAD: usize = 2_000;
 /// Time for which a repeatedly disconnected follower stays connected or disconnected.
 const FLAP: Duration = Duration::from_millis(350);
@@ -90,13 +92,13 @@ fn wired(seed: u64) -> Cluster {
     match Net::create() {
         Ok(net) => Cluster::in_namespaces(3, net),
         Err(why) => {
-            eprintln!("no network namespaces here, behind proxies instead: {why}");
+            skipped(format!("no network namespaces, so proxies cut the links: {why}"));
             Cluster::new(3, seed)
         }
     }
 }
 
-fn round(run: &mut Run, random: &mut Random, how: Break) {
+fn round(run: &mut Run, random: &mut Random, how: Break, spread_ms: usize) {
     let cluster = &mut run.cluster;
     let leader = cluster.await_leader(None);
     let mut followers = cluster.names_of(true);
@@ -113,7 +115,7 @@ fn round(run: &mut Run, random: &mut Random, how: Break) {
             cluster.isolate(followers[0]);
         }
     }
-    thread::sleep(Duration::from_millis(BREAK_MS_MIN + random.below(BREAK_MS_SPREAD) as u64));
+    thread::sleep(Duration::from_millis(BREAK_MS_MIN + random.below(spread_ms + 1) as u64));
     if how.leaves_a_quorum() {
         run.load.await_writes(WRITES_DURING);
     }
@@ -131,7 +133,7 @@ fn answers_stay_consistent_under_partitions_and_nodes_converge_afterwards() {
     let mut run = Run::begin(cluster, Mix::SMALL, &["voter2", "relay", "leaf"], seed);
     let mut random = Random::from_seed(seed);
     for how in (0..rounds).flat_map(|_| BREAKS) {
-        round(&mut run, &mut random, how);
+        round(&mut run, &mut random, how, if rounds > 1 { BREAK_MS_SPREAD } else { 0 });
     }
     let judged = run.judge(&format!("{} breaks of the network", rounds as usize * BREAKS.len()));
     assert!(judged.report.unknown > 0, "clients must have met the breaks");

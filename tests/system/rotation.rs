@@ -22,19 +22,23 @@ use cinnabar_harness::intruder::attack;
 use cinnabar_harness::network::{Network, Size};
 use cinnabar_harness::ports::Folder;
 use cinnabar_harness::process::{BINARY, run};
+use cinnabar_harness::scale::scale;
 use cinnabar_harness::visitors::Visitors;
 
-/// Size of the network; `make bench-rotate` has a large one.
+/// Size of the network. `KEYS` sets the number of certificates; `make bench-rotate` has a large network.
 const SIZE: Size = Size {
+    voters: 1,
     edges: 8,
     machines: 40,
     policies: 50,
-    certificates: 5_000,
+    certificates: 500,
     fill_max: Duration::from_secs(120),
     router: PATIENT,
 };
 /// Time between two visits at one data centre.
 const EVERY: Duration = Duration::from_millis(400);
+/// Pause between two status requests, each of which starts a process.
+const PAUSE: Duration = Duration::from_millis(100);
 /// The stolen machine. It could open all keys.
 const LOST: &str = "ams-2";
 /// A machine that joins during the rotation, and leaves again.
@@ -52,7 +56,8 @@ const ATTACKED: usize = 6;
 fn keys_are_replaced_and_restricted_while_visitors_come() {
     let watch = Stopwatch::start();
     let say = |what: &str| println!("{what} after {:.1} s", watch.elapsed().as_secs_f64());
-    let mut network = Network::start(SIZE, Folder::new());
+    let certificates = scale("KEYS", SIZE.certificates as u64) as usize;
+    let mut network = Network::start(Size { certificates, ..SIZE }, Folder::new());
     let id = network.edge.upload("changing", &["changing.shop.example"], false, "region: EU");
     network.edge.await_served("changing.shop.example");
     say("a network");
@@ -66,7 +71,7 @@ fn keys_are_replaced_and_restricted_while_visitors_come() {
     old_key_opens_nothing(&network.edge, &key, &before);
     network.edge.edge_mut(OFF).launch();
     network.edge.edge(OFF).await_ready();
-    catches_up(&network);
+    catches_up(&network, certificates);
     say("the data centre that was off");
     restrict(&network, &visitors);
     say("a restriction, and its end");
@@ -95,13 +100,16 @@ fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<Str
     let (mut steps, deadline) = (Vec::<String>::new(), Deadline::after(REPLACED_MAX));
     loop {
         assert!(!deadline.passed(), "it stands at {:?} after {steps:?}", status(network));
-        let Some((_, rotation)) = status(network) else { continue };
+        let Some((_, rotation)) = status(network) else {
+            thread::sleep(PAUSE);
+            continue;
+        };
         if rotation["state"] == "ended" {
             break;
         }
         let step = rotation["step"].as_str().unwrap().to_owned();
         if steps.contains(&step) {
-            thread::sleep(Duration::from_millis(100));
+            thread::sleep(PAUSE);
             continue;
         }
         visitors.are_served(&step);
@@ -182,12 +190,12 @@ fn old_key_opens_nothing(edge: &EdgeRig, key: &AttributeKey, before: &[Ciphertex
 
 /// Checks that all edge nodes have the new generation, even the one that was off the whole time and had only its
 /// certificate.
-fn catches_up(network: &Network) {
+fn catches_up(network: &Network, certificates: usize) {
     for edge in &network.edge.edges {
         eventually(READY_MAX, &format!("{} has its new key", edge.id), || {
             (edge.status().generation == 2).then_some(())
         });
-        for n in [0, 1, SIZE.policies, SIZE.certificates - 1] {
+        for n in [0, 1, SIZE.policies, certificates - 1] {
             let name = network.name(n);
             eventually(READY_MAX, &format!("{} serves {name}", edge.id), || {
                 network.visitor().visit(&name, edge.visitors).ok()

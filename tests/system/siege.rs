@@ -22,7 +22,7 @@ use serde_json::{Value as Json, json};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::Deadline;
 use cinnabar_harness::disk::Disk;
-use cinnabar_harness::edge::EdgeRig;
+use cinnabar_harness::edge::{EdgeRig, PATIENT};
 use cinnabar_harness::machine::Watched;
 use cinnabar_harness::ports::Folder;
 use cinnabar_harness::process::skipped;
@@ -30,7 +30,7 @@ use cinnabar_harness::report::{hundredths, table};
 use cinnabar_harness::scale::scale;
 
 /// Duration of an attack, and of a quiet period, in `make test`, in seconds.
-const SHORT: u64 = 4;
+const SHORT: u64 = 2;
 /// Data centres: one that holds the keys, one that must request signatures; and two more in the long form.
 const SITES: [&str; 4] = ["fra", "cdg", "ams", "iad"];
 /// Maximum time until every user is served again.
@@ -78,7 +78,7 @@ impl Siege {
         let disks = disks_or_none(disks);
         cluster.start_all();
         cluster.init();
-        let rig = EdgeRig::tested(cluster, &SITES[..if long { 4 } else { 2 }]);
+        let rig = EdgeRig::tested(cluster, &SITES[..if long { 4 } else { 2 }], if long { "" } else { PATIENT });
         let turns = if long { 3 } else { 2 } * ATTACKS.len();
         let honest = Honest::begin(&rig, length * u32::try_from(turns).expect("there are few attacks"));
         Self { honest, rig, disks, quiet: None, length, long }
@@ -124,7 +124,8 @@ impl Siege {
             let begun = self.honest.now();
             (attack.run)(self, Deadline::after(length));
             let attacked = begun..self.honest.now();
-            let served = self.honest.is_everybody_served(&attacked);
+            // A flood is complete only after its first pause.
+            let served = self.honest.is_everybody_served(&(begun + flood::AGAIN..attacked.end));
             length *= 2;
             if served || self.long || !attack.free || length > LASTS_MAX {
                 break (attacked, served);

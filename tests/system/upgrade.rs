@@ -40,7 +40,7 @@ fn upgraded(program: &mut Program) {
     let [_, role, _, file] = &program.command[..] else { panic!("no role with a configuration: {program:?}") };
     let shown = |path: &Path| path.to_str().expect("a plain name").to_owned();
     program.env = vec![(ROLE.to_owned(), shown(role)), (CONFIG.to_owned(), shown(file))];
-    let ours = ["--exact", "upgrade::process", "--nocapture"].map(PathBuf::from);
+    let ours = ["--exact", "upgrade::process", "--ignored", "--nocapture"].map(PathBuf::from);
     program.command = [env::current_exe().unwrap()].into_iter().chain(ours).collect();
 }
 
@@ -50,6 +50,7 @@ fn load<T: DeserializeOwned>(path: &str) -> T {
 
 /// This is no test: the other tests start it as a process.
 #[test]
+#[ignore = "entry point of a child process"]
 fn process() {
     let Ok(role) = env::var(ROLE) else { return };
     let file = env::var(CONFIG).unwrap();

@@ -20,20 +20,27 @@ fn described() -> BTreeSet<String> {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = BTreeSet::new();
     for dir in ["api/proto", "proto"] {
-        let dir = manifest.join(dir);
-        let files: Vec<_> = std::fs::read_dir(&dir)
-            .unwrap()
-            .map(|entry| entry.unwrap().path())
-            .filter(|path| path.extension().is_some_and(|extension| extension == "proto"))
-            .collect();
-        for file in protox::compile(files, [dir]).unwrap().file {
-            for service in &file.service {
-                let methods = service.method.iter();
-                paths.extend(methods.map(|m| format!("/{}.{}/{}", file.package(), service.name(), m.name())));
-            }
-        }
+        let files = std::fs::read_dir(manifest.join(dir)).unwrap().map(|entry| entry.unwrap().path());
+        let schemas = files.filter(|path| path.extension().is_some_and(|extension| extension == "proto"));
+        let calls = schemas.flat_map(|path| methods(&std::fs::read_to_string(path).unwrap()));
+        paths.extend(calls.map(|call| format!("/{call}")));
     }
     paths
+}
+
+/// Every `package.Service/Method` of a `.proto` file that has one declaration on each line.
+fn methods(schema: &str) -> Vec<String> {
+    let (mut package, mut service, mut found) = ("", "", Vec::new());
+    for line in schema.lines() {
+        let mut words = line.split([' ', ';', '(', '{']).filter(|word| !word.is_empty());
+        match (words.next(), words.next()) {
+            (Some("package"), Some(name)) => package = name,
+            (Some("service"), Some(name)) => service = name,
+            (Some("rpc"), Some(name)) => found.push(format!("{package}.{service}/{name}")),
+            _ => {}
+        }
+    }
+    found
 }
 
 #[test]

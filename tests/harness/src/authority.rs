@@ -8,12 +8,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use hyper::Request;
+use hyper::http::request::Builder;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::cluster::{CLUSTER, Cluster, Credentials};
 use crate::deadline::eventually;
 use crate::http::{self, Answer};
+use crate::https::{exchange, trusting};
 use crate::ports::{Folder, free_address};
 use crate::process::{BINARY, Child, Failed, Program, built, run};
 
@@ -74,7 +77,7 @@ pub enum Part {
 
 /// Options for a new authority.
 pub struct Setup<'a> {
-    /// Is the system a demonstration?
+    /// Is the system a demonstration? Its passphrases then have the least Argon2 cost.
     pub demo: bool,
     /// Data centres and machines.
     pub inventory: &'a str,
@@ -107,16 +110,16 @@ pub fn value(found: &Json) -> Option<Vec<u8>> {
 }
 
 impl Rig {
-    /// Starts three voters and an authority over them, and waits until it is ready.
+    /// Starts one voter and an authority over it, and waits until it is ready.
     pub fn running(seed: u64) -> Self {
-        let mut rig = Self::prepared(Cluster::running(3, seed));
+        let mut rig = Self::prepared(Cluster::running(1, seed));
         rig.start();
         rig
     }
 
     /// Creates the authority's keys and its configuration with the usual inventory; starts nothing.
     pub fn prepared(cluster: Cluster) -> Self {
-        Self::prepared_with(cluster, &Setup { demo: false, inventory: INVENTORY, schema: Some("") })
+        Self::prepared_with(cluster, &Setup { demo: true, inventory: INVENTORY, schema: Some("") })
     }
 
     /// Creates the authority's keys and its configuration; starts nothing.
@@ -399,27 +402,25 @@ impl Rig {
 
     /// Posts JSON to the customers' port, without credentials.
     pub fn post(&self, path: &str, body: &Json) -> Result<Json, Failed> {
-        let mut command = Command::new("curl");
-        command.args(["-sS", "--fail-with-body", "-H", "Content-Type: application/json", "--cacert"]);
-        command.arg(self.folder.join("web.pem")).args(["--data", &body.to_string()]);
-        let told = run(command.arg(format!("https://{}{path}", self.customers)), COMMAND_MAX)?;
-        Ok(serde_json::from_str(&told).unwrap())
+        self.post_json(Request::post(format!("https://{}{path}", self.customers)), body)
     }
 
     /// Posts JSON to the facade for existing tools, with a customer's token.
     pub fn facade(&self, path: &str, token: &str, body: &Json) -> Result<Json, Failed> {
-        let [file, settings] = ["body.json", "curl"].map(|name| self.folder.join(name));
-        fs::write(&file, body.to_string()).unwrap();
-        // Not on the command line, where every process of the machine could read it.
-        let header = format!("header = \"Authorization: Bearer {}\"\n", token.trim());
-        cinnabar_runtime::file::write_synced(&settings, header.as_bytes(), 0o600, true).unwrap();
-        let mut command = Command::new("curl");
-        command.args(["-sS", "--fail-with-body", "-H", "Content-Type: application/json", "--cacert"]);
-        command.arg(self.folder.join("web.pem")).arg("--config").arg(&settings);
-        command.args(["--data", &format!("@{}", file.display())]);
-        let told = run(command.arg(format!("https://{}/client/v4/{path}", self.customers)), COMMAND_MAX);
-        [file, settings].iter().for_each(|path| fs::remove_file(path).unwrap());
-        Ok(serde_json::from_str(&told?).unwrap())
+        let request = Request::post(format!("https://{}/client/v4/{path}", self.customers));
+        self.post_json(request.header("authorization", format!("Bearer {}", token.trim())), body)
+    }
+
+    /// The JSON of a successful response; the error has the status and the body of any other.
+    fn post_json(&self, request: Builder, body: &Json) -> Result<Json, Failed> {
+        let request = request.header("content-type", "application/json").body(body.to_string()).unwrap();
+        let failed = |told| Failed { code: None, told };
+        let response = trusting(&self.folder.join("web.pem")).and_then(|config| exchange(&config, request));
+        let response = response.map_err(|error| failed(error.to_string()))?;
+        if !response.status().is_success() {
+            return Err(failed(format!("{}: {}", response.status(), response.body())));
+        }
+        Ok(serde_json::from_str(response.body()).unwrap())
     }
 
     /// Reads a record from the store.

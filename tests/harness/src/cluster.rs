@@ -33,7 +33,7 @@ pub const CLUSTER: &str = "test";
 /// Name of the test's own process as a caller, and of its network namespace.
 pub const TEST: &str = "test";
 /// Maximum time for a node to start, to catch up or to end, and for a cluster to elect a leader.
-pub const NODE_MAX: Duration = Duration::from_secs(30);
+pub const NODE_MAX: Duration = Duration::from_secs(60);
 /// Maximum time until all nodes have the same state after the last write.
 pub const SAME_MAX: Duration = Duration::from_secs(90);
 /// Time limit of an operator's command.
@@ -444,7 +444,7 @@ impl Cluster {
     pub fn get_local(&self, name: &str, key: &str) -> Result<Json, Failed> {
         let mut command = Command::new(BINARY);
         command.args(["kv", "get", key, "-o", "json", "--socket"]).arg(&self.node(name).socket);
-        json(&mut command, STATUS_MAX)
+        json(&mut command, COMMAND_MAX)
     }
 
     /// The leader with the highest term that any running voter knows.

@@ -3,8 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time between two checks of a condition.
-const POLL: Duration = Duration::from_millis(10);
+/// Shortest pause between two checks of a condition.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Longest such pause.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// The end of a wait.
 #[derive(Debug, Clone, Copy)]
@@ -43,16 +45,17 @@ impl Stopwatch {
     }
 }
 
-/// Repeats a question until it has an answer, or until the time limit.
+/// Repeats a question until it has an answer, or until the time limit. A check that is slow, such as one that starts a
+/// process, is followed by a longer pause: the system under test needs the processors.
 pub fn poll<T>(bound: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Deadline::after(bound);
     loop {
         // One more question after the limit: on a busy machine the last pause may have been a long one.
-        let passed = deadline.passed();
+        let (passed, check) = (deadline.passed(), Stopwatch::start());
         match ask() {
             Some(answer) => return Some(answer),
             None if passed => return None,
-            None => thread::sleep(POLL),
+            None => thread::sleep((2 * check.elapsed()).clamp(PAUSE_MIN, PAUSE_MAX)),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::process::run;
+use crate::process::{installed, run};
 
 /// Time limit of a mount.
 const MOUNT_MAX: Duration = Duration::from_secs(10);
@@ -23,6 +23,7 @@ impl Disk {
         if !rustix::process::geteuid().is_root() {
             return Err("not root".to_owned());
         }
+        installed("mount").ok_or("mount is not installed")?;
         fs::create_dir(at).unwrap();
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &format!("size={size},mode=0700"), "cinnabar-test"]).arg(at);

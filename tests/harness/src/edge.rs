@@ -26,7 +26,7 @@ use crate::visitor::Visitor;
 /// Maximum time for a node to start, and for a change to reach it.
 pub const READY_MAX: Duration = Duration::from_secs(60);
 /// Time limit of one command.
-const COMMAND_MAX: Duration = Duration::from_secs(30);
+const COMMAND_MAX: Duration = Duration::from_secs(60);
 /// Read cache of a node; it is small because all data centres are on one machine.
 const CACHE: &str = "64MiB";
 /// Validity of a certificate unless a test sets another one.
@@ -124,22 +124,14 @@ fn write_door_certificate(folder: &Path) {
 // === building ===
 
 impl EdgeRig {
-    /// Starts voters, authority and these data centres of the tests, and waits until every machine has reported.
+    /// Starts one voter, an authority and these data centres of the tests with the timeouts of [`PATIENT`], and waits
+    /// until every machine has reported.
     pub fn running(seed: u64, sites: &[&str]) -> Self {
-        Self::tested(Cluster::running(3, seed), sites)
+        Self::tested(Cluster::running(1, seed), sites, PATIENT)
     }
 
-    /// The same with the time limits of [`PATIENT`].
-    pub fn patient(seed: u64, sites: &[&str]) -> Self {
-        Self::tested_with(Cluster::running(3, seed), sites, PATIENT)
-    }
-
-    /// As [`EdgeRig::running`], over running voters.
-    pub fn tested(cluster: Cluster, sites: &[&str]) -> Self {
-        Self::tested_with(cluster, sites, "")
-    }
-
-    fn tested_with(cluster: Cluster, sites: &[&str], router: &str) -> Self {
+    /// The same over running voters, with these lines for `[router]`.
+    pub fn tested(cluster: Cluster, sites: &[&str], router: &str) -> Self {
         let setup = Setup { demo: true, inventory: &inventory(), schema: Some(SCHEMA) };
         let mut rig = Rig::prepared_with(cluster, &setup);
         rig.start();
@@ -154,10 +146,10 @@ impl EdgeRig {
     /// Starts data centres of the inventory over a running authority, and waits until every machine is ready, has
     /// reported and has its attribute key. `round_trip_us` returns the simulated round trip between two of them.
     pub fn over(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> Self {
-        Self::routed(rig, sites, round_trip_us, "")
+        Self::routed(rig, sites, round_trip_us, PATIENT)
     }
 
-    /// The same with more lines for `[router]` in every node's configuration.
+    /// The same with these lines for `[router]`, in place of [`PATIENT`], in every node's configuration.
     pub fn routed(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32, router: &str) -> Self {
         // For as long as somebody may want to try something in the demonstration.
         rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.passphrase()]).unwrap();

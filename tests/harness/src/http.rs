@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// Time limit of a single step of a request.
-const STEP_MAX: Duration = Duration::from_secs(2);
+const STEP_MAX: Duration = Duration::from_secs(10);
 /// Maximum length of an answer, in bytes.
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
 

@@ -224,6 +224,7 @@ mod tests {
     use std::time::Duration;
 
     use super::super::deadline::Deadline;
+    use super::super::process::skipped;
     use super::*;
 
     const SOON: Duration = Duration::from_secs(20);
@@ -231,7 +232,7 @@ mod tests {
 
     /// Two nodes; `None`, after a line with the reason, if the machine does not support such networks.
     fn pair() -> Option<Net> {
-        let mut net = Net::create().inspect_err(|why| eprintln!("no network namespaces here: {why}")).ok()?;
+        let mut net = Net::create().inspect_err(|why| skipped(format!("no network namespaces: {why}"))).ok()?;
         net.join("a");
         net.join("b");
         Some(net)

@@ -44,6 +44,8 @@ const PER_ZONE: usize = 1_000;
 /// Size of a network.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
+    /// Number of voters.
+    pub voters: usize,
     /// Number of data centres, each with an edge node.
     pub edges: usize,
     /// Number of machines without an edge node.
@@ -92,7 +94,7 @@ impl Network {
         let nodes: String = ids.iter().map(|id| machine(&format!("{id}-1"), id)).collect();
         let without = data_centers(&size) + &others.iter().map(|(id, center)| machine(id, center)).collect::<String>();
         let setup = Setup { demo: true, inventory: &format!("{without}{nodes}"), schema: None };
-        let mut rig = Rig::prepared_with(Cluster::measured(3, folder), &setup);
+        let mut rig = Rig::prepared_with(Cluster::measured(size.voters, folder), &setup);
         rig.start();
         let mut edge = EdgeRig::routed(rig, ids, |_, _| ROUND_TRIP_US, size.router);
         fs::write(edge.rig.folder.join("without.toml"), without).unwrap();

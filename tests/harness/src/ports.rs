@@ -1,15 +1,16 @@
 //! Addresses and folders that belong to one test.
 //!
-//! Invariant: two tests of one process never get the same port, and a port stays free while its node is down. The
-//! kernel picks the ports of outgoing connections from `ip_local_port_range`. Our ports are below this range, so a
-//! restarted node finds its port free.
+//! Invariant: two tests never get the same port, in one process or in several, and a port stays free while its node is
+//! down. A process reserves whole blocks of ports by listening on the first port of each until it exits. The kernel
+//! picks the ports of outgoing connections from `ip_local_port_range`. Our ports are below this range, so a restarted
+//! node finds its port free.
 
-use std::collections::HashSet;
 use std::env;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use tempfile::TempDir;
@@ -18,28 +19,54 @@ use tempfile::TempDir;
 const PORT_MIN: u16 = 10_000;
 /// First port of the kernel's range if the system does not report it.
 const KERNEL_PORT_DEFAULT: u16 = 32_768;
+/// Number of ports that are reserved at once.
+const BLOCK_PORTS: u16 = 64;
 
-static GIVEN: LazyLock<Mutex<HashSet<u16>>> = LazyLock::new(Mutex::default);
+static PORTS: Mutex<Ports> = Mutex::new(Ports::NONE);
 
 /// A free loopback address; each address is returned only once.
 ///
 /// # Panics
 /// If there is none left.
 pub fn free_address() -> SocketAddr {
-    let end = kernel_ports_begin();
-    let count = usize::from(end - PORT_MIN);
-    // Test processes that run at the same time start at different ports.
-    let start = usize::try_from(std::process::id()).expect("32 bits fit") * 97 % count;
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-    for step in 0..count {
-        let offset = u16::try_from((start + step) % count).expect("it is below the number of ports");
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_MIN + offset));
-        if !given.contains(&address.port()) && TcpListener::bind(address).is_ok() {
-            given.insert(address.port());
-            return address;
+    PORTS.lock().unwrap_or_else(PoisonError::into_inner).take()
+}
+
+/// The ports that one process has reserved.
+struct Ports {
+    /// Listeners on the first port of each block.
+    reservations: Vec<TcpListener>,
+    /// Unused ports of the newest block.
+    unused: Range<u16>,
+}
+
+impl Ports {
+    const NONE: Self = Self { reservations: Vec::new(), unused: 0..0 };
+
+    fn take(&mut self) -> SocketAddr {
+        loop {
+            // Another program may listen on a port of the block.
+            match self.unused.find(|port| listen(*port).is_some()) {
+                Some(port) => return SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
+                None => self.reserve(),
+            }
         }
     }
-    panic!("no free port between {PORT_MIN} and {end}");
+
+    fn reserve(&mut self) {
+        let mut blocks: Vec<u16> = (PORT_MIN..kernel_ports_begin() - BLOCK_PORTS).step_by(BLOCK_PORTS.into()).collect();
+        // Processes begin at different blocks, so that a test seldom gets the ports of the one that has just exited.
+        let start = std::process::id() as usize % blocks.len().max(1);
+        blocks.rotate_left(start);
+        let free = blocks.into_iter().find_map(|first| Some((first, listen(first)?)));
+        let (first, reservation) = free.expect("a block of ports is free");
+        self.reservations.push(reservation);
+        self.unused = first + 1..first + BLOCK_PORTS;
+    }
+}
+
+fn listen(port: u16) -> Option<TcpListener> {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()
 }
 
 fn kernel_ports_begin() -> u16 {
@@ -124,6 +151,8 @@ impl Drop for Folder {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use super::*;
 
     #[test]
@@ -137,6 +166,14 @@ mod tests {
             let (first, again) = (TcpListener::bind(address).map(drop), TcpListener::bind(address).map(drop));
             assert!(first.is_ok() && again.is_ok(), "{address}: {first:?}, {again:?}");
         }
+    }
+
+    #[test]
+    fn two_processes_never_get_the_same_port() {
+        let mut processes = [Ports::NONE, Ports::NONE];
+        let turns = 2 * usize::from(BLOCK_PORTS) + 2;
+        let taken: HashSet<SocketAddr> = (0..turns).map(|turn| processes[turn % 2].take()).collect();
+        assert_eq!(taken.len(), turns);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Invariant: a child ends with its guard, which uses only the child's own process id. Its output goes to a file of the
 //! test; if the test panics, the end of the file is printed.
 
+use std::cell::Cell;
 use std::env;
 use std::ffi::OsStr;
 use std::fmt;
@@ -29,11 +30,16 @@ const TAIL_LINES: usize = 40;
 /// Maximum time for the kernel to stop or to reap a process.
 const KERNEL_MAX: Duration = Duration::from_secs(10);
 
-/// Reports that a test, or the rest of it, is skipped. The line is visible although the test passes: only the output of
-/// macros is captured.
+/// Reports that a test, or a part of it, is skipped: one line for each test, with the first reason. Call it on the
+/// test's own thread, which has its name. The line is visible although the test passes: only the output of macros is
+/// captured.
 pub fn skipped(why: impl fmt::Display) {
-    let thread = thread::current();
-    let _ = writeln!(io::stderr(), "SKIPPED {}: {why}", thread.name().unwrap_or("a test"));
+    thread_local!(static REPORTED: Cell<bool> = const { Cell::new(false) });
+    if !REPORTED.replace(true) {
+        let why = why.to_string().trim().replace('\n', " ");
+        let line = format!("SKIPPED {}: {why}\n", thread::current().name().unwrap_or("a test"));
+        let _ = io::stderr().write_all(line.as_bytes());
+    }
 }
 
 /// The top directory of the repository.

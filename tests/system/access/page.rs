@@ -67,16 +67,22 @@ pub fn calls_in_schemas() -> BTreeSet<String> {
         folders.extend(
             inner.into_iter().filter(|path| !["target", "var", ".git"].iter().any(|name| path.ends_with(name))),
         );
-        let schemas: Vec<PathBuf> =
-            files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "proto")).collect();
-        if schemas.is_empty() {
-            continue;
-        }
-        for file in protox::compile(schemas, [&folder]).unwrap().file {
-            for service in &file.service {
-                let name = |method: &str| format!("{}.{}/{method}", file.package(), service.name());
-                found.extend(service.method.iter().map(|method| name(method.name())));
-            }
+        let schemas = files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "proto"));
+        found.extend(schemas.flat_map(|path| methods(&fs::read_to_string(path).unwrap())));
+    }
+    found
+}
+
+/// Every `package.Service/Method` of a `.proto` file that has one declaration on each line.
+fn methods(schema: &str) -> Vec<String> {
+    let (mut package, mut service, mut found) = ("", "", Vec::new());
+    for line in schema.lines() {
+        let mut words = line.split([' ', ';', '(', '{']).filter(|word| !word.is_empty());
+        match (words.next(), words.next()) {
+            (Some("package"), Some(name)) => package = name,
+            (Some("service"), Some(name)) => service = name,
+            (Some("rpc"), Some(name)) => found.push(format!("{package}.{service}/{name}")),
+            _ => {}
         }
     }
     found

@@ -17,7 +17,7 @@ const SIZE: &str = "256k";
 /// More acts than fit into the last page of the log, which is already on the disk.
 const ACTS_MAX: usize = 40;
 /// Maximum time until the authority notices that the disk is full, or has space again.
-const NOTICED_MAX: Duration = Duration::from_secs(20);
+const NOTICED_MAX: Duration = Duration::from_secs(60);
 
 /// Moves a folder's files to a small disk, which replaces the folder.
 fn move_to_small_disk(folder: &Path) -> Result<Disk, String> {

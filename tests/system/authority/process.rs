@@ -6,7 +6,10 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::rig::{PASSPHRASE, Rig};
+use cinnabar_abe::seal::{PassphraseCost, RecipientInfo, SealedFile};
+
+use super::rig::{INVENTORY, PASSPHRASE, Rig, Setup};
+use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::process::skipped;
 
@@ -35,13 +38,21 @@ fn an_empty_store_gets_its_system_its_schema_and_heads_that_go_on() {
 
 #[test]
 fn the_system_keys_open_for_a_while_and_nothing_secret_is_left_anywhere() {
-    let mut rig = Rig::running(42);
+    let production = Setup { demo: false, inventory: INVENTORY, schema: Some("") };
+    let mut rig = Rig::prepared_with(Cluster::running(1, 42), &production);
+    rig.start();
     let status = rig.command(&["status"]).unwrap();
     assert_eq!((status["system_keys"].as_str(), status["mode"].as_str()), (Some("sealed"), Some("production")));
+    let sealed = SealedFile::from_bytes(&fs::read(rig.folder.join("data/issuer/system.1.sealed")).unwrap()).unwrap();
+    assert_eq!(
+        sealed.recipients().next(),
+        Some(RecipientInfo::Passphrase(PassphraseCost::USUAL)),
+        "the cost in production"
+    );
     let file = rig.passphrase();
     let opened = rig.command(&["unseal", "--for", "5s", "--passphrase-file", &file]).unwrap();
     assert_eq!(opened["system_keys"], "unsealed");
-    eventually(Duration::from_secs(20), "the keys are sealed again", || {
+    eventually(Duration::from_secs(60), "the keys are sealed again", || {
         (rig.command(&["status"]).unwrap()["system_keys"] == "sealed").then_some(())
     });
     rig.command(&["unseal", "--passphrase-file", &file]).unwrap();

@@ -161,7 +161,7 @@ fn nothing_secret_is_left(rig: &Rig, us: &Customer) {
     let pem = std::fs::read_to_string(&us.key).unwrap();
     let middle = pem.lines().nth(1).unwrap();
     let mut folders = vec![rig.folder.join("data")];
-    folders.extend(["voter1", "voter2", "voter3"].map(|name| rig.cluster.node(name).data.clone()));
+    folders.extend(rig.cluster.names().iter().map(|name| rig.cluster.node(name).data.clone()));
     let mut files = vec![rig.folder.join("authority.log")];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap().flatten() {

@@ -3,7 +3,6 @@
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,8 +14,9 @@ use super::rig::{EdgeRig, READY_MAX, ZONE};
 use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
+use cinnabar_harness::https::{exchange, trusting};
 use cinnabar_harness::ports::free_address;
-use cinnabar_harness::process::{Child, Program, installed, run, skipped};
+use cinnabar_harness::process::{Child, Program, installed, skipped};
 use cinnabar_harness::visitor::Visitor;
 
 const HOST: &str = "made.shop.example";
@@ -60,11 +60,11 @@ fn start_ca(folder: &Path, [pebble, dns]: [&Path; 2], listen: SocketAddr, port: 
     let variables = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "100"), ("PEBBLE_WFE_NONCEREJECT", "0")];
     program.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let (pebble, root) = (program.start(), folder.join("pebble-root.pem"));
-    eventually(READY_MAX, "the CA shows its root", || {
-        let mut curl = Command::new("curl");
-        curl.args(["-fsS", &format!("https://{of_ca}/roots/0"), "--cacert"]).arg(&web).arg("-o").arg(&root);
-        run(&mut curl, READY_MAX).ok()
+    let pem = eventually(READY_MAX, "the CA shows its root", || {
+        let request = hyper::Request::get(format!("https://{of_ca}/roots/0")).body(String::new()).unwrap();
+        exchange(&trusting(&web).unwrap(), request).ok().filter(|response| response.status().is_success())
     });
+    fs::write(&root, pem.body()).unwrap();
     ([pebble, dns], Visitor::trusting(&root).forgetful())
 }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use cinnabar_edge_api::proto::CertificatesRequest;
 
-use super::rig::{EdgeRig, PATIENT, READY_MAX};
+use super::rig::{EdgeRig, READY_MAX};
 use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
@@ -25,7 +25,7 @@ fn every_machine_probes_every_profile_and_the_worst_data_centre_is_named() {
         Rig::prepared_with(Cluster::running(1, 191), &Setup { demo: true, inventory: INVENTORY, schema: None });
     rig.keep_canaries();
     rig.start();
-    let mut all = EdgeRig::routed(rig, &["fra", "iad"], |_, _| 90_000, PATIENT);
+    let mut all = EdgeRig::over(rig, &["fra", "iad"], |_, _| 90_000);
     all.upload("shop", &["shop.example"], false, "not country: DE");
     for edge in &all.edges {
         for (profile, holder) in HOLDERS {

@@ -45,7 +45,7 @@ pub fn ahead(program: &mut Program, by: Duration) {
     let shown = |path: &Path| path.to_str().expect("a plain name").to_owned();
     let by_ms = by.as_millis().to_string();
     program.env = vec![(ROLE.to_owned(), shown(role)), (CONFIG.to_owned(), shown(file)), (BY_MS.to_owned(), by_ms)];
-    let ours = ["--exact", "edge::clock::process", "--nocapture"].map(PathBuf::from);
+    let ours = ["--exact", "edge::clock::process", "--ignored", "--nocapture"].map(PathBuf::from);
     program.command = [env::current_exe().unwrap()].into_iter().chain(ours).collect();
 }
 
@@ -55,6 +55,7 @@ fn load<T: DeserializeOwned>(path: &str) -> T {
 
 /// This is no test: the other tests start it as a process.
 #[test]
+#[ignore = "entry point of a child process"]
 fn process() {
     let Ok(role) = env::var(ROLE) else { return };
     let (file, by_ms) = (env::var(CONFIG).unwrap(), env::var(BY_MS).unwrap().parse().unwrap());

@@ -14,7 +14,7 @@ const COMMAND_MAX: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_keyless_client_gets_signatures_from_another_data_centre_until_it_is_removed() {
-    let mut rig = EdgeRig::patient(97, &["fra"]);
+    let mut rig = EdgeRig::running(97, &["fra"]);
     let port = free_address().to_string();
     rig.join("cdg", &rig.rig.cluster.voter_addresses());
     let door = rig.edge_mut("cdg");

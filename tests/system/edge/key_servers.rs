@@ -80,7 +80,7 @@ impl Home {
 
 #[test]
 fn visitors_are_served_while_one_address_of_the_key_server_answers() {
-    let (rig, home) = (EdgeRig::patient(124, &["fra", "cdg"]), Home::new());
+    let (rig, home) = (EdgeRig::running(124, &["fra", "cdg"]), Home::new());
     let (certificate, key) = rig.certificate("home", &[NAME], false);
     home.write("keys/home.key", &fs::read_to_string(key).unwrap());
     let addresses = [free_address(), free_address()];

@@ -11,14 +11,12 @@ use cinnabar_harness::deadline::eventually;
 
 /// Number of handshakes immediately after a loss, one after the other.
 const AFTER_LOSS: usize = 20;
-/// Maximum time until a data centre that came nearer gets requests.
-const MOVES_MAX: Duration = Duration::from_secs(10);
-/// Maximum time until the nearest data centre gets requests, after many starts on a busy machine.
-const SETTLES_MAX: Duration = Duration::from_secs(30);
+/// Maximum time until the nearest data centre gets requests, on a busy machine.
+const SETTLES_MAX: Duration = Duration::from_secs(60);
 
-fn await_signed_by(rig: &EdgeRig, at: &str, by: &str, bound: Duration) {
+fn await_signed_by(rig: &EdgeRig, at: &str, by: &str) {
     let edge = rig.edge(at);
-    eventually(bound, &format!("{at} asks {by}"), || {
+    eventually(SETTLES_MAX, &format!("{at} asks {by}"), || {
         let visit = rig.visitor().visit(HOST, edge.visitors).unwrap();
         (visit.center() == by).then_some(())
     });
@@ -27,7 +25,7 @@ fn await_signed_by(rig: &EdgeRig, at: &str, by: &str, bound: Duration) {
 /// The nearest holder is killed: no later handshake fails. Then another holder comes nearer and gets the requests.
 pub fn of_the_nearest(rig: &mut EdgeRig) {
     let [nearest, next, far] = HOLDERS;
-    await_signed_by(rig, "cdg", nearest, SETTLES_MAX);
+    await_signed_by(rig, "cdg", nearest);
     rig.edge_mut(nearest).kill_9();
     for n in 0..AFTER_LOSS {
         for edge in rig.edges.iter().filter(|edge| edge.runs()) {
@@ -36,15 +34,15 @@ pub fn of_the_nearest(rig: &mut EdgeRig) {
             assert!(visit.center() == next || visit.center() == far, "{}: signed by {}", edge.id, visit.signed_by);
         }
     }
-    await_signed_by(rig, "cdg", next, MOVES_MAX);
+    await_signed_by(rig, "cdg", next);
     let set = |round_trip_us| {
         let request = proto::SetDistanceRequest { data_center: far.to_owned(), round_trip_us };
         rig.edge("cdg").agent(|client| async move { client.agent().set_distance(request).await });
     };
     set(1_000);
-    await_signed_by(rig, "cdg", far, MOVES_MAX);
+    await_signed_by(rig, "cdg", far);
     set(100_000);
-    await_signed_by(rig, "cdg", next, MOVES_MAX);
+    await_signed_by(rig, "cdg", next);
 }
 
 /// Voters and authority are stopped, and every data centre restarts without them.

@@ -32,7 +32,7 @@ struct Hosts(Option<Net>);
 
 impl Hosts {
     fn new() -> Self {
-        let net = Net::create().inspect_err(|why| eprintln!("no network namespaces here, on loopback instead: {why}"));
+        let net = Net::create().inspect_err(|why| skipped(format!("no network namespaces, so on loopback: {why}")));
         Self(net.ok())
     }
 

@@ -168,7 +168,7 @@ fn by_the_script(rig: &EdgeRig, recorder: &Recorder) {
 
 #[test]
 fn a_sealed_key_serves_handshakes_and_is_never_sent_in_clear() {
-    let rig = EdgeRig::patient(229, &["fra", "iad"]);
+    let rig = EdgeRig::running(229, &["fra", "iad"]);
     let recorder = Recorder::start(&rig);
     by_the_command(&rig, &recorder);
     by_the_script(&rig, &recorder);

@@ -149,7 +149,7 @@ fn each_client_gets_a_key_that_it_offers(rig: &EdgeRig) {
 fn a_site_has_its_own_keys_and_settings_and_its_handshakes_are_traced() {
     let runtime = Runtime::new().unwrap();
     let ((collector, collected), (upstream, _)) = (server(&runtime, false), server(&runtime, true));
-    let mut rig = EdgeRig::patient(135, &["fra", "iad"]);
+    let mut rig = EdgeRig::running(135, &["fra", "iad"]);
     // The authority updates its gauges every ten seconds, so they are read last.
     rig.rig.operate(&["dc", "drain", "iad"]).unwrap();
     let traced = format!("trace_collector = \"{collector}\"");

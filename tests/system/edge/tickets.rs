@@ -10,7 +10,7 @@ use cinnabar_edge_api::proto::{FetchTicketKeysRequest, WatchTicketKeysRequest};
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use tonic::{Code, Response};
 
-use super::rig::{Edge, EdgeRig, PATIENT, READY_MAX, ZONE};
+use super::rig::{Edge, EdgeRig, READY_MAX, ZONE};
 use cinnabar_harness::authority::{Rig, Setup};
 use cinnabar_harness::cluster::{Cluster, Credentials};
 use cinnabar_harness::deadline::eventually;
@@ -39,7 +39,7 @@ fn a_ticket_works_in_its_whole_data_centre_until_a_machine_there_is_revoked() {
     let setup = Setup { demo: true, inventory: INVENTORY, schema: None };
     let mut core = Rig::prepared_with(Cluster::running(1, 97), &setup);
     core.start();
-    let mut rig = EdgeRig::routed(core, &["fra", "fra-2", "fra-3", "iad"], |_, _| 1000, PATIENT);
+    let mut rig = EdgeRig::over(core, &["fra", "fra-2", "fra-3", "iad"], |_, _| 1000);
     rig.upload("shop", &[HOST], false, POLICY);
     let (certificate, key) = rig.certificate("limited", &[LIMITED], false);
     let add = ["cert", "add", ZONE, "--certificate", &certificate, "--key-file", &key, "--policy", POLICY];

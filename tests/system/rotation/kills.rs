@@ -1,17 +1,25 @@
 //! Each process of the authority ends at named points, before and after every step of a rotation whose result is
 //! stored, while visitors come. The rotation continues where it was.
 
+use std::thread;
 use std::time::Duration;
 
-use super::PATIENT;
+use super::{PATIENT, PAUSE};
 use crate::authority::machines::Machine;
 use cinnabar_harness::authority::Part;
 use cinnabar_harness::deadline::Deadline;
 use cinnabar_harness::network::{Network, Size};
 use cinnabar_harness::ports::Folder;
 
-const SIZE: Size =
-    Size { edges: 2, machines: 4, policies: 5, certificates: 40, fill_max: Duration::from_secs(120), router: PATIENT };
+const SIZE: Size = Size {
+    voters: 1,
+    edges: 2,
+    machines: 4,
+    policies: 5,
+    certificates: 40,
+    fill_max: Duration::from_secs(120),
+    router: PATIENT,
+};
 /// Time between two visits at one data centre.
 const EVERY: Duration = Duration::from_millis(400);
 /// The steps of each process, in the order of a rotation (`failpoint::step` in `authority/src`).
@@ -52,6 +60,7 @@ fn a_rotation_resumes_after_a_crash_before_or_after_any_of_its_steps() {
     processes.iter().for_each(|one| network.edge.rig.run_until(one.part, one.next.as_deref()));
     let (mut is_sealed, deadline) = (true, Deadline::after(ENDED_MAX));
     loop {
+        thread::sleep(PAUSE);
         let next = processes.each_ref().map(|one| one.next.clone());
         assert!(!deadline.passed(), "it did not come to {next:?}: {:?}", network.status());
         let rig = &mut network.edge.rig;

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use cinnabar_harness::deadline::Deadline;
 
 /// Pause before a connection is opened again: the attacker pays for each.
-const AGAIN: Duration = Duration::from_secs(1);
+pub const AGAIN: Duration = Duration::from_secs(1);
 
 /// Source addresses of the connections.
 #[derive(Debug, Clone, Copy)]

@@ -37,7 +37,7 @@ const VISIT_EVERY: Duration = Duration::from_millis(40);
 /// Time between two uploads.
 const UPLOAD_EVERY: Duration = Duration::from_millis(200);
 /// Time between two acts of the operator.
-const OPERATE_EVERY: Duration = Duration::from_secs(1);
+const OPERATE_EVERY: Duration = Duration::from_millis(400);
 /// Maximum wait of a customer or a local service for an answer.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 

@@ -87,6 +87,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Fallible<()> {
     let size = |given: Option<usize>, quick, whole| given.unwrap_or(if args.quick { quick } else { whole });
     let size = Size {
+        voters: 3,
         edges: size(args.edges, 5, 20),
         machines: size(args.machines, 40, 980),
         policies: size(args.policies, 50, 1_000),

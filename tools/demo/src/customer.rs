@@ -23,7 +23,8 @@ pub fn shown(world: &World) -> String {
     )
 }
 
-/// Uploads one of the certificates: with curl through the facade, or with `cinnabar cert add` if curl is not installed.
+/// Uploads one of the certificates: with the request that [`shown`] prints, or with `cinnabar cert add` if the reader
+/// has no curl to repeat it.
 pub fn upload(world: &World, (name, rsa): (&str, bool), curl: bool) -> Fallible<String> {
     if !curl {
         return Ok(world.rig.upload(name, &[HOST], rsa, POLICY));

@@ -1,6 +1,7 @@
 //! The decrypted side: header and bytes to the upstream, the responder of the demonstration, and clients of other
 //! projects.
 
+use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -100,24 +101,21 @@ async fn the_demo_names_the_signer() {
     others(&world, &terminator).await;
 }
 
-async fn run(command: &mut Command) -> Option<std::process::Output> {
-    match tokio::time::timeout(PATIENCE, command.stdin(Stdio::null()).kill_on_drop(true).output())
-        .await
-        .expect("it ends")
-    {
-        Ok(output) => Some(output),
-        Err(error) => {
-            println!("skipped: {:?}: {error}", command.as_std().get_program());
-            None
-        }
+/// The output of a command; a program that is not installed is added to `missing`.
+async fn run(command: &mut Command, missing: &mut BTreeSet<String>) -> Option<std::process::Output> {
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(PATIENCE, output).await.expect("it ends");
+    if output.is_err() {
+        missing.insert(command.as_std().get_program().display().to_string());
     }
+    output.ok()
 }
 
 /// curl and openssl, if installed, end without an error.
 async fn others(world: &World, terminator: &crate::world::Terminator) {
     let ca = world.folder.path().join("ca.pem");
     std::fs::write(&ca, &world.ca.pem).unwrap();
-    let port = terminator.address.port();
+    let (port, mut missing) = (terminator.address.port(), BTreeSet::new());
     for version in ["1.2", "1.3"] {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "-i", "--noproxy", "*", &format!("--tlsv{version}"), "--tls-max", version, "--cacert"]);
@@ -126,22 +124,25 @@ async fn others(world: &World, terminator: &crate::world::Terminator) {
             &format!("a.example:{port}:127.0.0.1"),
             &format!("https://a.example:{port}/"),
         ]);
-        if let Some(output) = run(&mut curl).await {
+        if let Some(output) = run(&mut curl, &mut missing).await {
             let text = String::from_utf8_lossy(&output.stdout);
             assert!(output.status.success() && text.contains("x-cinnabar-signed-by"), "{text} {:?}", output.stderr);
         }
         let mut openssl = Command::new("openssl");
         openssl.args(["s_client", "-brief", "-verify_return_error", "-servername", "a.example", "-CAfile"]).arg(&ca);
         openssl.args(["-connect", &terminator.address.to_string(), &format!("-tls{}", version.replace('.', "_"))]);
-        if let Some(output) = run(&mut openssl).await {
+        if let Some(output) = run(&mut openssl, &mut missing).await {
             let text = String::from_utf8_lossy(&output.stderr);
             assert!(output.status.success() && text.contains("Verification: OK"), "{text}");
         }
         // Its key share is for a group that we do not have: in TLS 1.3 this needs a HelloRetryRequest.
-        if let Some(output) = run(openssl.args(["-groups", "X448:P-256"])).await {
+        if let Some(output) = run(openssl.args(["-groups", "X448:P-256"]), &mut missing).await {
             let text = String::from_utf8_lossy(&output.stderr);
             assert!(output.status.success() && text.contains("prime256v1"), "{text}");
         }
+    }
+    if !missing.is_empty() {
+        crate::skipped(&format!("not installed: {missing:?}"));
     }
 }
 

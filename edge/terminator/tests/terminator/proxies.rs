@@ -1,6 +1,5 @@
 //! The PROXY protocol's header, read by haproxy and nginx, if installed.
 
-use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
@@ -8,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use crate::edge::Kind;
@@ -54,7 +53,7 @@ fn nginx(at: SocketAddr, folder: &Path) -> String {
 /// Starts the server, and waits until it listens; none if it is not installed. It ends when the returned value is
 /// dropped.
 async fn start(reader: &Reader, folder: &Path) -> Option<(Child, SocketAddr)> {
-    let at = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let at = crate::free_address();
     let file = folder.join(format!("{}.conf", reader.program));
     std::fs::write(&file, (reader.config)(at, folder)).unwrap();
     // The PATH of a normal user may not include the folder of such programs.
@@ -103,7 +102,7 @@ async fn third_party_servers_read_the_proxy_header() {
         asked.push(reader.program);
     }
     if asked.is_empty() {
-        let _ = writeln!(std::io::stderr(), "SKIPPED: neither nginx nor haproxy is here");
+        crate::skipped("neither nginx nor haproxy is installed");
     } else {
         println!("read by {}", asked.join(" and "));
     }

@@ -51,7 +51,7 @@ impl World {
 
     /// Starts a terminator; `more` are lines of its configuration, tables last.
     pub async fn terminate(&self, more: &str) -> Terminator {
-        let admin = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let admin = crate::free_address();
         let text = format!(
             "listen = [\"127.0.0.1:0\"]\nedge_socket = {:?}\nadmin_listen = \"{admin}\"\n{more}\n",
             self.socket.display().to_string(),
@@ -59,7 +59,7 @@ impl World {
         let path = self.folder.path().join(format!("terminate-{}.toml", admin.port()));
         std::fs::write(&path, text).unwrap();
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child", "--nocapture"])
+            .args(["--exact", "child", "--ignored", "--nocapture"])
             .env(crate::CHILD, &path)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

@@ -8,7 +8,7 @@ use cinnabar_kv::limits::{
     DOWNSTREAMS_AT_ONCE, DOWNSTREAMS_PER_GAP_MS, FRAME_GAP_MS_MAX, FRAME_GAP_MS_MIN, UPSTREAM_SILENT_MS_MAX,
 };
 
-use crate::world::costs::MEASURED;
+use crate::world::costs;
 use crate::world::events::{Events, Times};
 
 /// Changes whose delay is measured on every machine.
@@ -117,7 +117,7 @@ pub fn send(nodes: &mut [Node], costs: Costs, run: &Run<'_>) -> Vec<Times> {
     let events = Events::new();
     let mut simulation = Simulation { nodes, costs, run, events, late: vec![Vec::new(); measured] };
     for change in 1..=run.changes {
-        simulation.events.plan(simulation.put_at(change) + MEASURED.put_s, Event::Put(change));
+        simulation.events.plan(simulation.put_at(change) + costs::MEASURED.put_s, Event::Put(change));
     }
     for lost in run.lost {
         simulation.events.plan(LOST_AT_S, Event::Lost(*lost));

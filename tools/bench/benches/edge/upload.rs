@@ -72,7 +72,7 @@ pub fn system(folder: &Path, data_centers: &[&'static str], round_trip_us: fn(&s
     let setup = Setup { demo: true, inventory: &sites::inventory(), schema: None };
     let mut rig = Rig::prepared_with(Cluster::measured(3, Folder::within(folder)), &setup);
     rig.start();
-    let rig = EdgeRig::over(rig, data_centers, round_trip_us);
+    let rig = EdgeRig::routed(rig, data_centers, round_trip_us, "");
     rig.upload("known", &["shop.example"], false, KNOWN);
     rig
 }

@@ -13,6 +13,10 @@ fn runs(command: &str, args: &[&str]) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
+fn skipped(why: &str) {
+    let _ = writeln!(std::io::stderr(), "SKIPPED {}: {why}", std::thread::current().name().unwrap_or("a test"));
+}
+
 fn source() -> MapSource {
     let keys: Vec<String> = (0..300).map(|n| format!("key/{n:03}")).collect();
     let source = MapSource::new(keys.iter().map(|key| (&key[..], "value")));
@@ -35,8 +39,7 @@ async fn redis_cli(served: &Served, args: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_cli_reads() {
     if !runs("redis-cli", &["--version"]) {
-        let _ = writeln!(std::io::stderr(), "SKIPPED: redis-cli is not installed");
-        return;
+        return skipped("redis-cli is not installed");
     }
     let served = Served::new(source());
     assert_eq!(redis_cli(&served, &["GET", "a"]).await, "one\n");
@@ -55,8 +58,7 @@ async fn redis_cli_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_cli_pipes() {
     if !runs("redis-cli", &["--version"]) {
-        let _ = writeln!(std::io::stderr(), "SKIPPED: redis-cli is not installed");
-        return;
+        return skipped("redis-cli is not installed");
     }
     let served = Served::new(source());
     let file = served.path().with_file_name("commands");
@@ -105,8 +107,7 @@ print("done")
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_py_reads() {
     if !runs(PYTHON, &["-c", "import redis"]) {
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {PYTHON} has no redis module");
-        return;
+        return skipped("Python has no redis module");
     }
     let served = Served::new(source());
     let mut command = Command::new(PYTHON);
