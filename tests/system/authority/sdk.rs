@@ -1,6 +1,5 @@
 //! The facade, called by the SDK for which it is made; also with the example of docs/sdks.md.
 
-use std::path::Path;
 use std::process::Command;
 
 use super::machines::Machine;

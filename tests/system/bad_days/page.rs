@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 
 /// Path of the page.
 const PAGE: &str = "docs/bad-days.md";
