@@ -94,7 +94,7 @@ impl Rig {
             records: adapter.clone(),
             keys: adapter.clone(),
             signer: Arc::new(Signer::start(1, env.clock.clone(), &metrics).unwrap()),
-            router: Router::new(config, me, data_center, tls, env.clone(), adapter, metrics.clone()),
+            router: Router::new(config, me, data_center.clone(), tls, env.clone(), adapter, metrics.clone()),
             rates: Rates::new(SignRates::default(), env.clock.clone()),
             uids: Vec::new(),
             clock: env.clock.clone(),

@@ -1,9 +1,9 @@
 //! Attacks on the store, in one process: real sockets, real mutual TLS, real certificates, real disks.
 //!
-//! Most modules are one kind of attack: a caller without permission (`access`), a removed voter (`removed`), a node that
-//! is not the intended one (`wiped`), a write that comes late or under another client's name (`sessions`), a relay that
-//! alters what it passes on (`frames`, `relays`, `snapshots`, `fetches`), a wrong state (`integrity`), an old state
-//! (`rollback`), a restored store (`restores`), a caller that asks for too much (`limits`, `slow`, `streams`),
+//! Most modules are one kind of attack: a caller without permission (`access`), a removed voter (`removed`), a node
+//! that is not the intended one (`wiped`), a write that comes late or under another client's name (`sessions`), a relay
+//! that alters what it passes on (`frames`, `relays`, `snapshots`, `fetches`), a wrong state (`integrity`), an old
+//! state (`rollback`), a restored store (`restores`), a caller that asks for too much (`limits`, `slow`, `streams`),
 //! certificates that are replaced (`reload`) or revoked (`revoked`), nodes that join (`joining`), and bytes that follow
 //! no format (`fuzzed`), and a service that leaves its prefix (`services`). `fixture`, `outsider`, `forge` and
 //! `hostile` are their tools. Invariant: a refused request leaves no trace.
