@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::records::Challenge;
 use cinnabar_authority_api::{CertId, ZoneId};
+use cinnabar_runtime::rates::LimiterClock;
 use cinnabar_runtime::{Admission, Env};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -47,7 +48,8 @@ pub struct Acme {
 impl Acme {
     /// Orders from this CA. The reports show which machines have a challenge.
     pub fn new(uploads: Arc<Uploads>, reports: Arc<Reports>, ca: Ca) -> Arc<Self> {
-        Arc::new(Self { uploads, reports, ca, running: Admission::new(ACME_ATTEMPTS_MAX, 1), budget: Mutex::default() })
+        let budget = Mutex::new(Budget::new(&LimiterClock::wall(uploads.env.clock.clone())));
+        Arc::new(Self { uploads, reports, ca, running: Admission::new(ACME_ATTEMPTS_MAX, 1), budget })
     }
 
     fn env(&self) -> &Env {
@@ -66,14 +68,13 @@ impl Acme {
 
     /// Starts attempts for the orders that are due, as far as the limits allow.
     pub fn start(self: &Arc<Self>, attempts: &mut JoinSet<()>) {
-        let ((due, failing), now_ms) = (self.uploads.due_orders(), self.env().clock.unix_ms());
+        let (due, failing) = self.uploads.due_orders();
         metrics::acme_failing(failing);
-        self.budget.lock().tidy(now_ms);
         for (zone, id) in due {
             let (Ok(permit), this) = (self.running.try_admit(zone.clone()), self.clone()) else { continue };
             // Counted before it begins: an attempt that cannot take its order also writes to the audit log.
             let is_requested = self.uploads.is_requested(&zone, &id);
-            if !self.budget.lock().take(&zone, is_requested, now_ms) {
+            if !self.budget.lock().take(&zone, is_requested) {
                 continue;
             }
             attempts.spawn(async move {
@@ -82,7 +83,7 @@ impl Acme {
                     true
                 });
                 if has_failed {
-                    this.budget.lock().fail(&zone, this.env().clock.unix_ms());
+                    this.budget.lock().fail(&zone);
                 }
                 drop(permit);
             });

@@ -256,13 +256,13 @@ pub const REQUESTS_ENDED_AT_ONCE: usize = 100;
 /// Attempts at the ACME CA that one process runs at once; each zone has at most one.
 pub const ACME_ATTEMPTS_MAX: usize = 8;
 /// Attempts that a zone may start in a row, at one process.
-pub const ACME_ZONE_BURST: u64 = 30;
+pub const ACME_ZONE_BURST: u32 = 30;
 /// Time after which a zone may start one more, in ms.
 pub const ACME_ZONE_INTERVAL_MS: u64 = 2 * 60 * 1000;
 /// A failed attempt counts as this many of its zone's attempts.
-pub const ACME_FAILURE_WEIGHT: u64 = 5;
+pub const ACME_FAILURE_WEIGHT: u32 = 5;
 /// Attempts for owners' requests that all zones together may start in a row, at one process. Renewals do not count.
-pub const ACME_REQUESTED_BURST: u64 = 60;
+pub const ACME_REQUESTED_BURST: u32 = 60;
 /// Time after which one more of them may start, in ms.
 pub const ACME_REQUESTED_INTERVAL_MS: u64 = 90 * 1000;
 /// Age from which an account that the CA refuses is replaced, in ms.

@@ -4,6 +4,7 @@
 //! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 no authority is running in this folder, 64 error in the
 //! configuration.
 #![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -29,13 +30,13 @@ use cinnabar_authority::new_system::{self, Openers};
 use cinnabar_authority::process;
 use cinnabar_authority_api::records::{FORMAT, Mode};
 use cinnabar_authority_api::{DataCenterId, Generation};
-use cinnabar_runtime::config::{DurationMs, ENV_PREFIX, load};
+use cinnabar_runtime::cli::{self, ConfigArgs, EXIT_UNREACHABLE};
+use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::id::data_center_name;
 use cinnabar_runtime::pki::CertificateAuthority;
-use cinnabar_runtime::process::{config, failed};
-use cinnabar_runtime::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, file, memory, telemetry};
-use clap::{Args, CommandFactory, Parser, Subcommand};
-use serde::de::DeserializeOwned;
+use cinnabar_runtime::process::failed;
+use cinnabar_runtime::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, file, memory};
+use clap::{Args, Parser, Subcommand};
 use serde_json::{Value, json};
 
 #[global_allocator]
@@ -43,17 +44,12 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Default validity of an issued certificate, in days.
 const CERTIFICATE_DAYS: u32 = 7;
-/// Exit code if no authority is running in the folder.
-const EXIT_UNREACHABLE: u8 = 3;
 
 /// The central authority: keeps the system's secrets, issues machines' keys, creates policy keys, accepts uploads, and
 /// signs records.
 #[derive(Parser)]
 #[command(version, propagate_version = true)]
 struct Cli {
-    /// Format of the results.
-    #[arg(short = 'o', long, global = true, default_value = "text", value_parser = ["text", "json"])]
-    output: String,
     #[command(subcommand)]
     command: Command,
 }
@@ -95,12 +91,8 @@ struct OperatorKeyArgs {
 
 #[derive(Args)]
 struct ProcessArgs {
-    /// Configuration file (TOML); docs/configuration.md lists its keys.
-    #[arg(long, value_name = "FILE", env = "CINNABAR_CONFIG")]
-    config: PathBuf,
-    /// Set one key, with priority over the file and the environment; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
+    #[command(flatten)]
+    config: ConfigArgs,
     #[command(flatten)]
     passphrase: PassphraseArgs,
 }
@@ -310,60 +302,17 @@ enum Command {
         #[arg(long, value_name = "HEAD")]
         anchor: Option<AuditHead>,
     },
-    /// Print a completion script for a shell.
-    Completion {
-        /// The shell.
-        shell: clap_complete::Shell,
-    },
-    /// Write the man pages into an existing folder; for packages.
-    #[command(hide = true)]
-    ManPages { out: PathBuf },
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    let as_json = cli.output == "json";
-    match run(cli.command) {
-        Ok(report) => {
-            print(&report, as_json);
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            telemetry::end_log();
-            if as_json {
-                eprintln!("{}", json!({ "error": error.message, "exit_code": error.code }));
-            } else {
-                eprintln!("error: {}", error.message);
-            }
-            ExitCode::from(error.code)
-        }
-    }
-}
-
-fn print(report: &Value, as_json: bool) {
-    let Value::Object(fields) = report else { return };
-    if as_json {
-        println!("{report}");
-        return;
-    }
-    let width = fields.keys().map(String::len).max().unwrap_or(0);
-    for (name, value) in fields {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        match text.contains('\n') {
-            true => println!("\n{text}"),
-            false => println!("{:width$}  {text}", name.replace('_', " ")),
-        }
-    }
+    cli::main(|Cli { command }, format| cli::print_report(&run(command)?, format))
 }
 
 fn run(command: Command) -> Result<Value, ProcessError> {
     // Before the first secret is read. `serve` calls it again, to log the result.
     let _ = memory::protect();
     match command {
-        Command::Bootstrap(command) if command.example => {
-            print!("{}", bootstrap::EXAMPLE);
-            Ok(Value::Null)
-        }
+        Command::Bootstrap(command) if command.example => cli::print(bootstrap::EXAMPLE).map(|()| Value::Null),
         Command::Bootstrap(command) => bootstrap::run(&command),
         Command::Init(args) => init(args),
         Command::Issue(args) => issue(args),
@@ -388,7 +337,7 @@ fn run(command: Command) -> Result<Value, ProcessError> {
             answer => answer,
         },
         Command::CheckInventory { config } => {
-            let conf: AuthorityConfig = configuration(&config, &[])?;
+            let conf: AuthorityConfig = ConfigArgs { config, set: Vec::new() }.load()?;
             let Files { schema, inventory, .. } = Files::read(&conf)?;
             Ok(json!({
                 "labels": schema.labels().len(),
@@ -397,13 +346,6 @@ fn run(command: Command) -> Result<Value, ProcessError> {
             }))
         }
         Command::AuditVerify { file, dir, anchor } => audit_verify(file, dir.as_deref(), anchor.as_ref()),
-        Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "cinnabar-authority", &mut std::io::stdout());
-            Ok(Value::Null)
-        }
-        Command::ManPages { out } => {
-            clap_mangen::generate_to(Cli::command(), out).map(|()| Value::Null).map_err(failed)
-        }
     }
 }
 
@@ -419,17 +361,6 @@ fn audit_verify(file: Option<PathBuf>, dir: Option<&Path>, anchor: Option<&Audit
         report["issuer_head"] = json!(audit::verify(&issuers, None).map_err(failed)?.head.to_string());
     }
     Ok(report)
-}
-
-fn configuration<T: DeserializeOwned>(path: &Path, set: &[String]) -> Result<T, ProcessError> {
-    let mut overrides = Vec::new();
-    for set in set {
-        let pair = set.split_once('=');
-        let (key, value) =
-            pair.ok_or_else(|| ProcessError { message: format!("--set {set}: write KEY=VALUE"), code: 2 })?;
-        overrides.push((key.to_owned(), value.to_owned()));
-    }
-    load(Some(path), ENV_PREFIX, &overrides).map_err(config)
 }
 
 fn init(args: InitArgs) -> Result<Value, ProcessError> {
@@ -567,7 +498,7 @@ fn text_of(secret: &SecretBytes) -> Result<String, ProcessError> {
 }
 
 fn issuer(args: &ProcessArgs) -> Result<Value, ProcessError> {
-    let conf: IssuerConfig = configuration(&args.config, &args.set)?;
+    let conf: IssuerConfig = args.config.load()?;
     let secret = args.passphrase.source().read("the CA's key").map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
     runtime.block_on(process::issuer::run(Env::system(), conf, secret, env!("CARGO_PKG_VERSION")))?;
@@ -585,7 +516,7 @@ fn split(dir: &Path) -> Result<Value, ProcessError> {
 }
 
 fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
-    let conf: AuthorityConfig = configuration(&args.config, &args.set)?;
+    let conf: AuthorityConfig = args.config.load()?;
     let secret = args.passphrase.source().read(&format!("the authority of {}", conf.cluster)).map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
     let build = Build { version: env!("CARGO_PKG_VERSION"), record_format: FORMAT };

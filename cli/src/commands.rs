@@ -22,11 +22,8 @@ mod status;
 mod store;
 mod terminate;
 
-use std::path::PathBuf;
-use std::process::ExitCode;
-
 use cinnabar_runtime::memory;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
 use authority::{cert, client, console, inventory, policy, profiles, restrict, rotate, zone};
 use error::CliError;
@@ -146,39 +143,13 @@ enum Command {
     Context(context::Context),
     /// Start and stop a demonstration of the whole system on this machine.
     Demo(demo::Demo),
-    /// Print a completion script for a shell.
-    Completion {
-        /// The shell.
-        shell: clap_complete::Shell,
-    },
-    /// Write the man pages into an existing folder; for packages.
-    #[command(hide = true)]
-    ManPages { out: PathBuf },
 }
 
-/// Reports a command line that could not be read; `--help` and `--version` come here too.
-pub fn usage(error: &clap::Error) -> ExitCode {
-    // The line could not be read, so it is searched for the option by its spellings.
-    let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let asks_for_json = args.iter().any(|arg| matches!(arg.as_str(), "-ojson" | "-o=json" | "--output=json"))
-        || args.windows(2).any(|pair| matches!(pair[0].as_str(), "-o" | "--output") && pair[1] == "json");
-    if asks_for_json && error.use_stderr() {
-        let error = CliError::Usage(error.render().to_string().trim_end().to_owned());
-        error.print(Format::Json);
-        return error.exit_code();
-    }
-    let _ = error.print();
-    if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS }
-}
-
-/// Runs a command line; errors go to standard error.
-pub fn run(cli: Cli) -> ExitCode {
-    let format = if cli.output == Output::Json { Format::Json } else { Format::Text };
+/// Runs a command line.
+pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
     let is_csv = cli.output == Output::Csv;
     if is_csv && !matches!(cli.command, Command::Rotate(Remote { command: rotate::Rotate::Report { .. }, .. })) {
-        let error = CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned());
-        error.print(format);
-        return error.exit_code();
+        return Err(CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned()));
     }
     // Before a command reads its first secret. Not here: voters and replicas open none, a terminator does it as its
     // final user, and the demonstration's processes decide for themselves.
@@ -189,7 +160,7 @@ pub fn run(cli: Cli) -> ExitCode {
         // An edge node does it again, to log the result.
         let _ = memory::protect();
     }
-    let result: Result<(), CliError> = match cli.command {
+    match cli.command {
         Command::Abe(command) => abe::run(command, format),
         Command::Voter(process) => store::voter(&process),
         Command::Replica(process) => store::replica(&process),
@@ -222,25 +193,13 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Sign(command) => sign::sign(&command, format),
         Command::Keyserver(command) => keyserver::run(command),
         Command::Demo(command) => demo::run(command),
-        Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "cinnabar", &mut std::io::stdout());
-            Ok(())
-        }
-        Command::ManPages { out } => {
-            clap_mangen::generate_to(Cli::command(), &out).map_err(|error| CliError::file(&out, error))
-        }
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            error.print(format);
-            error.exit_code()
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
 
     #[test]

@@ -21,11 +21,11 @@ use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, SignRequest};
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::local::{LocalListener, bind};
-use cinnabar_runtime::mtls::is_of_the_peer;
 use cinnabar_runtime::process::config;
-use cinnabar_runtime::rates::LimiterClock;
+use cinnabar_runtime::rates::{Limiter, LimiterClock};
 use cinnabar_runtime::{Admission, Clock, Env, Permit, ProcessError, Shutdown, Source};
 use tokio::time::{sleep, timeout};
 
@@ -33,12 +33,12 @@ use self::tls::DoorTls;
 use crate::config::KeylessConfig;
 use crate::directory::Directory;
 use crate::limits::{
-    ANSWER_WAIT_MAX, CLIENT_CONNECTIONS_MAX, CLIENT_PER_SECOND, CLIENT_REQUESTS_OPEN_MAX, DOOR_ACCEPT_PAUSE,
-    DOOR_CONNECTION_OPEN_MAX, DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKE_TIMEOUT, DOOR_HANDSHAKES_MAX,
-    DOOR_HANDSHAKES_PER_SECOND, DOOR_IDLE, DOOR_REQUESTS_OPEN_MAX, REFUSALS_LOGGED_PER_SECOND, REVOKED_LOOK_EVERY,
-    SOURCE_HANDSHAKES_MAX, SOURCE_HANDSHAKES_PER_SECOND, STREAM_FAREWELL,
+    ANSWER_WAIT_MAX, CLIENT_CONNECTIONS_MAX, CLIENT_PER_SECOND, CLIENT_REQUESTS_OPEN_MAX, DOOR_CONNECTION_OPEN_MAX,
+    DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKE_TIMEOUT, DOOR_HANDSHAKES_MAX, DOOR_HANDSHAKES_PER_SECOND, DOOR_IDLE,
+    DOOR_REQUESTS_OPEN_MAX, REFUSALS_LOGGED_PER_SECOND, REVOKED_LOOK_EVERY, SOURCE_HANDSHAKES_MAX,
+    SOURCE_HANDSHAKES_PER_SECOND, STREAM_FAREWELL,
 };
-use crate::server::rates::Counts;
+use crate::server::rates::{per_second, take};
 use crate::server::sign::SignService;
 
 /// The origin of a connection, before its client is known.
@@ -100,12 +100,12 @@ pub struct Door {
     handshakes: Admission<Origin>,
     connections: Admission<CertId>,
     requests: Admission<CertId>,
-    origin_rate: Counts<Origin>,
+    origin_rate: Limiter<Origin>,
     /// Handshakes of all addresses: they use the threads that also serve this machine's visitors.
-    network_rate: Counts<()>,
-    client_rate: Counts<CertId>,
+    network_rate: Limiter<()>,
+    client_rate: Limiter<CertId>,
     /// Logged refusals of each client; `None` stands for all failed handshakes.
-    log_rate: Counts<Option<CertId>>,
+    log_rate: Limiter<Option<CertId>>,
 }
 
 impl Door {
@@ -125,10 +125,10 @@ impl Door {
             handshakes: Admission::new(DOOR_HANDSHAKES_MAX, SOURCE_HANDSHAKES_MAX),
             connections: Admission::new(DOOR_CONNECTIONS_MAX, CLIENT_CONNECTIONS_MAX),
             requests: Admission::new(DOOR_REQUESTS_OPEN_MAX, CLIENT_REQUESTS_OPEN_MAX),
-            origin_rate: Counts::new("source", SOURCE_HANDSHAKES_PER_SECOND, &limiter),
-            network_rate: Counts::new("door", DOOR_HANDSHAKES_PER_SECOND, &limiter),
-            client_rate: Counts::new("client", CLIENT_PER_SECOND, &limiter),
-            log_rate: Counts::new("client", REFUSALS_LOGGED_PER_SECOND, &limiter),
+            origin_rate: per_second(SOURCE_HANDSHAKES_PER_SECOND, &limiter),
+            network_rate: per_second(DOOR_HANDSHAKES_PER_SECOND, &limiter),
+            client_rate: per_second(CLIENT_PER_SECOND, &limiter),
+            log_rate: per_second(REFUSALS_LOGGED_PER_SECOND, &limiter),
         })
     }
 
@@ -136,24 +136,19 @@ impl Door {
     pub async fn run(self: Arc<Self>, listeners: Listeners, shutdown: Shutdown) {
         metrics::describe();
         shutdown.spawn(listeners.tls.clone().watch(shutdown.clone()));
-        while let Some(accepted) = shutdown.run_or_stop(listeners.accept()).await {
-            match accepted {
-                Ok((stream, origin)) if self.may_connect(origin) => {
-                    let permit = self.handshakes.admit(origin);
-                    let (door, tls, stop) = (self.clone(), listeners.tls.clone(), shutdown.clone());
-                    shutdown.spawn(async move {
-                        if let Some((stream, client)) = door.handshake(stream, &tls, origin, permit, &stop).await {
-                            door.converse(stream, &client, &stop).await;
-                        }
-                    });
-                }
-                Ok(_) => metrics::connection("limited"),
-                Err(error) if is_of_the_peer(&error) => {}
-                Err(error) => {
-                    tracing::error!(%error, "cannot accept Keyless clients");
-                    sleep(DOOR_ACCEPT_PAUSE).await;
-                }
+        while let Some((stream, origin)) = shutdown.run_or_stop(next_connection("keyless", || listeners.accept())).await
+        {
+            if !self.may_connect(origin) {
+                metrics::connection("limited");
+                continue;
             }
+            let permit = self.handshakes.admit(origin);
+            let (door, tls, stop) = (self.clone(), listeners.tls.clone(), shutdown.clone());
+            shutdown.spawn(async move {
+                if let Some((stream, client)) = door.handshake(stream, &tls, origin, permit, &stop).await {
+                    door.converse(stream, &client, &stop).await;
+                }
+            });
         }
     }
 
@@ -238,7 +233,7 @@ impl Door {
     async fn sign(&self, client: &CertId, request: &Request) -> Result<Bytes, Refusal> {
         let arrived = self.clock.now();
         let refused = |message: &str| Refusal::new(RefusalCode::NotPermitted, message);
-        self.client_rate.take(client)?;
+        take(&self.client_rate, "client", client)?;
         let open = self.requests.try_admit(client.clone());
         let _open = open.map_err(|full| Refusal::new(RefusalCode::Overloaded, full.to_string()))?;
         let record = self.directory.client(client).ok_or_else(|| refused("it was removed, or has expired"))?;

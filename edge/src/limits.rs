@@ -113,8 +113,6 @@ pub const ZONE_PER_SECOND: u32 = 40_000;
 pub const KEY_PER_SECOND: u32 = 20_000;
 /// Peers, zones or keys with their own count; all others share one count.
 pub const COUNTED_MAX: usize = 16_384;
-/// Minimum time between two removals of counts that were not used recently.
-pub const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 // === The router ===
 
@@ -342,8 +340,6 @@ pub const CLIENT_REQUESTS_OPEN_MAX: usize = 512;
 pub const CLIENT_PER_SECOND: u32 = 5000;
 /// Time without a message after which a connection is closed.
 pub const DOOR_IDLE: Duration = Duration::from_secs(300);
-/// Pause after a failed accept: a lack of file descriptors takes time to end.
-pub const DOOR_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which the door's certificate and key are read again.
 pub const DOOR_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// Zones with an index of SKIs in memory.

@@ -26,9 +26,10 @@ use parking_lot::RwLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tower::Service;
 
+use crate::accept::next_connection;
 use crate::admission::Admission;
 use crate::config::EXIT_CONFIG;
 use crate::env::{BoxListener, Net};
@@ -45,8 +46,6 @@ pub const ADMIN_CONNECTION_TIME_MAX: Duration = Duration::from_secs(60);
 pub const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Most checks of one kind.
 pub const CHECKS_MAX: usize = 64;
-/// Pause after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The name under which a shutdown shows among the readiness checks.
 const SHUTDOWN: &str = "shutdown";
@@ -266,21 +265,14 @@ impl Admin {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            match self.listener.accept().await {
-                Ok((socket, _)) => {
-                    let (place, router) = (places.admit(()), router.clone());
-                    connections.spawn(async move {
-                        tokio::select! {
-                            () = converse(socket, router) => {}
-                            () = place.revoked() => {}
-                        }
-                    });
+            let (socket, _) = next_connection("admin", || self.listener.accept()).await;
+            let (place, router) = (places.admit(()), router.clone());
+            connections.spawn(async move {
+                tokio::select! {
+                    () = converse(socket, router) => {}
+                    () = place.revoked() => {}
                 }
-                Err(error) => {
-                    tracing::error!(%error, "cannot accept administrative connections");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
+            });
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Common parts of all processes of the system: interfaces to the outside world, identity, mutual TLS, configuration,
 //! telemetry, health and an orderly shutdown.
 //!
+//! [`cli`] is the frame of every program, [`table`] renders its tables. [`http`] is the HTTP client, [`rates`] the rate
+//! limiter; [`accept`] handles the errors of listeners.
+//!
 //! Flow of a process: [`config`] reads its file, [`telemetry`] opens its log, [`mtls`] loads its identity, [`shutdown`]
 //! listens for signals, [`health`] answers probes, [`backoff`] sets the delays between attempts; every clock, random
 //! byte and socket comes from [`mod@env`]. [`pki`] makes the certificates, [`mod@file`] writes files safely to disk.
@@ -14,9 +17,11 @@
 //! contains nothing that only one process would use.
 #![deny(unsafe_code)]
 
+pub mod accept;
 pub mod admission;
 pub mod allocator;
 pub mod backoff;
+pub mod cli;
 pub mod codec;
 pub mod config;
 pub mod descriptors;
@@ -26,6 +31,7 @@ pub mod file;
 pub mod fs;
 pub mod grpc;
 pub mod health;
+pub mod http;
 pub mod id;
 pub mod local;
 mod log_writer;
@@ -40,6 +46,7 @@ pub mod scrape;
 pub mod shutdown;
 pub mod simulation;
 pub mod systemd;
+pub mod table;
 pub mod telemetry;
 pub mod threads;
 pub mod timestamp;

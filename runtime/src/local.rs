@@ -9,22 +9,18 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::sleep;
 use tonic::transport::server::Connected;
 
+use crate::accept::next_connection;
 use crate::admission::{Full, Permit};
 use crate::env::BoxIo;
 use crate::simulation;
-
-/// Pause after a failed accept: a lack of file descriptors does not go away at once.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The user at the other end of a Unix socket, as the kernel reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,16 +123,9 @@ pub fn connections(
 ) -> impl Stream<Item = io::Result<LocalConnection>> {
     futures::stream::unfold((listener, admit), |(listener, admit)| async move {
         loop {
-            match listener.accept().await {
-                Ok((stream, peer)) => {
-                    if let Some(connection) = LocalConnection::admit(stream, peer, &admit) {
-                        return Some((Ok(connection), (listener, admit)));
-                    }
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot accept local connections");
-                    sleep(ACCEPT_PAUSE).await;
-                }
+            let (stream, peer) = next_connection("local", || listener.accept()).await;
+            if let Some(connection) = LocalConnection::admit(stream, peer, &admit) {
+                return Some((Ok(connection), (listener, admit)));
             }
         }
     })

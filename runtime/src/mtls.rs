@@ -45,7 +45,7 @@ use tokio::sync::Notify;
 
 #[cfg(test)]
 use self::acceptor::PREFACE;
-pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result, is_of_the_peer};
+pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result};
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
 pub use self::io::{RevocableIo, TlsIo};

@@ -6,32 +6,28 @@
 //! Invariant: a scraper can read these pages and nothing else, and a slow or greedy one costs others nothing:
 //! connections and their lives are bounded, and each scraper's requests are paced.
 
-use std::collections::HashMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::get;
 use futures::StreamExt;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::sleep;
 use tower::ServiceExt;
 
 use crate::env::{BoxListener, Clock, Env, Net};
 use crate::health::{AdminError, converse};
+use crate::http::{Client, HttpError, Limits};
 use crate::id::NodeName;
 use crate::members::MemberLimits;
 use crate::mtls::{Acceptor, AcceptorLimits, Tls};
+use crate::rates::{Limiter, LimiterClock, Rate};
 
 /// Connections of all scrapers.
 pub const CONNECTIONS_MAX: usize = 64;
@@ -39,11 +35,10 @@ pub const CONNECTIONS_MAX: usize = 64;
 pub const CONNECTIONS_PER_SCRAPER_MAX: usize = 8;
 /// Time between two requests of one scraper; an earlier one waits.
 pub const PACE: Duration = Duration::from_millis(100);
-/// Longest such wait.
-const WAIT_MAX: Duration = PACE.saturating_mul(CONNECTIONS_PER_SCRAPER_MAX as u32);
-/// Limits on the terminator's answer: time, and size in bytes.
-const TERMINATOR_TIMEOUT: Duration = Duration::from_secs(5);
-const TERMINATOR_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Scrapers whose pace is remembered.
+const SCRAPERS_MAX: usize = 1024;
+/// Limits on the terminator's answer.
+const TERMINATOR_LIMITS: Limits = Limits { timeout: Duration::from_secs(5), response_bytes_max: 4 * 1024 * 1024 };
 
 /// Bounds of the port; scrapers are few.
 pub const LIMITS: AcceptorLimits = AcceptorLimits {
@@ -66,17 +61,16 @@ pub fn start(address: SocketAddr, tls: Arc<Tls>, pages: Router, env: &Env) -> Re
 
 async fn serve(listener: BoxListener, tls: Arc<Tls>, router: Router, clock: Arc<dyn Clock>) {
     let mut incoming = Acceptor::for_scrapers(listener, tls, LIMITS);
-    let pace = Arc::new(Pace::default());
+    let pace = Arc::new(Pace::new(clock));
     let mut connections = JoinSet::new();
     while let Some(Ok(connection)) = incoming.next().await {
         while connections.try_join_next().is_some() {}
         let Some(identity) = connection.peer().identity.clone() else { continue };
-        let (router, pace, clock) = (router.clone(), pace.clone(), clock.clone());
+        let (router, pace) = (router.clone(), pace.clone());
         let paced = tower::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-            let turn = pace.next(&identity.name, clock.now());
-            let router = router.clone();
+            let (router, pace, scraper) = (router.clone(), pace.clone(), identity.name.clone());
             async move {
-                sleep_until(turn).await;
+                pace.turn(&scraper).await;
                 router.oneshot(request.map(Body::new)).await
             }
         });
@@ -84,20 +78,19 @@ async fn serve(listener: BoxListener, tls: Arc<Tls>, router: Router, clock: Arc<
     }
 }
 
-/// Time at which each scraper's next request is answered.
-#[derive(Default)]
-struct Pace(Mutex<HashMap<NodeName, Instant>>);
+/// The rate limit of each scraper.
+struct Pace(Limiter<NodeName>);
 
 impl Pace {
-    /// Time at which a request that arrives now is answered.
-    fn next(&self, scraper: &NodeName, now: Instant) -> Instant {
-        let mut turns = self.0.lock();
-        turns.retain(|_, free_at| *free_at > now);
-        let free_at = turns.entry(scraper.clone()).or_insert(now);
-        // Requests that were cancelled while they waited must not keep the next one waiting for ever.
-        let turn = (*free_at).min(now + WAIT_MAX);
-        *free_at = turn + PACE;
-        turn
+    fn new(clock: Arc<dyn Clock>) -> Self {
+        Self(Limiter::new(Rate { burst: 1, period: PACE }, SCRAPERS_MAX, &LimiterClock::new(clock)))
+    }
+
+    /// Waits until a request may be answered. One that is cancelled meanwhile delays no other.
+    async fn turn(&self, scraper: &NodeName) {
+        while let Err(wait) = self.0.take(scraper) {
+            sleep(wait).await;
+        }
     }
 }
 
@@ -110,35 +103,26 @@ pub fn with_terminator(router: Router, address: SocketAddr, net: Arc<dyn Net>) -
     if !address.ip().is_loopback() {
         return Err(AdminError::NotLoopback { address });
     }
+    let client = Client::plain(address, TERMINATOR_LIMITS, net);
     let page = move |request: Request| {
-        let net = net.clone();
+        let client = client.clone();
         async move {
-            let path = request.uri().path_and_query().map_or("", |path| path.as_str());
-            let path = path.strip_prefix("/terminator").unwrap_or(path);
-            match timeout(TERMINATOR_TIMEOUT, fetch(&*net, address, path)).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(error)) => {
-                    (StatusCode::BAD_GATEWAY, format!("terminator at {address}: {error}\n")).into_response()
-                }
-                Err(_) => {
-                    (StatusCode::GATEWAY_TIMEOUT, format!("terminator at {address}: no answer\n")).into_response()
-                }
-            }
+            fetch(&client, request.uri().to_string()).await.unwrap_or_else(|error| {
+                let is_late = matches!(error, HttpError::Timeout);
+                let status = if is_late { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
+                (status, format!("terminator at {address}: {error}\n")).into_response()
+            })
         }
     };
     let pages = ["/terminator/metrics", "/terminator/livez", "/terminator/readyz"];
     Ok(pages.into_iter().fold(router, |router, path| router.route(path, get(page.clone()))))
 }
 
-async fn fetch(net: &dyn Net, address: SocketAddr, path: &str) -> io::Result<Response> {
-    let socket = net.dial(&address.to_string()).await?;
-    let (mut client, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    // The request reports its errors.
-    let _driven = AbortOnDropHandle::new(tokio::spawn(connection));
-    let request = hyper::Request::get(path).header(header::HOST, address.to_string()).body(Body::empty());
-    let answer = client.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
-    let (head, body) = answer.into_parts();
-    let body = to_bytes(Body::new(body), TERMINATOR_BYTES_MAX).await.map_err(io::Error::other)?;
+/// Requests a page from the terminator, by its address under `/terminator`.
+async fn fetch(client: &Client, uri: String) -> Result<Response, HttpError> {
+    let request = Request::get(uri.split_once("/terminator/").map_or(uri.clone(), |(_, page)| format!("/{page}")));
+    let request = request.body(Body::empty()).map_err(|error| HttpError::Protocol(error.into()))?;
+    let (head, body) = client.fetch(request).await?.into_parts();
     let kind = head.headers.get(header::CONTENT_TYPE).cloned();
     let kind = kind.map(|kind| [(header::CONTENT_TYPE, kind)]);
     Ok((head.status, kind.map(AppendHeaders), body).into_response())
@@ -148,7 +132,11 @@ async fn fetch(net: &dyn Net, address: SocketAddr, path: &str) -> io::Result<Res
 mod tests {
     use std::path::Path;
 
+    use axum::body::to_bytes;
+    use futures::FutureExt;
     use hyper::body::Incoming;
+    use hyper::client::conn::http1;
+    use hyper_util::rt::TokioIo;
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tokio_util::task::AbortOnDropHandle;
 
@@ -250,20 +238,19 @@ mod tests {
         assert!(get_page(&mut served.connect(&served.tls(Role::Scraper, "other")).await, "/metrics").await.is_some());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_greedy_scraper_waits_for_its_turns_and_others_do_not() {
-        let pace = Pace::default();
+        let pace = Pace::new(Arc::new(SystemClock));
         let (greedy, modest) = ("greedy".parse().unwrap(), "modest".parse().unwrap());
-        let now = Instant::now();
-        let turns: Vec<_> = (0..5).map(|_| pace.next(&greedy, now)).collect();
-        assert_eq!(turns, (0..5).map(|n| now + PACE * n).collect::<Vec<_>>());
-        assert_eq!(pace.next(&modest, now), now);
-        for _ in 0..99 {
-            pace.next(&greedy, now);
+        let start = SystemClock.now();
+        for n in 0..5 {
+            pace.turn(&greedy).await;
+            assert_eq!(start.elapsed(), PACE * n);
         }
-        assert_eq!(pace.next(&greedy, now), now + WAIT_MAX, "requests that nobody waits for any more have an end");
-        assert_eq!(pace.next(&greedy, now + PACE * 99), now + PACE * 99, "what was waited for is forgotten");
-        assert_eq!(pace.0.lock().len(), 1, "and so are scrapers that left");
+        assert!(pace.turn(&modest).now_or_never().is_some());
+        assert!((0..99).all(|_| pace.turn(&greedy).now_or_never().is_none()));
+        pace.turn(&greedy).await;
+        assert_eq!(start.elapsed(), PACE * 5, "cancelled requests delay no other");
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
+use cinnabar_runtime::cli::{print, print_error};
 use clap::ValueEnum;
 
 use input::Input;
@@ -109,7 +110,7 @@ pub fn run(args: &FaultsArgs) -> anyhow::Result<()> {
     let Some(input) = input else { return search(args, args.planted) };
     let options = Options { planted: args.planted, log: args.log.as_deref() };
     let verdict = run_one(&input, options, args.trace.as_deref())?;
-    println!("{verdict:?}");
+    print(format!("{verdict:?}\n"))?;
     match args.planted {
         Some(defect) => found(args, defect, verdict.failure.map(|failure| (input, failure)), options),
         None => kept(verdict.failure),
@@ -130,13 +131,13 @@ fn search(args: &FaultsArgs, planted: Option<Defect>) -> anyhow::Result<()> {
     let random = (0..).take_while(goes_on).map(|n| args.history(args.seed.wrapping_add(n), planted));
     let inputs = planted.map(Defect::kept_history).transpose()?.flatten().into_iter().chain(random);
     let (sum, failed) = run_all(inputs, options, |_| true, true)?;
-    println!("{sum}\n{}", sum.details());
+    print(format!("{sum}\n{}\n", sum.details()))?;
     match (failed, planted) {
         (failed, Some(defect)) => found(args, defect, failed, options),
         (Some((input, failure)), None) => report(input, failure, options),
         (None, None) => {
             ensure!(2 * sum.say_little < sum.histories, "too few requests were answered for a meaningful run");
-            println!("all invariants held");
+            print("all invariants held\n")?;
             Ok(())
         }
     }
@@ -160,7 +161,7 @@ fn found(
     // A failure that also happens without the defect, such as a simulator that cannot start, does not count.
     kept(run_one(&input, Options { planted: None, ..options }, None)?.failure)
         .with_context(|| format!("seed {} fails without {}, too", input.seed, defect.name()))?;
-    println!("{} is found by seed {}: {}: {}", defect.name(), input.seed, failure.invariant, failure.problem);
+    print(format!("{} is found by seed {}: {}: {}\n", defect.name(), input.seed, failure.invariant, failure.problem))?;
     if args.keep {
         std::fs::write(defect.kept_path(), serde_json::to_string(&input)? + "\n")?;
     }
@@ -185,7 +186,7 @@ fn replay(input: &Input) -> anyhow::Result<()> {
         bail!("seed {seed} does not repeat; line {}:\n{one}\n{other}", line + 1);
     }
     ensure!(first == second, "seed {seed} does not repeat: one trace is longer");
-    println!("seed {seed} repeats: {} lines, byte for byte", first.lines().count());
+    print(format!("seed {seed} repeats: {} lines, byte for byte\n", first.lines().count()))?;
     kept(failure)
 }
 
@@ -198,15 +199,15 @@ fn commit() -> String {
 
 fn report(input: Input, failure: Failure, options: Options<'_>) -> anyhow::Result<()> {
     let (seed, steps) = (input.seed, input.steps.len());
-    eprintln!("seed {seed} breaks {}: {}\nlooking for fewer steps", failure.invariant, failure.problem);
+    print_error(&format!("seed {seed} breaks {}: {}\nlooking for fewer steps\n", failure.invariant, failure.problem));
     let (shortest, failure) = shrink::shrink(input, failure, options)?;
     let file = PathBuf::from(format!("faults-{seed}.json"));
     std::fs::write(&file, serde_json::to_vec_pretty(&shortest)?)?;
     let Failure { invariant, problem, at_ms } = failure;
-    println!("{invariant} is broken after {at_ms} ms: {problem}");
-    println!("commit {}, {} of {steps} steps suffice:\n{shortest}", commit(), shortest.steps.len());
+    print(format!("{invariant} is broken after {at_ms} ms: {problem}\n"))?;
+    print(format!("commit {}, {} of {steps} steps suffice:\n{shortest}\n", commit(), shortest.steps.len()))?;
     let with_authority = if shortest.config.edges > 0 { " --with-authority" } else { "" };
-    println!("repeat all of it:    cinnabar-sim faults --seed {seed}{with_authority}");
-    println!("repeat these steps:  cinnabar-sim faults --input {}", file.display());
+    print(format!("repeat all of it:    cinnabar-sim faults --seed {seed}{with_authority}\n"))?;
+    print(format!("repeat these steps:  cinnabar-sim faults --input {}\n", file.display()))?;
     bail!("invariant violated")
 }

@@ -3,10 +3,15 @@
 //!
 //! `faults` runs the store on a simulated clock, network and disk, from one seed.
 //! `world` computes the effects of a policy on the whole world, and the behaviour of thousands of machines.
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
 mod faults;
 mod world;
 
+use std::process::ExitCode;
+
+use cinnabar_runtime::cli;
+use cinnabar_runtime::process::failed;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -24,9 +29,12 @@ enum Command {
     World(world::WorldArgs),
 }
 
-fn main() -> anyhow::Result<()> {
-    match Cli::parse().command {
-        Command::Faults(args) => faults::run(&args),
-        Command::World(args) => world::run(&args),
-    }
+fn main() -> ExitCode {
+    cli::main(|Cli { command }, format| {
+        let result = match command {
+            Command::Faults(args) => faults::run(&args),
+            Command::World(args) => world::run(&args, format),
+        };
+        result.map_err(|error| failed(format!("{error:#}")))
+    })
 }

@@ -24,6 +24,7 @@ mod table;
 mod uptime;
 mod weights;
 
+use cinnabar_runtime::cli::{self, Format};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -41,23 +42,12 @@ const WIDTH: usize = 100;
 pub struct WorldArgs {
     #[command(subcommand)]
     experiment: Experiment,
-    /// Format of the answer.
-    #[arg(short, long, global = true, value_enum, default_value_t = Output::Text)]
-    output: Output,
     /// Also writes the answer with its charts as an HTML page.
     #[arg(long, global = true, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Seed of the random numbers: the same seed gives the same answer.
     #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Output {
-    /// For a terminal.
-    Text,
-    /// A list with one object for each experiment.
-    Json,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -107,18 +97,18 @@ struct Typed {
 ///
 /// # Errors
 /// An error of the experiment; a page that cannot be written.
-pub fn run(args: &WorldArgs) -> anyhow::Result<()> {
+pub fn run(args: &WorldArgs, format: Format) -> anyhow::Result<()> {
     let reports = args.experiment.run(args.seed)?;
     if let Some(path) = &args.html {
         std::fs::write(path, page::page(&reports)).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    match args.output {
-        Output::Json => println!("{}", serde_json::to_string_pretty(&reports)?),
-        Output::Text => {
+    match format {
+        Format::Json => cli::print(serde_json::to_string_pretty(&reports)? + "\n")?,
+        Format::Text => {
             let size = tcgetwinsize(std::io::stdout()).map(|size| usize::from(size.ws_col));
             let width = size.ok().filter(|width| *width > 0).map_or(WIDTH, |width| width.min(WIDTH));
             let texts: Vec<String> = reports.iter().map(|report| print::text(report, width)).collect();
-            print!("{}", texts.join("\n\n"));
+            cli::print(texts.join("\n\n"))?;
         }
     }
     Ok(())
@@ -145,7 +135,7 @@ fn all(seed: u64) -> anyhow::Result<Vec<Report>> {
     let mut reports = Vec::new();
     for words in ALL {
         let command = format!("cinnabar-sim world {}", quoted(words));
-        eprintln!("{command}");
+        cli::print_error(&format!("{command}\n"));
         for report in Typed::try_parse_from(words)?.experiment.run(seed)? {
             reports.push(Report { command: command.clone(), ..report });
         }

@@ -11,6 +11,7 @@ mod disk_full;
 mod docs;
 mod edge;
 mod folders;
+mod frame;
 mod joiner;
 mod large;
 mod lost;

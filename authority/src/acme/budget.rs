@@ -3,61 +3,95 @@
 //! Invariant: owners' requests cannot use up the attempts that other zones' renewals need.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use cinnabar_authority_api::ZoneId;
+use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate};
 
 use crate::limits::{
     ACME_FAILURE_WEIGHT, ACME_REQUESTED_BURST, ACME_REQUESTED_INTERVAL_MS, ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS,
 };
 
-/// The times at which whole bursts are available again, in milliseconds since 1970.
-#[derive(Default)]
+/// Zones with their own count.
+const ZONES_MAX: usize = 65_536;
+
+/// The limits of each zone, and that of all owners' requests together.
 pub struct Budget {
-    zones: HashMap<ZoneId, u64>,
-    requested_ms: u64,
+    zones: Limiter<ZoneId>,
+    requested: Limiter<()>,
+    /// The attempts that must still be counted for a zone before it starts one, where that is not 1: more after a
+    /// failure, none while it only waits for `requested`.
+    owed: HashMap<ZoneId, u32>,
 }
 
 impl Budget {
-    /// Forgets the zones that have their whole burst.
-    pub fn tidy(&mut self, now_ms: u64) {
-        self.zones.retain(|_, free_ms| *free_ms > now_ms);
+    /// Starts with whole bursts.
+    pub fn new(clock: &LimiterClock) -> Self {
+        let rate = |burst, interval_ms| Rate { burst, period: Duration::from_millis(interval_ms) * burst };
+        Self {
+            zones: Limiter::new(rate(ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS), ZONES_MAX, clock),
+            requested: Limiter::new(rate(ACME_REQUESTED_BURST, ACME_REQUESTED_INTERVAL_MS), usize::MAX, clock),
+            owed: HashMap::new(),
+        }
     }
 
     /// Counts an attempt, if it may start.
-    pub fn take(&mut self, zone: &ZoneId, is_requested: bool, now_ms: u64) -> bool {
-        let zone_ms = self.zones.get(zone).map_or(now_ms, |ms| now_ms.max(*ms)) + ACME_ZONE_INTERVAL_MS;
-        let requested_ms = self.requested_ms.max(now_ms) + ACME_REQUESTED_INTERVAL_MS;
-        if zone_ms > now_ms + ACME_ZONE_BURST * ACME_ZONE_INTERVAL_MS
-            || (is_requested && requested_ms > now_ms + ACME_REQUESTED_BURST * ACME_REQUESTED_INTERVAL_MS)
-        {
-            return false;
+    pub fn take(&mut self, zone: &ZoneId, is_requested: bool) -> bool {
+        let owed = self.owed.remove(zone).unwrap_or(1);
+        let owed = self.pay(zone, owed);
+        let may_start = owed == 0 && (!is_requested || self.requested.take(&()).is_ok());
+        if !may_start && owed != 1 {
+            self.owed.insert(zone.clone(), owed);
         }
-        self.zones.insert(zone.clone(), zone_ms);
-        if is_requested {
-            self.requested_ms = requested_ms;
-        }
-        true
+        may_start
     }
 
     /// Counts the rest of a failed attempt's weight.
-    pub fn fail(&mut self, zone: &ZoneId, now_ms: u64) {
-        *self.zones.entry(zone.clone()).or_insert(now_ms) += (ACME_FAILURE_WEIGHT - 1) * ACME_ZONE_INTERVAL_MS;
+    pub fn fail(&mut self, zone: &ZoneId) {
+        let owed = self.pay(zone, ACME_FAILURE_WEIGHT - 1);
+        if owed > 0 {
+            *self.owed.entry(zone.clone()).or_insert(1) += owed;
+        }
+    }
+
+    /// Counts as many of these attempts as the zone's limit allows now, and returns the rest.
+    fn pay(&self, zone: &ZoneId, mut attempts: u32) -> u32 {
+        while attempts > 0 && self.zones.take(zone).is_ok() {
+            attempts -= 1;
+        }
+        attempts
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_runtime::Env;
+    use tokio::time::advance;
+
     use super::*;
 
-    #[test]
-    fn greedy_zones_leave_room_for_renewals() {
-        let mut budget = Budget::default();
-        let mut taken = |zone: &str, is_requested, now_ms| {
-            (0..1000).filter(|_| budget.take(&zone.parse().unwrap(), is_requested, now_ms)).count() as u64
-        };
-        let greedy = ["one", "two", "three"].map(|zone| taken(zone, true, 1));
-        assert_eq!(greedy, [ACME_ZONE_BURST, ACME_REQUESTED_BURST - ACME_ZONE_BURST, 0]);
-        assert_eq!(taken("four", false, 1), ACME_ZONE_BURST);
-        assert_eq!(taken("three", true, 1 + ACME_REQUESTED_INTERVAL_MS), 1);
+    fn taken(budget: &mut Budget, zone: &str, is_requested: bool) -> u32 {
+        (0..1000).map(|_| u32::from(budget.take(&zone.parse().unwrap(), is_requested))).sum()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn greedy_zones_leave_room_for_renewals() {
+        let budget = &mut Budget::new(&LimiterClock::new(Env::system().clock));
+        let greedy = ["one", "two", "three", "four"].map(|zone| taken(budget, zone, true));
+        assert_eq!(greedy, [ACME_ZONE_BURST, ACME_REQUESTED_BURST - ACME_ZONE_BURST, 0, 0]);
+        assert_eq!(taken(budget, "four", false), ACME_ZONE_BURST, "its refused requests cost it nothing");
+        advance(Duration::from_millis(ACME_REQUESTED_INTERVAL_MS)).await;
+        assert_eq!(taken(budget, "three", true), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_has_its_whole_weight_also_after_the_burst() {
+        let budget = &mut Budget::new(&LimiterClock::new(Env::system().clock));
+        assert_eq!(taken(budget, "one", false), ACME_ZONE_BURST);
+        budget.fail(&"one".parse().unwrap());
+        for n in 1..=ACME_FAILURE_WEIGHT {
+            advance(Duration::from_millis(ACME_ZONE_INTERVAL_MS)).await;
+            assert_eq!(taken(budget, "one", false), u32::from(n == ACME_FAILURE_WEIGHT));
+        }
     }
 }

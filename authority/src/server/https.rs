@@ -18,8 +18,8 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::{Extension, Router};
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
-use cinnabar_runtime::mtls::is_of_the_peer;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Clock, PeerInfo, Shutdown, file};
 use futures::StreamExt;
@@ -46,8 +46,6 @@ use crate::limits::{
 
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept: a lack of file descriptors takes time to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Idle time after which an HTTP/2 peer gets a ping, and the longest wait for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Maximum number of streams that a peer has reset and that are not cleaned up yet (CVE-2023-44487).
@@ -225,22 +223,13 @@ pub async fn serve_customers(
     router: Router,
     shutdown: Shutdown,
 ) {
-    while let Some(accepted) = shutdown.run_or_stop(listener.accept()).await {
-        match accepted {
-            Ok((socket, address)) => {
-                let (config, router, ends) = (tls.current.load().config.clone(), router.clone(), shutdown.clone());
-                let (place, authentication) = room.admit(address.ip());
-                shutdown.spawn(async move {
-                    let _open = OpenConnection::new();
-                    converse(socket, address, config, router, (place, authentication), ends).await;
-                });
-            }
-            Err(error) if is_of_the_peer(&error) => {}
-            Err(error) => {
-                tracing::error!(%error, "cannot accept customers' connections");
-                sleep(ACCEPT_PAUSE).await;
-            }
-        }
+    while let Some((socket, address)) = shutdown.run_or_stop(next_connection("https", || listener.accept())).await {
+        let (config, router, ends) = (tls.current.load().config.clone(), router.clone(), shutdown.clone());
+        let (place, authentication) = room.admit(address.ip());
+        shutdown.spawn(async move {
+            let _open = OpenConnection::new();
+            converse(socket, address, config, router, (place, authentication), ends).await;
+        });
     }
 }
 

@@ -9,25 +9,18 @@
 mod tests;
 
 use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_runtime::http::{Client, Limits, SetupError};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
 use cinnabar_runtime::{Backoff, ClusterId, Env, file};
-use http_body_util::Full;
-use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
-use hyper::{Request, Uri};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use hyper::Request;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::sleep;
 
 use super::Alarms;
 use crate::config::WebhookConfig;
@@ -109,10 +102,7 @@ impl Notice {
 pub struct Webhook {
     cluster: ClusterId,
     conf: WebhookConfig,
-    uri: Uri,
-    address: String,
-    name: ServerName<'static>,
-    tls: TlsConnector,
+    client: Client,
     env: Env,
 }
 
@@ -122,20 +112,20 @@ impl Webhook {
     /// # Errors
     /// The fault, with the key of the configuration.
     pub fn load(conf: WebhookConfig, cluster: ClusterId, env: Env) -> Result<Self, String> {
-        let wrong = || format!("webhook.url: `{}` is not https://HOST/PATH", conf.url);
-        let uri: Uri = conf.url.parse().map_err(|_| wrong())?;
-        let host = uri.host().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(wrong)?.to_owned();
-        let address = format!("{host}:{}", uri.port_u16().unwrap_or(443));
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| wrong())?;
+        let limits = Limits { timeout: WEBHOOK_ATTEMPT_MAX, response_bytes_max: WEBHOOK_ANSWER_BYTES_MAX };
+        let client = Client::https(&conf.url, conf.ca.as_deref(), rustls::DEFAULT_VERSIONS, limits, env.net.clone());
+        let client = client.map_err(|error| match error {
+            SetupError::Url(_) => format!("webhook.url: {error}"),
+            _ => format!("webhook.ca: {error}"),
+        })?;
         if !(1..=WEBHOOK_ATTEMPTS_MAX).contains(&conf.attempts) {
             return Err(format!("webhook.attempts: {} is outside 1 to {WEBHOOK_ATTEMPTS_MAX}", conf.attempts));
         }
         if conf.interval.as_duration() < WEBHOOK_INTERVAL_MIN {
             return Err(format!("webhook.interval: {} is below {WEBHOOK_INTERVAL_MIN:?}", conf.interval));
         }
-        let tls = TlsConnector::from(Arc::new(client_config("webhook", conf.ca.as_deref())?));
         conf.header_file.as_deref().map(secret_header).transpose()?;
-        Ok(Self { cluster, conf, uri, address, name, tls, env })
+        Ok(Self { cluster, conf, client, env })
     }
 
     /// Sends each change until the watch ends. A message that failed in all attempts is not sent later; the next change
@@ -150,8 +140,7 @@ impl Webhook {
                 if notice == told {
                     break;
                 }
-                let sent = timeout(WEBHOOK_ATTEMPT_MAX, self.send(&notice)).await;
-                let sent = sent.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+                let sent = self.send(&notice).await;
                 metrics::webhook(sent.is_ok()).increment(1);
                 match sent {
                     Err(problem) if attempt < self.conf.attempts => {
@@ -175,51 +164,14 @@ impl Webhook {
         // Read for each message: the secret may be replaced while this process runs.
         let secret = blocking(move || path.as_deref().map(secret_header).transpose());
         let secret = secret.await.map_err(|error| failed(&error))??;
-        let target = self.uri.path_and_query().map_or("/", |target| target.as_str());
-        let host = self.uri.authority().map_or(self.address.as_str(), |authority| authority.as_str());
-        let mut request =
-            Request::post(target).header(HOST, host).header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let mut request = Request::post(&self.conf.url).header(CONTENT_TYPE, "application/json");
         if let Some((name, value)) = secret {
             request = request.header(name, value);
         }
         let body = notice.body(&self.cluster, self.env.clock.unix_ms());
-        let request = request.body(Full::new(body)).map_err(|error| failed(&error))?;
-        let tcp = self.env.net.dial(&self.address).await.map_err(|error| failed(&error))?;
-        let stream = self.tls.connect(self.name.clone(), tcp).await.map_err(|error| failed(&error))?;
-        let mut http = hyper::client::conn::http1::Builder::new();
-        http.max_buf_size(WEBHOOK_ANSWER_BYTES_MAX);
-        let (mut sender, connection) = http.handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        // Only the status of the answer matters.
-        let status = sender.send_request(request).await.map_err(|error| failed(&error))?.status();
-        if status.is_success() { Ok(()) } else { Err(format!("it answered with status {status}")) }
+        let request = request.body(body.into()).map_err(|error| failed(&error))?;
+        self.client.deliver(request).await.map_err(|error| failed(&error))
     }
-}
-
-/// TLS settings: the receiver's certificate is verified with the CAs in a file, or else with those of the operating
-/// system. `table` is the table of the configuration that errors name.
-pub(crate) fn client_config(table: &str, ca: Option<&Path>) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    match ca {
-        None => {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        Some(path) => {
-            let wrong = |error: &dyn std::fmt::Display| format!("{table}.ca: {}: {error}", path.display());
-            let pem = file::read_bounded(path, WEBHOOK_FILE_BYTES_MAX).map_err(|error| wrong(&error))?;
-            for certificate in CertificateDer::pem_slice_iter(&pem) {
-                let certificate = certificate.map_err(|error| wrong(&error))?;
-                roots.add(certificate).map_err(|error| wrong(&error))?;
-            }
-        }
-    }
-    if roots.is_empty() {
-        return Err(format!("{table}.ca: there is no certificate to verify the receiver with"));
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| format!("{table}: {error}"))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// Reads the line `NAME: VALUE` from a file that only its owner can read.

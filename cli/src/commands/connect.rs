@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, ClientError, Target};
+use cinnabar_runtime::cli::seconds;
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use tonic::transport::Channel;
 
@@ -35,8 +36,8 @@ pub struct Connect {
     /// The context to use instead of the environment or the current one.
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// Longest duration of a call in seconds.
-    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=600))]
+    /// Longest duration of a call: seconds, or a duration such as 1m30s.
+    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 10, value_parser = seconds(1..=600))]
     timeout: u64,
     /// The authority of the same system, if the source of the rest names one.
     #[arg(skip)]

@@ -1,13 +1,11 @@
 //! Errors of commands, and the one place that turns the library's errors into exit codes.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use cinnabar_abe::{Error, PolicyErrorKind};
 use cinnabar_runtime::TlsError;
+use cinnabar_runtime::cli::Failure;
 use serde_json::{Value, json};
-
-use super::report::{Format, print_error};
 
 /// A failed command.
 #[derive(Debug, derive_more::Display)]
@@ -67,8 +65,8 @@ impl CliError {
     }
 
     /// 1 failed, 2 usage, 3 unreachable, 4 not permitted, 5 not found or conflict, 6 policy refused; servers differ.
-    pub fn exit_code(&self) -> ExitCode {
-        ExitCode::from(match self {
+    fn exit_code(&self) -> u8 {
+        match self {
             Self::Usage(_) | Self::Abe { error: Error::Attribute { .. }, .. } => 2,
             // Attributes are the only arguments that can be too long for a key.
             Self::Abe { error: Error::TooLong { what: "attribute list", .. }, .. } => 2,
@@ -79,7 +77,7 @@ impl CliError {
             Self::Refused(refusal) => refusal.exit_code(),
             Self::Abe { error: Error::Policy(_), .. } => 6,
             _ => 1,
-        })
+        }
     }
 
     /// Can a retry succeed in a moment, for example while the authority restarts?
@@ -114,34 +112,31 @@ impl CliError {
             },
         }
     }
+}
 
-    fn to_json(&self) -> Value {
-        let mut error = json!({ "code": self.code(), "message": self.to_string() });
-        match self {
-            Self::Abe { error: Error::Policy(policy), .. } => {
-                error["span"] = json!({ "start": policy.span().start, "end": policy.span().end });
-                error["hint"] = policy.hint().into();
+impl From<CliError> for Failure {
+    fn from(error: CliError) -> Self {
+        let mut failure = Self::new(error.code(), error.to_string(), error.exit_code());
+        let mut detail = |name: &str, value: Value| failure.details.insert(name.to_owned(), value);
+        match &error {
+            CliError::Abe { error: Error::Policy(policy), .. } => {
+                detail("span", json!({ "start": policy.span().start, "end": policy.span().end }));
+                detail("hint", policy.hint().into());
+                // A refused policy prints itself, with its caret.
+                let too_large = policy.kind() == PolicyErrorKind::TooLarge;
+                let way_out = if too_large { "  --max-bytes raises the limit\n" } else { "" };
+                failure.text = Some(format!("{policy}\n{way_out}"));
             }
-            Self::Abe { error: Error::Malformed { at, .. }, .. } => error["at_byte"] = (*at).into(),
-            Self::Refused(refusal) => error["problem"] = refusal.problem.clone(),
+            CliError::Abe { error: Error::Malformed { at, .. }, .. } => {
+                detail("at_byte", (*at).into());
+            }
+            CliError::Refused(refusal) => {
+                detail("problem", json!(refusal.problem));
+                failure.text = Some(refusal.text());
+            }
             _ => {}
         }
-        json!({ "error": error })
-    }
-
-    /// Prints to standard error.
-    pub fn print(&self, format: Format) {
-        match (format, self) {
-            (Format::Json, _) => print_error(&format!("{}\n", self.to_json())),
-            // A refused policy prints itself, with its caret.
-            (Format::Text, Self::Abe { error: Error::Policy(error), .. }) => {
-                let too_large = error.kind() == PolicyErrorKind::TooLarge;
-                let way_out = if too_large { "  --max-bytes raises the limit\n" } else { "" };
-                print_error(&format!("{error}\n{way_out}"));
-            }
-            (Format::Text, Self::Refused(refusal)) => print_error(&refusal.text()),
-            (Format::Text, _) => print_error(&format!("error[{}]: {self}\n", self.code())),
-        }
+        failure
     }
 }
 

@@ -209,10 +209,7 @@ impl Prepared<'_> {
                 Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Err(self.to.taken()),
                 Err(error) => Err(self.to.fail(&error.error)),
             },
-            (Content::Stdout(bytes), _) => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(&bytes).and_then(|()| stdout.flush()).map_err(|error| self.to.fail(&error))
-            }
+            (Content::Stdout(bytes), _) => cinnabar_runtime::cli::print(&bytes[..]).map_err(super::error::failed),
             (Content::File(_), None) => unreachable!("a file is prepared for a path"),
         }
     }

@@ -1,7 +1,7 @@
 //! Reads and writes from the command line. An operator's certificate writes under `operator/` only.
 
+use cinnabar_runtime::cli;
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -163,9 +163,7 @@ async fn get(client: &Client, request: GetRequest, format: Format) -> Result<(),
         return Err(CliError::Conflict(format!("{name} is absent as of index {}", stamp.applied_index)));
     }
     if format == Format::Text {
-        let mut out = std::io::stdout().lock();
-        let written = out.write_all(&answer.value).and_then(|()| out.write_all(b"\n"));
-        return written.map_err(|error| CliError::Failed(format!("standard output: {error}")));
+        return cli::print([&answer.value[..], b"\n"].concat()).map_err(super::error::failed);
     }
     let report = json!({
         "key": name,

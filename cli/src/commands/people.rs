@@ -4,6 +4,7 @@
 //! terminal are escaped, since names and texts come from customers.
 
 use cinnabar_runtime::Env;
+use cinnabar_runtime::table::{self, Alignment};
 use cinnabar_runtime::timestamp::{rfc3339, unix_seconds};
 use serde_json::Value;
 
@@ -128,14 +129,7 @@ fn span(seconds: u64) -> String {
 
 /// Rows in columns as wide as their widest cell; the first row is the head.
 pub fn table(rows: &[Vec<String>]) -> String {
-    let columns = rows.first().map_or(0, Vec::len);
-    let width = |n: usize| rows.iter().map(|row| row[n].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns).map(width).collect();
-    let shown = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
-    };
-    rows.iter().map(shown).collect()
+    table::render(rows, Alignment::Left)
 }
 
 #[cfg(test)]

@@ -2,23 +2,16 @@
 //!
 //! Standard output belongs to the data when a command writes its data there; the report then goes to standard error.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 
+use cinnabar_runtime::cli;
+pub use cinnabar_runtime::cli::{Format, print_error};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
-use super::error::CliError;
+use super::error::{CliError, failed};
 use super::files::Destination;
 use super::people;
-
-/// Format of results and errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    /// Lines and tables for people.
-    Text,
-    /// One JSON object for programs.
-    Json,
-}
 
 /// Prints a report (a JSON object) in addition to data that went to `data`.
 pub fn print(format: Format, report: &Value, data: Option<&Destination>) -> Result<(), CliError> {
@@ -40,13 +33,7 @@ pub fn print(format: Format, report: &Value, data: Option<&Destination>) -> Resu
 
 /// Prints text to standard output.
 pub fn print_text(text: &str) -> Result<(), CliError> {
-    let written = std::io::stdout().write_all(text.as_bytes());
-    written.map_err(|error| CliError::File { path: "standard output".to_owned(), problem: error.to_string() })
-}
-
-/// Prints to standard error. An error is ignored: there is no other place to report it.
-pub fn print_error(text: &str) {
-    let _ = std::io::stderr().write_all(text.as_bytes());
+    cli::print(text).map_err(failed)
 }
 
 /// Standard output that shows the newest state of something: written over on a terminal, else one text after the other.
@@ -90,8 +77,6 @@ pub fn behind_ms(ms: u64) -> Value {
 
 fn lines(report: &Value) -> String {
     let fields = report.as_object().expect("a report is an object");
-    let width = fields.keys().map(|name| people::title(name).len()).max().unwrap_or(0);
-    let shown =
-        |(name, value): (&String, &Value)| format!("{:width$}  {}\n", people::title(name), people::value(name, value));
-    fields.iter().map(shown).collect()
+    let row = |(name, value): (&String, &Value)| vec![people::title(name), people::value(name, value)];
+    people::table(&fields.iter().map(row).collect::<Vec<_>>())
 }

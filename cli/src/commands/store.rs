@@ -12,9 +12,10 @@ use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{Target, VOTER_ROLES, revocations};
-use cinnabar_runtime::config::{self, ENV_PREFIX};
+pub use cinnabar_runtime::cli::ConfigArgs as Process;
+use cinnabar_runtime::cli::{EXIT_USAGE, seconds};
 use cinnabar_runtime::timestamp::rfc3339;
-use cinnabar_runtime::{ConfigError, Env, ProcessError, Revocation, Role, Shutdown, Tls, telemetry};
+use cinnabar_runtime::{ConfigError, Env, ProcessError, Revocation, Role, Shutdown, Tls};
 use clap::Subcommand;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -28,17 +29,6 @@ use super::error::CliError;
 use super::report::{Format, print, print_text};
 use super::restore;
 use super::status;
-
-/// `cinnabar voter` and `cinnabar replica`.
-#[derive(clap::Args)]
-pub struct Process {
-    /// Configuration file (TOML); docs/configuration.md lists its keys.
-    #[arg(long, value_name = "FILE", env = "CINNABAR_CONFIG")]
-    pub config: PathBuf,
-    /// Set one key, overriding the file and the environment: --set cache_bytes=1GiB. May be repeated.
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub set: Vec<String>,
-}
 
 /// `cinnabar cluster ...`
 #[derive(Subcommand)]
@@ -64,8 +54,8 @@ pub enum Cluster {
         /// CAs that were replaced since the backup was made, PEM: its signature counts under them, too.
         #[arg(long, value_name = "FILE")]
         old_ca: Option<PathBuf>,
-        /// Longest wait for replicas and machines to follow the new store, in seconds.
-        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(0..=3600))]
+        /// Longest wait for replicas and machines to follow the new store: seconds, or a duration such as 1m30s.
+        #[arg(long, default_value_t = 30, value_parser = seconds(0..=3600))]
         wait: u64,
     },
     /// Add an unassigned voter: learner first, voter once it has caught up.
@@ -120,24 +110,17 @@ impl Cluster {
     }
 }
 
-/// The command's error for the end of a process. The process's log lines are written first.
+/// The command's error for the end of a process.
 pub fn process_error(error: ProcessError) -> CliError {
-    telemetry::end_log();
-    CliError::Process { message: error.message, code: error.code }
+    match error.code {
+        EXIT_USAGE => CliError::Usage(error.message),
+        code => CliError::Process { message: error.message, code },
+    }
 }
 
 /// Reads a process's configuration.
 pub fn load<T: DeserializeOwned>(process: &Process) -> Result<T, CliError> {
-    config::load(Some(Path::new(&process.config)), ENV_PREFIX, &overrides(&process.set)?).map_err(config_error)
-}
-
-/// Keys and values of `--set`.
-pub fn overrides(set: &[String]) -> Result<Vec<(String, String)>, CliError> {
-    let pair = |set: &String| {
-        let pair = set.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| CliError::Usage(format!("--set {set}: write KEY=VALUE")))
-    };
-    set.iter().map(pair).collect()
+    process.load().map_err(process_error)
 }
 
 /// A configuration that cannot be used.

@@ -3,26 +3,17 @@
 //! Invariant: the number of counts is limited. Only requests of peers are counted, not those of this machine. For a
 //! zone that an operator throttles, both are counted.
 
-use std::collections::HashMap;
 use std::hash::Hash;
-use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_edge_api::Refusal;
 use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_runtime::rates::LimiterClock;
-use governor::middleware::NoOpMiddleware;
-use governor::nanos::Nanos;
-use governor::state::keyed::HashMapStateStore;
-use governor::state::{InMemoryState, NotKeyed};
-use governor::{Quota, RateLimiter};
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate, VariableLimiter};
 
 use crate::limits::{
-    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REFUSALS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, SWEEP_EVERY,
-    THROTTLES_MAX, ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
+    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REFUSALS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, THROTTLES_MAX,
+    ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
 };
 
 /// Signatures per second; those of a whole second may be requested at once. 0 allows none.
@@ -42,75 +33,44 @@ impl Default for SignRates {
     }
 }
 
-/// The key `None` is the shared count.
-type Limiter<K> = RateLimiter<Option<K>, HashMapStateStore<Option<K>>, LimiterClock, NoOpMiddleware<Nanos>>;
-
-/// One count for each peer, zone or key. If the maximum number of counts is reached, all use the shared count.
-pub(crate) struct Counts<K: Hash + Eq + Clone> {
-    limiter: Option<Limiter<K>>,
-    swept: Mutex<Instant>,
-    seam: LimiterClock,
-    what: &'static str,
-    per_second: u32,
+/// A limit per second for each peer, zone or key.
+pub(crate) fn per_second<K: Hash + Eq + Clone>(limit: u32, clock: &LimiterClock) -> Limiter<K> {
+    Limiter::new(Rate::per_second(limit), COUNTED_MAX, clock)
 }
 
-impl<K: Hash + Eq + Clone> Counts<K> {
-    pub(crate) fn new(what: &'static str, per_second: u32, seam: &LimiterClock) -> Self {
-        let quota = NonZeroU32::new(per_second).map(Quota::per_second);
-        let limiter = quota.map(|quota| RateLimiter::new(quota, HashMapStateStore::default(), seam.clone()));
-        Self { limiter, swept: Mutex::new(seam.instant()), seam: seam.clone(), what, per_second }
-    }
-
-    pub(crate) fn take(&self, key: &K) -> Result<(), Refusal> {
-        let refused = || {
-            let Self { what, per_second, .. } = self;
-            Refusal::new(RefusalCode::Overloaded, format!("{what} limit for peers: {per_second} signatures a second"))
-        };
-        let limiter = self.limiter.as_ref().ok_or_else(refused)?;
-        if limiter.len() >= COUNTED_MAX {
-            let now = self.seam.instant();
-            let mut swept = self.swept.lock();
-            if now.duration_since(*swept) >= SWEEP_EVERY {
-                *swept = now;
-                limiter.retain_recent();
-            }
-        }
-        let key = (limiter.len() < COUNTED_MAX).then(|| key.clone());
-        limiter.check_key(&key).map_err(|_| refused())
-    }
+/// Counts a request; the refusal names the limit as `what`.
+pub(crate) fn take<K: Hash + Eq + Clone>(limiter: &Limiter<K>, what: &str, key: &K) -> Result<(), Refusal> {
+    limiter.take(key).map_err(|_| {
+        let message = format!("{what} limit for peers: {} signatures a second", limiter.rate().burst);
+        Refusal::new(RefusalCode::Overloaded, message)
+    })
 }
-
-/// The count of a zone that an operator throttles.
-type Throttled = Arc<RateLimiter<NotKeyed, InMemoryState, LimiterClock, NoOpMiddleware<Nanos>>>;
 
 /// Rate limits for signatures.
 #[derive(derive_more::Debug)]
 #[debug("Rates")]
 pub struct Rates {
-    peers: Counts<MachineId>,
-    relays: Counts<MachineId>,
-    zones: Counts<ZoneId>,
-    keys: Counts<(ZoneId, CertId)>,
-    refusals: Counts<MachineId>,
-    warnings: Counts<ZoneId>,
-    /// Counts of throttled zones, with their limits in signatures per second.
-    throttled: Mutex<HashMap<ZoneId, (u32, Throttled)>>,
-    seam: LimiterClock,
+    peers: Limiter<MachineId>,
+    relays: Limiter<MachineId>,
+    zones: Limiter<ZoneId>,
+    keys: Limiter<(ZoneId, CertId)>,
+    refusals: Limiter<MachineId>,
+    warnings: Limiter<ZoneId>,
+    throttled: VariableLimiter<ZoneId>,
 }
 
 impl Rates {
     /// Starts all counts; `clock` measures the time.
     pub fn new(rates: SignRates, clock: Arc<dyn cinnabar_runtime::Clock>) -> Self {
-        let seam = LimiterClock::new(clock);
+        let clock = LimiterClock::new(clock);
         Self {
-            peers: Counts::new("peer", rates.peer_per_second, &seam),
-            relays: Counts::new("relay", RELAYS_PER_SECOND, &seam),
-            zones: Counts::new("zone", rates.zone_per_second, &seam),
-            keys: Counts::new("key", rates.key_per_second, &seam),
-            refusals: Counts::new("peer", REFUSALS_LOGGED_PER_SECOND, &seam),
-            warnings: Counts::new("zone", ZONE_WARNINGS_PER_SECOND, &seam),
-            throttled: Mutex::default(),
-            seam,
+            peers: per_second(rates.peer_per_second, &clock),
+            relays: per_second(RELAYS_PER_SECOND, &clock),
+            zones: per_second(rates.zone_per_second, &clock),
+            keys: per_second(rates.key_per_second, &clock),
+            refusals: per_second(REFUSALS_LOGGED_PER_SECOND, &clock),
+            warnings: per_second(ZONE_WARNINGS_PER_SECOND, &clock),
+            throttled: VariableLimiter::new(THROTTLES_MAX, &clock),
         }
     }
 
@@ -119,31 +79,12 @@ impl Rates {
     /// # Errors
     /// `OVERLOADED`.
     pub fn take_throttled(&self, zone: &ZoneId, per_second: u32) -> Result<(), Refusal> {
-        self.take_of_throttle(zone, per_second).inspect_err(|refusal| self.warn(zone, refusal))
-    }
-
-    fn take_of_throttle(&self, zone: &ZoneId, per_second: u32) -> Result<(), Refusal> {
-        let refused = || {
+        self.throttled.take(zone, Rate::per_second(per_second)).map_err(|_| {
             let message = format!("an operator limits zone {zone} to {per_second} signatures a second on each machine");
-            Refusal::new(RefusalCode::Overloaded, message)
-        };
-        let quota = Quota::per_second(NonZeroU32::new(per_second).ok_or_else(refused)?);
-        let limiter = {
-            let mut all = self.throttled.lock();
-            // Removes the counts of throttles that have ended.
-            if all.len() > THROTTLES_MAX {
-                all.clear();
-            }
-            match all.get(zone) {
-                Some((made_for, limiter)) if *made_for == per_second => limiter.clone(),
-                _ => {
-                    let limiter = Arc::new(RateLimiter::direct_with_clock(quota, self.seam.clone()));
-                    all.insert(zone.clone(), (per_second, limiter.clone()));
-                    limiter
-                }
-            }
-        };
-        limiter.check().map_err(|_| refused())
+            let refusal = Refusal::new(RefusalCode::Overloaded, message);
+            self.warn(zone, &refusal);
+            refusal
+        })
     }
 
     /// Counts a request of a peer.
@@ -151,7 +92,7 @@ impl Rates {
     /// # Errors
     /// `OVERLOADED`.
     pub fn take_peer(&self, peer: &MachineId) -> Result<(), Refusal> {
-        self.peers.take(peer)
+        take(&self.peers, "peer", peer)
     }
 
     /// Counts a request that a peer wants relayed.
@@ -159,7 +100,7 @@ impl Rates {
     /// # Errors
     /// `OVERLOADED`.
     pub fn take_relay(&self, peer: &MachineId) -> Result<(), Refusal> {
-        self.relays.take(peer)
+        take(&self.relays, "relay", peer)
     }
 
     /// May one more refusal of this peer be logged?
@@ -172,7 +113,8 @@ impl Rates {
     /// # Errors
     /// `OVERLOADED`.
     pub fn take_key(&self, zone: &ZoneId, certificate: &CertId) -> Result<(), Refusal> {
-        let taken = self.zones.take(zone).and_then(|()| self.keys.take(&(zone.clone(), certificate.clone())));
+        let taken = take(&self.zones, "zone", zone)
+            .and_then(|()| take(&self.keys, "key", &(zone.clone(), certificate.clone())));
         taken.inspect_err(|refusal| self.warn(zone, refusal))
     }
 

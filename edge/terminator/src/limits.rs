@@ -90,9 +90,7 @@ pub const FAREWELL: Duration = Duration::from_secs(2);
 pub const SHUTDOWN_IDLE: Duration = Duration::from_secs(1);
 /// Interval at which the status of the edge node is requested.
 pub const STATUS_EVERY: Duration = Duration::from_secs(2);
-/// Pause after a failed accept: a lack of file descriptors does not end at once.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The same if a silent connection was closed to free a descriptor.
+/// Pause after a failed accept if a silent connection was closed to free a descriptor.
 pub const ACCEPT_PAUSE_EVICTED: Duration = Duration::from_millis(1);
 /// Size of the buffer for each direction, in bytes.
 pub const COPY_BYTES: usize = 16 * 1024;

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::{Clock, Shutdown};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
@@ -56,8 +57,6 @@ use crate::state::scan::ScanError;
 pub const REDIS_VERSION: &str = "7.2.0";
 /// Attempts to read a page when too many writes end its scan.
 const PAGE_TRIES: usize = 3;
-/// Pause after the system could not accept a connection, so that another can end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Reason why a source does not answer.
 #[derive(Debug, thiserror::Error)]
@@ -210,22 +209,14 @@ pub async fn serve<S: Source>(listener: UnixListener, source: S, metrics: Metric
     let mut connections = JoinSet::new();
     let mut id = 0;
     loop {
-        let accepted = tokio::select! {
+        let (stream, _) = tokio::select! {
             biased;
             () = shutdown.wait() => break,
             Some(_) = connections.join_next() => {
                 endpoint.connections.store(connections.len(), Ordering::Relaxed);
                 continue;
             }
-            accepted = listener.accept() => accepted,
-        };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a Redis client");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
+            accepted = next_connection("redis", || listener.accept()) => accepted,
         };
         if connections.len() >= CONNECTIONS_MAX {
             refuse(stream);

@@ -1,7 +1,7 @@
-//! Sizes and durations as people write them: `512MiB`, `250ms`.
+//! Sizes and durations as people write them: `512MiB`, `250ms`, `1h30m`.
 //!
-//! Invariant: one meaning per spelling. Units are binary and written out, a duration always carries its unit, and what
-//! does not fit 64 bits is refused.
+//! Invariant: one meaning per spelling. Units are binary and written out, a duration always carries its unit, and a
+//! value that is too large is refused.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ pub enum UnitError {
     /// No whole number, or one of an unknown unit.
     #[error("expected a whole number with one of {0}")]
     Form(&'static str),
-    /// More than 64 bits hold.
+    /// More than 64 bits hold, or a duration with more than 14 digits.
     #[error("too large")]
     Overflow,
 }
@@ -24,13 +24,15 @@ pub enum UnitError {
 const SIZES: &[(&str, u64)] = &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 const SIZE_UNITS: &str = "B, KiB, MiB, GiB, TiB, or no unit for bytes";
 const DURATIONS: &[(&str, u64)] = &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
-const DURATION_UNITS: &str = "ms, s, m, h, d";
+const DURATION_UNITS: &str = "ms, s, m, h, d, or several of them, such as 1h30m";
+/// Digits of a duration. `humantime` 2.4 does not return an error for every text that it cannot represent.
+const DURATION_DIGITS_MAX: usize = 14;
 
 /// A size in bytes: `4096`, `64KiB`, `512MiB`. Displays in the largest unit that is exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Bytes(pub u64);
 
-/// A duration in milliseconds: `250ms`, `5s`, `3d`. Displays in the largest unit that is exact.
+/// A duration in milliseconds: `250ms`, `5s`, `1h30m`, `3d`. Displays in the largest unit that is exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct DurationMs(pub u64);
 
@@ -48,17 +50,10 @@ impl From<DurationMs> for Duration {
     }
 }
 
-fn parse(text: &str, units: &[(&str, u64)], expected: &'static str, bare: Option<u64>) -> Result<u64, UnitError> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    if number.is_empty() {
-        return Err(UnitError::Form(expected));
-    }
-    let unit = unit.strip_prefix(' ').filter(|unit| !unit.is_empty()).unwrap_or(unit);
-    let scale =
-        if unit.is_empty() { bare } else { units.iter().find(|(name, _)| *name == unit).map(|(_, scale)| *scale) };
-    let scale = scale.ok_or(UnitError::Form(expected))?;
-    number.parse::<u64>().ok().and_then(|number| number.checked_mul(scale)).ok_or(UnitError::Overflow)
+/// The value of a unit, which may follow one space.
+fn scale(unit: &str, units: &[(&str, u64)]) -> Option<u64> {
+    let unit = unit.strip_prefix(' ').unwrap_or(unit);
+    units.iter().find(|(name, _)| *name == unit).map(|(_, scale)| *scale)
 }
 
 fn show(f: &mut fmt::Formatter<'_>, value: u64, units: &[(&str, u64)], zero: &str) -> fmt::Result {
@@ -72,7 +67,10 @@ impl FromStr for Bytes {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        parse(text, SIZES, SIZE_UNITS, Some(1)).map(Self)
+        let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+        let scale = if unit.is_empty() { Some(1) } else { scale(unit, SIZES) };
+        let scale = scale.filter(|_| !number.is_empty()).ok_or(UnitError::Form(SIZE_UNITS))?;
+        number.parse::<u64>().ok().and_then(|number| number.checked_mul(scale)).map(Self).ok_or(UnitError::Overflow)
     }
 }
 
@@ -86,7 +84,19 @@ impl FromStr for DurationMs {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        parse(text, DURATIONS, DURATION_UNITS, None).map(Self)
+        // The library knows more spellings, and some are traps: `1M` is a month, and `1 5m` is 15 minutes.
+        let mut units = text.split(|c: char| c.is_ascii_digit()).filter(|unit| !unit.is_empty());
+        if text == "0" || !units.all(|unit| scale(unit, DURATIONS).is_some()) {
+            return Err(UnitError::Form(DURATION_UNITS));
+        }
+        if text.bytes().filter(u8::is_ascii_digit).count() > DURATION_DIGITS_MAX {
+            return Err(UnitError::Overflow);
+        }
+        match humantime::parse_duration(text) {
+            Ok(duration) => u64::try_from(duration.as_millis()).map(Self).map_err(|_| UnitError::Overflow),
+            Err(humantime::DurationError::NumberOverflow) => Err(UnitError::Overflow),
+            Err(_) => Err(UnitError::Form(DURATION_UNITS)),
+        }
     }
 }
 
@@ -165,13 +175,14 @@ mod tests {
         for bytes in [0, 1, 1023, 1024, 1536, 512 << 20, 3 << 40, u64::MAX] {
             assert_eq!(Bytes(bytes).to_string().parse(), Ok(Bytes(bytes)));
         }
-        for ms in [0, 1, 250, 5000, 90_000, 3_600_000, 3 * 86_400_000, u64::MAX] {
+        for ms in [0, 1, 250, 5000, 90_000, 3_600_000, 3 * 86_400_000, 500 * 365 * 86_400_000 + 1] {
             assert_eq!(DurationMs(ms).to_string().parse(), Ok(DurationMs(ms)));
         }
         assert_eq!((Bytes(512 << 20).to_string(), DurationMs(90_000).to_string()), ("512MiB".into(), "90s".into()));
         assert_eq!("4096".parse(), Ok(Bytes(4096)));
         assert_eq!("64 KiB".parse(), Ok(Bytes(65536)));
         assert_eq!("2m".parse::<DurationMs>().unwrap().as_duration(), Duration::from_secs(120));
+        assert_eq!(["1h30m", "90 m", "1h29m59s1000ms"].map(str::parse), [const { Ok(DurationMs(5_400_000)) }; 3]);
     }
 
     #[test]
@@ -180,11 +191,12 @@ mod tests {
         {
             assert!(text.parse::<Bytes>().is_err(), "{text:?}");
         }
-        for text in ["", "5", "0", "s", "-5s", "1.5s", "5S", "5sec", "1h30m", "5 s ", "5us"] {
+        for text in ["", "5", "0", "s", "-5s", "1.5s", "5S", "5sec", "1h30", "5 s ", "5us", "1M", "1 5m"] {
             assert!(text.parse::<DurationMs>().is_err(), "{text:?}");
         }
         assert_eq!("18446744073709551616".parse::<Bytes>(), Err(UnitError::Overflow));
         assert_eq!("16777216TiB".parse::<Bytes>(), Err(UnitError::Overflow));
+        assert_eq!("000000000000001s".parse::<DurationMs>(), Err(UnitError::Overflow));
         assert_eq!("213503982335d".parse::<DurationMs>(), Err(UnitError::Overflow));
     }
 }

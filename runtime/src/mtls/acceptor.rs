@@ -30,6 +30,7 @@ use super::io::{OpenConnection, RevocableIo, TlsIo};
 use super::refusal;
 use super::verify::{VerifyError, peer_of};
 use super::{HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
+use crate::accept::{ACCEPT_PAUSE, is_of_the_peer};
 use crate::admission::{Admission, Permit, Source};
 use crate::env::{BoxIo, BoxListener};
 use crate::members::{Caller, MemberLimits, Members, PeerInfo};
@@ -51,8 +52,6 @@ pub const CONNECTIONS_PER_IDENTITY_MAX: usize = 64;
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Finished connections that wait to be polled.
 const READY_MAX: usize = 64;
-/// Pause after a failed accept: EMFILE does not go away at once, and retrying without pause burns a core.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Turns to compute for a peer that may be a stranger, at all ports of the process together: half of its cores.
 pub(super) static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(turns_max()));
 /// At most one log line about failed handshakes in this time; the counters see all of them.
@@ -202,13 +201,6 @@ async fn accept(listener: BoxListener, handshaker: Arc<Handshaker>, queued_max: 
             }
         }
     }
-}
-
-/// Does an error of `accept` only mean that the peer disconnected before the call? There may be a thousand more of
-/// those.
-pub fn is_of_the_peer(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
 /// One handshake that waits for a turn.

@@ -31,6 +31,8 @@ impl FormatTime for Simulated {
 /// If the filter cannot be parsed.
 pub fn show(filter: &str) -> anyhow::Result<()> {
     let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_timer(Simulated);
+    // The library would panic when it reports a closed pipe to the same pipe.
+    let builder = builder.log_internal_errors(false);
     builder.with_writer(std::io::stderr).with_ansi(false).finish().with(parse_filter(filter)?).init();
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use cinnabar_runtime::cli::print_error;
 
 use super::input::Input;
 use super::planted::Defect;
@@ -156,7 +157,7 @@ pub fn run_all(
             let (sum, first) = &mut *found;
             sum.add(&verdict);
             if tell && sum.histories.is_multiple_of(TELL_EVERY) {
-                eprintln!("{sum}");
+                print_error(&format!("{sum}\n"));
             }
             if let Some(failure) = verdict.failure.filter(&counts) {
                 stop.store(true, Ordering::Relaxed);

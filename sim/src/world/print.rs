@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use cinnabar_runtime::table::{Alignment, render};
+
 use super::report::{Report, Table};
 
 /// Least width of a column whose cells are wrapped.
@@ -68,20 +70,19 @@ fn rows(out: &mut String, table: &Table, width: usize) {
     // The wrapped text seldom needs the full width.
     let widths: Vec<usize> = widths.into_iter().enumerate().map(|(n, width)| longest(n, width)).collect();
     let _ = writeln!(out, "\n{}", table.title);
+    let mut parts = Vec::new();
     for line in lines() {
         let cells: Vec<Vec<String>> = line.iter().zip(&widths).map(|(cell, width)| wrapped(cell, *width)).collect();
         for n in 0..cells.iter().map(Vec::len).max().unwrap_or(0) {
-            let mut text = String::new();
-            for (column, (cell, width)) in cells.iter().zip(&widths).enumerate() {
-                let cell = cell.get(n).map_or("", String::as_str);
-                let padding = " ".repeat(width.saturating_sub(cell.chars().count()));
-                let (before, after) =
-                    if table.has_numbers(column) { (padding, String::new()) } else { (String::new(), padding) };
-                let _ = write!(text, "{}{before}{cell}{after}", " ".repeat(GAP));
-            }
-            let _ = writeln!(out, "{}", text.trim_end());
+            let part = |(column, cell): (usize, &Vec<String>)| {
+                let least = if table.has_numbers(column) { widths[column] } else { 0 };
+                format!("{:>least$}", cell.get(n).map_or("", String::as_str))
+            };
+            // The empty first column indents the table.
+            parts.push(std::iter::once(String::new()).chain(cells.iter().enumerate().map(part)).collect());
         }
     }
+    out.push_str(&render(&parts, Alignment::Left));
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal as _;
 
+use cinnabar_runtime::cli::print_error;
+
 /// A line that is overwritten with each update, and removed on drop.
 #[derive(Debug)]
 pub struct Progress {
@@ -22,7 +24,7 @@ impl Progress {
         if self.is_shown && percent != self.percent {
             self.percent = percent;
             let bar = "█".repeat(percent / 5);
-            eprint!("\r{} {bar:░<20} {percent} %", self.what);
+            print_error(&format!("\r{} {bar:░<20} {percent} %", self.what));
         }
     }
 }
@@ -30,7 +32,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.is_shown && self.percent != usize::MAX {
-            eprint!("\r\x1b[K");
+            print_error("\r\x1b[K");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Printed and written reports: one table per part, one JSON for all.
 
+use cinnabar_runtime::table::{Alignment, render};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
@@ -71,20 +72,11 @@ pub fn table(title: &str, rows: &[Value], columns: &[(&str, &str)]) -> String {
         }
         other => other.to_string(),
     };
-    let widths: Vec<usize> = columns
-        .iter()
-        .map(|(field, head)| rows.iter().map(|row| cell(row, field).len()).chain([head.len()]).max().unwrap_or(0))
-        .collect();
-    let line = |cells: Vec<String>| {
-        let padded = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}"));
-        format!("  {}\n", padded.collect::<Vec<_>>().join("  "))
-    };
-    let mut out = format!("\n{title}\n");
-    out.push_str(&line(columns.iter().map(|(_, head)| (*head).to_owned()).collect()));
-    for row in rows {
-        out.push_str(&line(columns.iter().map(|(field, _)| cell(row, field)).collect()));
-    }
-    out
+    // The empty first column indents the table.
+    let line = |cells: Vec<String>| [vec![String::new()], cells].concat();
+    let mut lines = vec![line(columns.iter().map(|(_, head)| (*head).to_owned()).collect())];
+    lines.extend(rows.iter().map(|row| line(columns.iter().map(|(field, _)| cell(row, field)).collect())));
+    format!("\n{title}\n{}", render(&lines, Alignment::Right))
 }
 
 /// Our results compared with a peer's, for each pair of rows that agree in these fields: ratios of throughput and of

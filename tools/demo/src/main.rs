@@ -4,6 +4,7 @@
 //! centre, shows refused requests, attacks the key on a machine that must not open it, stops a data centre, revokes a
 //! machine; [`keys`] replaces keys and restricts their use while visitors come.
 //! Invariant: only distance is simulated, and the output says so; every number is measured in the run that prints it.
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
 mod console;
 mod customer;
@@ -15,7 +16,6 @@ mod steps;
 mod tickets;
 mod world;
 
-use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -24,14 +24,16 @@ use cinnabar_harness::Fallible;
 use cinnabar_harness::deadline::Stopwatch;
 use cinnabar_harness::process::start_apart;
 use cinnabar_harness::sites::SITES;
+use cinnabar_runtime::cli;
 use cinnabar_runtime::config::ENV_PREFIX;
+use cinnabar_runtime::process::failed;
 use clap::Parser;
 use probe::Visitor;
 use world::World;
 
 /// The whole system at work on this machine.
 #[derive(Parser)]
-#[command(name = "cinnabar demo")]
+#[command(name = "cinnabar-demo", bin_name = "cinnabar demo")]
 enum Demo {
     /// Start everything, show the main job, and leave it running.
     Up {
@@ -54,18 +56,15 @@ enum Demo {
 }
 
 fn main() -> ExitCode {
-    let done = match Demo::parse() {
+    cli::main(|demo, _| run(demo).map_err(failed))
+}
+
+fn run(demo: Demo) -> Fallible<()> {
+    match demo {
         Demo::Up { dir, check, no_curl } => {
             free_of_ours().and_then(|()| up(&dir, !no_curl && probe::has_curl(), check))
         }
         Demo::Down { dir } => world::down(&dir).and_then(|ended| say(format!("ended  {ended}"))),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::FAILURE
-        }
     }
 }
 
@@ -85,7 +84,7 @@ fn free_of_ours() -> Fallible<()> {
 
 /// Prints a line immediately.
 fn say(line: impl AsRef<str>) -> Fallible<()> {
-    Ok(writeln!(std::io::stdout(), "{}", line.as_ref())?)
+    Ok(cli::print(format!("{}\n", line.as_ref()))?)
 }
 
 /// Mark for a result: is it as required?

@@ -1,18 +1,15 @@
 //! Calling the authority: operators over mutual TLS with their certificate, customers over HTTPS with a token.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_runtime::http::{self, Client, HttpError, Limits, SetupError};
 use cinnabar_runtime::mtls::{REVOKED, certificate_refusal, server_refusal};
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles, file};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::header::{AUTHORIZATION, HOST};
+use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::body::Body;
@@ -27,8 +24,6 @@ use crate::commands::report::{Format, print_text};
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes of a token's file.
 const TOKEN_BYTES_MAX: usize = 4 * 1024;
-/// Largest file of certificates, in bytes.
-const CA_BYTES_MAX: usize = 1024 * 1024;
 /// Longest that one call may take.
 const CALL_MAX: Duration = Duration::from_secs(60);
 /// Rows that one list may gather from its pages.
@@ -296,50 +291,24 @@ impl AuthorityArgs {
         channel.ready().await.map_err(unreachable)?.call(request.map(Body::new)).await.map_err(unreachable)
     }
 
-    async fn send_as_customer(&self, url: &str, mut request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
-        let wrong = || CliError::Usage(format!("--url {url}: write https://HOST or https://HOST:PORT"));
-        let origin: hyper::Uri = url.trim_end_matches('/').parse().map_err(|_| wrong())?;
-        let host = origin.host().filter(|_| origin.scheme_str() == Some("https")).ok_or_else(wrong)?;
-        let address = format!("{host}:{}", origin.port_u16().unwrap_or(443));
-        let unreachable = |error: &dyn std::fmt::Display| {
-            CliError::Unreachable(format!("the authority at {address} does not answer: {error}"))
-        };
-        let tcp = Env::system().net.dial(&address).await.map_err(|error| unreachable(&error))?;
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| wrong())?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client_config()?));
-        let trusted = self.ca.as_ref().map_or("this system's trust store".to_owned(), |ca| ca.display().to_string());
-        let refused = |error| {
-            server_refusal(&error, &address, &trusted).map_or_else(|| unreachable(&error), CliError::Certificate)
-        };
-        let stream = connector.connect(name, tcp).await.map_err(refused)?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
-        tokio::spawn(connection);
-        let host = origin.authority().map_or(host, |at| at.as_str());
-        request.headers_mut().insert(HOST, host.parse().map_err(|_| wrong())?);
-        Ok(sender.send_request(request).await.map_err(|error| unreachable(&error))?.map(Body::new))
-    }
-
-    fn client_config(&self) -> Result<rustls::ClientConfig, CliError> {
-        let mut roots = rustls::RootCertStore::empty();
-        match &self.ca {
-            Some(path) => {
-                let pem = file::read_bounded(path, CA_BYTES_MAX).map_err(|error| CliError::file(path, error))?;
-                for certificate in CertificateDer::pem_slice_iter(&pem) {
-                    let certificate = certificate.map_err(|_| CliError::file(path, "not PEM certificates"))?;
-                    roots.add(certificate).map_err(|error| CliError::file(path, error))?;
-                }
-            }
-            None => {
-                let found = rustls_native_certs::load_native_certs();
-                roots.add_parsable_certificates(found.certs);
-            }
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = rustls::ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(failed)?;
-        Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    async fn send_as_customer(&self, url: &str, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
+        // The callers set the timeout, which covers the operators' transport too.
+        let limits = Limits { timeout: Duration::MAX, response_bytes_max: ANSWER_BYTES_MAX };
+        let client = Client::https(url, self.ca.as_deref(), &[&rustls::version::TLS13], limits, Env::system().net);
+        let client = client.map_err(|error| match error {
+            SetupError::Url(_) => CliError::Usage(format!("--url {url}: write https://HOST or https://HOST:PORT")),
+            SetupError::Ca { path, problem } => CliError::file(&path, problem),
+            SetupError::NoCa => CliError::Certificate(format!("{error}: name one with --ca")),
+        })?;
+        let response = client.stream(request.map(http::Body::new)).await.map_err(|error| {
+            let (address, ca) = (client.address(), self.ca.as_ref());
+            let trusted = ca.map_or("this system's trust store".to_owned(), |ca| ca.display().to_string());
+            let refusal =
+                if let HttpError::Connect(error) = &error { server_refusal(error, address, &trusted) } else { None };
+            let unreachable = || CliError::Unreachable(format!("the authority at {address} does not answer: {error}"));
+            refusal.map_or_else(unreachable, CliError::Certificate)
+        })?;
+        Ok(response.map(Body::new))
     }
 
     /// The call for a shell; secrets and tokens are named, not shown.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_edge::config::EdgeConfig;
+use cinnabar_runtime::cli::overrides;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
 use cinnabar_runtime::{ClusterId, file, users};
 use cinnabar_terminator::TerminatorConfig;
@@ -66,7 +67,7 @@ impl NewMachine {
         let place: hyper::Uri = url.parse().map_err(|_| wrong())?;
         let host = place.host().ok_or_else(wrong)?.to_owned();
         let own = own_address(&host).map_err(|error| CliError::Unreachable(format!("{host}: {error}")))?;
-        let set = store::overrides(set)?;
+        let set = overrides(set).map_err(store::process_error)?;
         Ok(Self { files, cluster: token.cluster.clone(), host, own, set, drafts: Vec::new() })
     }
 
@@ -251,7 +252,7 @@ mod tests {
             cluster: "prod".parse().unwrap(),
             host: "keys.example".to_owned(),
             own: [10, 0, 0, 7].into(),
-            set: store::overrides(&set).unwrap(),
+            set: overrides(&set).unwrap(),
             drafts: Vec::new(),
         }
     }

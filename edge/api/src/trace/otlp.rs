@@ -4,18 +4,17 @@
 //! accept are counted and never sent again. Only the status of an answer is read.
 //! Source: OpenTelemetry Protocol 1.x, "OTLP/HTTP" and "JSON Protobuf Encoding".
 
-use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use cinnabar_runtime::Env;
 use cinnabar_runtime::admission::Permit;
+use cinnabar_runtime::http::{Client, Limits};
 use hyper::Request;
-use hyper::header::{CONTENT_TYPE, HOST};
-use hyper_util::rt::TokioIo;
+use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::limits::{EXPORT_ANSWER_BYTES_MAX, EXPORT_PAUSE, EXPORT_SPANS_MAX, EXPORT_TIME_MAX};
 
@@ -69,11 +68,16 @@ impl Exporter {
     /// Exports until the tracer and all its spans are dropped.
     pub async fn run(self, mut queue: mpsc::Receiver<SpanData>) {
         let (mut spans, mut is_failing) = (Vec::new(), false);
+        let limits = Limits { timeout: EXPORT_TIME_MAX, response_bytes_max: EXPORT_ANSWER_BYTES_MAX };
+        let client = Client::plain(self.collector, limits, self.env.net.clone());
+        let request = |body: String| {
+            let request = Request::post("/v1/traces").header(CONTENT_TYPE, "application/json");
+            request.body(body.into()).expect("its head is constant")
+        };
         while queue.recv_many(&mut spans, EXPORT_SPANS_MAX).await > 0 {
             let (body, len) = (self.encode(&spans), spans.len());
             spans.clear();
-            let sent = timeout(EXPORT_TIME_MAX, self.send(body)).await;
-            let sent = sent.unwrap_or_else(|_| Err("no answer in time".into()));
+            let sent = client.deliver(request(body)).await;
             count(if sent.is_ok() { "sent" } else { "failed" }, len);
             if let (Err(problem), false) = (&sent, is_failing) {
                 tracing::warn!(collector = %self.collector, %problem, "the collector of traces does not accept spans");
@@ -107,25 +111,6 @@ impl Exporter {
         attributes.extend(self.service.machine.as_deref().map(|machine| text("service.instance.id", machine)));
         let scope = json!({ "scope": { "name": "cinnabar" }, "spans": spans.iter().map(span).collect::<Value>() });
         json!({ "resourceSpans": [{ "resource": { "attributes": attributes }, "scopeSpans": [scope] }] }).to_string()
-    }
-
-    async fn send(&self, body: String) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let address = self.collector.to_string();
-        let request = Request::post("/v1/traces").header(HOST, &address).header(CONTENT_TYPE, "application/json");
-        let request = request.body(body)?;
-        let stream = TokioIo::new(self.env.net.dial(&address).await?);
-        let mut http = hyper::client::conn::http1::Builder::new();
-        let (mut sender, connection) = http.max_buf_size(EXPORT_ANSWER_BYTES_MAX).handshake(stream).await?;
-        // The connection must run while the answer is awaited. If it fails, the request reports the error.
-        let connection = async {
-            let _ = connection.await;
-            std::future::pending().await
-        };
-        let status = tokio::select! {
-            answer = sender.send_request(request) => answer?.status(),
-            never = connection => never,
-        };
-        if status.is_success() { Ok(()) } else { Err(format!("it answered with status {status}").into()) }
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::{Admission, Env, Permit, Source};
 use http_body_util::{BodyExt, Full, Limited};
@@ -24,7 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::body::Body;
 
 use super::link_call;
@@ -38,8 +39,6 @@ const STRANGERS_MAX: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time from the headers of a request to those of its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause after a failed accept: a lack of file descriptors takes time to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Largest body that is kept in memory, in bytes; the authority's own limit is lower.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// The address of the calls that sign in and out.
@@ -81,12 +80,8 @@ pub async fn serve(address: SocketAddr, at: AuthorityArgs, format: Format) -> Re
     print(format, &json!({ "url": format!("http://{}/{secret}/", listener.local_addr().map_err(failed)?) }), None)?;
     let strangers = Admission::new(STRANGERS_MAX, STRANGERS_MAX);
     loop {
-        match listener.accept().await {
-            Ok((socket, from)) => {
-                tokio::spawn(converse(forwarder.clone(), socket, strangers.admit(Source::from(from.ip()))));
-            }
-            Err(_) => sleep(ACCEPT_PAUSE).await,
-        }
+        let (socket, from) = next_connection("console", || listener.accept()).await;
+        tokio::spawn(converse(forwarder.clone(), socket, strangers.admit(Source::from(from.ip()))));
     }
 }
 
