@@ -37,8 +37,8 @@ BUILD = $(CARGO) build $(PACKAGES) --bins --tests
 CLUSTER = $(CARGO) test $(PACKAGES) --test system --
 
 # At a terminal, cargo shows a progress bar.
-BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
-    --package cinnabar-harness --bin cinnabar --bin cinnabar-authority --bin cinnabar-demo
+BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority --package cinnabar-issuer \
+    --package cinnabar-harness --bin cinnabar --bin cinnabar-authority --bin cinnabar-issuer --bin cinnabar-demo
 
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
@@ -85,7 +85,7 @@ test-tools: ## lint and test the tools that `make test` does not build; the gene
 	$(CARGO) test $(TOOLS)
 
 packages: ## Debian packages, in target/packages; BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority)
+	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority --package cinnabar-issuer)
 	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
 
 test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo

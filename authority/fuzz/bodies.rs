@@ -1,5 +1,5 @@
 //! Bodies of the fuzz targets: they read bytes as the authority would, and check the invariants of every value that can
-//! be read. The fuzz targets and the regression test (`authority/tests/fuzzed.rs`) share these functions.
+//! be read. The fuzz targets and the regression test (`authority/tests/program/fuzzed.rs`) share these functions.
 //!
 //! Each returns whether its input was valid, so that a test can check the seeds. A fuzzer cannot guess signatures, so
 //! records are signed before they are read.
@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 
 use cinnabar_abe::signature::RecordSigningKey;
-use cinnabar_authority::customers::tokens::PresentedToken;
-use cinnabar_authority::input::certificate;
-use cinnabar_authority::issuer::calls::{CALL_BYTES_MAX, Call, VERSION};
 use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::limits::{ATTRIBUTES_MAX, POLICY_TEXT_BYTES_MAX};
 use cinnabar_authority_api::records::{Content, DOMAIN, SignError, Signer};
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{DataCenterId, RecordKey, Schema, Verifier};
+use cinnabar_authority_core::customers::tokens::PresentedToken;
+use cinnabar_authority_core::input::certificate;
+use cinnabar_custody::calls::{CALL_BYTES_MAX, Call, VERSION};
 use cinnabar_runtime::{ClusterId, codec};
 
 /// The cluster of the golden records.

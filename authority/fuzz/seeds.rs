@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_abe::Policy;
 use cinnabar_abe::signature::SIGNATURE_BYTES;
-use cinnabar_authority::customers::tokens::mint;
-use cinnabar_authority::issuer::calls::{CaAct, Call, VERSION};
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::records::{FORMAT, PolicyIdField, PolicyRef, TokenScope};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
+use cinnabar_authority_core::customers::tokens::mint;
+use cinnabar_custody::calls::{CaAct, Call, VERSION};
 use cinnabar_runtime::{Env, codec};
 
 use crate::bodies;

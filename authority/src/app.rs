@@ -8,18 +8,18 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{Mode, SchemaRecord, State, System};
 use cinnabar_authority_api::{Generation, Schema, SchemaVersion};
+use cinnabar_custody::directory::KeyDirectory;
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::{Env, ProcessError, Tls};
 
 use crate::audit::Audit;
 use crate::config::AuthorityConfig;
-use crate::custody::Custody;
 use crate::customers::policies::Policies;
 use crate::customers::uploads::Uploads;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::RoundTrips;
 use crate::issuer::Issuer;
-use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::publisher::{Plan, Publisher};
 use crate::rotation::wrapping::Wrapping;
 
 /// The running build of the authority.
@@ -39,8 +39,8 @@ pub struct App {
     pub policies: Arc<Policies>,
     /// Accepts uploads.
     pub uploads: Arc<Uploads>,
-    /// The sealed secrets.
-    pub custody: Arc<Custody>,
+    /// The public files and the sealed record-signing key.
+    pub custody: Arc<KeyDirectory>,
     /// Does all work that needs a system secret key.
     pub issuer: Arc<Issuer>,
     /// Wraps customers' keys again.
@@ -90,10 +90,4 @@ pub(crate) async fn put_what_is_missing(app: &App, schema: &Schema, confirmed: b
         tracing::info!(index, demo = mode == Mode::Demo, "system and schema are in the store");
     }
     Ok(())
-}
-
-impl From<PublishError> for ProcessError {
-    fn from(error: PublishError) -> Self {
-        failed(error)
-    }
 }

@@ -1,8 +1,8 @@
 //! A production system from one plan: its sealed keys, and a folder for each host with all files of its processes.
 //!
-//! Flow: `cinnabar-authority bootstrap` reads the plan ([`plan`]), creates the system's secrets, issues every
-//! certificate while the CA key is in memory, and writes the folders ([`hosts`]). Invariant: a CA key is only written
-//! to a disk in sealed form. The folder appears complete or not at all, and nothing is overwritten.
+//! Flow: `cinnabar-authority bootstrap` reads the plan ([`plan`]), runs `cinnabar-issuer`, which creates the system's
+//! secrets and issues every certificate, and writes the folders ([`hosts`]). Invariant: this process never has the CA's
+//! key or a system secret key. The folder appears complete or not at all, and nothing is overwritten.
 
 pub mod hosts;
 pub mod plan;
@@ -12,11 +12,14 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use cinnabar_abe::seal::OperatorPublicKey;
-use cinnabar_authority_api::records::Mode;
+use cinnabar_custody::control::{CertificateSpec, IssuedPem};
+use cinnabar_custody::creation::{self, Creation};
+use cinnabar_custody::opening::EncodedSecret;
+use cinnabar_custody::passphrase::{PassphraseArgs, Source};
 use cinnabar_runtime::file::{PRIVATE, PUBLIC};
-use cinnabar_runtime::pki::Issued;
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::{Env, NodeName, ProcessError, Role, file};
 use clap::Args;
@@ -25,16 +28,13 @@ use serde_json::{Value, json};
 use self::hosts::{HostFolder, in_tree, machines, put};
 use self::plan::{Folder, Host, HostRole, MACHINES, OPERATORS, Plan, Port};
 use self::web::{WEB_DAYS, WebCertificate};
-use crate::audit::{AUDIT_FILE, Audit};
-use crate::custody::issue::{self, CertificateSpec};
-use crate::custody::passphrase::{PassphraseArgs, Source};
-use crate::custody::{NewCustody, folders};
-use crate::new_system::{self, Openers};
 
 /// An example plan.
 pub const EXAMPLE: &str = include_str!("bootstrap/example.toml");
 /// Validity of the first certificates, in days: hosts may be installed weeks after this command ran.
 const CERTIFICATE_DAYS: u32 = 30;
+/// The program that creates the system's keys; it is installed next to this one.
+const ISSUER: &str = "cinnabar-issuer";
 /// The file with the remaining steps.
 const STEPS: &str = "next-steps";
 
@@ -72,19 +72,14 @@ pub fn run(command: &Bootstrap) -> Result<Value, ProcessError> {
     let plan = Plan::read(path).map_err(config)?;
     let web = match plan.authority.files(path) {
         Some((cert, key)) => {
-            let read = WebCertificate::read(plan.authority.name(), (&cert, &key), &env);
+            let read = WebCertificate::read(plan.authority.name(), &cert, &key, &env);
             read.map_err(|problem| config(format!("{}: {problem}", path.display())))?
         }
         None => WebCertificate::make(plan.authority.name(), &env).map_err(failed)?,
     };
     refuse_if_there(out)?;
-    let first = command.passphrase.source().read_new("the new system").map_err(failed)?;
-    let other = command.system_passphrase_file.clone().map(|path| Source::File(path).read("the system secret keys"));
-    let other = other.transpose().map_err(failed)?;
-    let system = other.as_ref().unwrap_or(&first);
-    let openers = Openers { records: &first, ca: &first, system, operators: &command.operator_key };
     let draft = Draft::begin(out)?;
-    System::make(&draft.path, &plan, &openers, &env)?.write(&web).map_err(failed)?;
+    System::make(&draft.path, &plan, command)?.write(&web).map_err(failed)?;
     let steps = steps(&plan, out, web.ca_pem.is_some());
     put(&draft.path.join(STEPS), &steps, PUBLIC).map_err(failed)?;
     draft.place()?;
@@ -140,29 +135,46 @@ impl Drop for Draft<'_> {
 
 // === Its content ===
 
-/// The new system, while its CA key is in memory.
+/// The new system's first certificates, and the directory that they are written to.
 struct System<'a> {
     out: &'a Path,
     plan: &'a Plan,
-    env: &'a Env,
-    fresh: NewCustody,
-    audit: Audit,
+    certificates: Vec<(CertificateSpec, IssuedPem)>,
 }
 
 impl<'a> System<'a> {
-    fn make(out: &'a Path, plan: &'a Plan, openers: &Openers<'_>, env: &'a Env) -> Result<Self, ProcessError> {
+    fn make(out: &'a Path, plan: &'a Plan, command: &Bootstrap) -> Result<Self, ProcessError> {
+        let passphrase = command.passphrase.source().read_new("the new system").map_err(failed)?;
+        let other =
+            command.system_passphrase_file.clone().map(|path| Source::File(path).read("the system secret keys"));
+        let other = other.transpose().map_err(failed)?;
         let host = plan.authority_host();
-        let keys = in_tree(&out.join(host.name().as_str()), &plan.path(host, Folder::State).join("authority"));
-        file::make_folder(keys.parent().unwrap_or(&keys), file::PASSABLE).map_err(failed)?;
-        let fresh = new_system::make(&keys, (&plan.cluster, Mode::Production), None, openers, env).map_err(failed)?;
-        let audit = Audit::open(&folders::issuer(&keys).join(AUDIT_FILE), &plan.cluster, env.clock.clone());
-        Ok(Self { out, plan, env, fresh, audit: audit.map_err(failed)? })
+        let dir = in_tree(&out.join(host.name().as_str()), &plan.path(host, Folder::State).join("authority"));
+        file::make_folder(dir.parent().unwrap_or(&dir), file::PASSABLE).map_err(failed)?;
+        let mut subjects = Vec::new();
+        for host in plan.hosts() {
+            subjects.extend(roles(host).into_iter().map(|(_, role)| (role, host.name().clone())));
+        }
+        for name in plan.operators() {
+            subjects.push((Role::Operator, name.clone()));
+        }
+        let spec =
+            |(role, name)| CertificateSpec { role, name, dns: Vec::new(), ip: Vec::new(), days: CERTIFICATE_DAYS };
+        let creation = Creation {
+            cluster: plan.cluster.clone(),
+            dir,
+            passphrase: EncodedSecret::of(&passphrase).map_err(failed)?,
+            system_passphrase: other.as_ref().map(EncodedSecret::of).transpose().map_err(failed)?,
+            operators: command.operator_key.iter().map(ToString::to_string).collect(),
+            certificates: subjects.into_iter().map(spec).collect(),
+        };
+        let issued = create(&creation).map_err(|error| failed(format!("{ISSUER}: {error}")))?;
+        Ok(Self { out, plan, certificates: creation.certificates.into_iter().zip(issued).collect() })
     }
 
-    fn issue(&self, role: Role, name: &NodeName) -> Result<Issued, String> {
-        let wanted =
-            CertificateSpec { role, name: name.clone(), dns: Vec::new(), ip: Vec::new(), days: CERTIFICATE_DAYS };
-        issue::issue_by(&self.fresh.ca, &self.audit, "local user", &wanted, self.env)
+    fn issued(&self, role: Role, name: &NodeName) -> Result<&IssuedPem, String> {
+        let found = self.certificates.iter().find(|(spec, _)| spec.role == role && spec.name == *name);
+        found.map(|(_, issued)| issued).ok_or_else(|| format!("{ISSUER} issued no certificate for {role} {name}"))
     }
 
     fn write(&self, web: &WebCertificate) -> Result<(), String> {
@@ -177,14 +189,9 @@ impl<'a> System<'a> {
 
     fn write_host(&self, host: &Host, web: &WebCertificate) -> Result<(), String> {
         let folder = HostFolder { plan: self.plan, host, folder: self.out.join(host.name().as_str()) };
-        let roles = [
-            (HostRole::Authority, Role::Authority),
-            (HostRole::Voter, Role::Voter),
-            (HostRole::Replica, Role::Replica),
-        ];
-        let roles: Vec<_> = roles.into_iter().filter(|(role, _)| host.has(*role)).collect();
+        let roles = roles(host);
         for (_, role) in &roles {
-            folder.add(*role, &self.issue(*role, host.name())?, self.fresh.ca.certificate_pem())?;
+            folder.add(*role, self.issued(*role, host.name())?)?;
         }
         if host.has(HostRole::Authority) {
             folder.add_authority(web)?;
@@ -195,10 +202,10 @@ impl<'a> System<'a> {
     /// Writes a folder for `CINNABAR_HOME`: a certificate, and the context that uses it.
     fn write_operator(&self, name: &NodeName) -> Result<(), String> {
         let (plan, folder) = (self.plan, self.out.join(OPERATORS).join(name.as_str()));
-        let issued = self.issue(Role::Operator, name)?;
-        put(&folder.join("ca.pem"), self.fresh.ca.certificate_pem(), PUBLIC)?;
-        put(&folder.join("operator.pem"), &issued.certificate_pem, PUBLIC)?;
-        put(&folder.join("operator.key"), issued.key_pem.as_bytes(), PRIVATE)?;
+        let issued = self.issued(Role::Operator, name)?;
+        put(&folder.join("ca.pem"), &issued.ca, PUBLIC)?;
+        put(&folder.join("operator.pem"), &issued.certificate, PUBLIC)?;
+        put(&folder.join("operator.key"), issued.key.expose(), PRIVATE)?;
         let voters = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter));
         let replicas = plan.with(HostRole::Replica).map(|host| plan.at(host, Port::Replica));
         let context = json!({
@@ -212,6 +219,23 @@ impl<'a> System<'a> {
         let contexts = json!({ "current": cluster, "contexts": { cluster: context } });
         put(&folder.join("contexts.json"), format!("{contexts:#}\n"), PRIVATE)
     }
+}
+
+/// The roles in which a host needs a certificate.
+fn roles(host: &Host) -> Vec<(HostRole, Role)> {
+    let all =
+        [(HostRole::Authority, Role::Authority), (HostRole::Voter, Role::Voter), (HostRole::Replica, Role::Replica)];
+    all.into_iter().filter(|(role, _)| host.has(*role)).collect()
+}
+
+/// Runs the issuer's program, which prints its own errors.
+fn create(creation: &Creation) -> io::Result<Vec<IssuedPem>> {
+    let program = std::env::current_exe()?.with_file_name(ISSUER);
+    let mut child = Command::new(program).arg("create").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
+    let issued = serde_json::to_writer(input, creation).map_err(io::Error::from).and_then(|()| creation::read(output));
+    let status = child.wait()?;
+    if status.success() { issued } else { Err(io::Error::other(status.to_string())) }
 }
 
 /// The remaining steps, as commands that can be copied.
@@ -235,8 +259,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     let keys = plan.path(host, Folder::State).join("authority");
     let machine = plan.inventory().machine.first().map_or("MACHINE".to_owned(), |machine| machine.id.to_string());
     text += &format!("3. Enrol each machine; for example {machine}, if that is also its hostname.\n");
-    text +=
-        &format!("     ssh -t root@{} cinnabar-authority unseal --dir {} --for 1h\n", host.address(), keys.display());
+    text += &format!("     ssh -t root@{} cinnabar-issuer unseal --dir {} --for 1h\n", host.address(), keys.display());
     text += &format!("     cinnabar machine token {machine} > {machine}.token\n");
     text += &format!("     scp -rp {MACHINES} {machine}.token root@{machine}:\n");
     text += &format!("     ssh root@{machine} sh {MACHINES}/install {machine}.token\n");

@@ -6,47 +6,30 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
-use std::net::IpAddr;
-use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cinnabar_abe::SecretBytes;
-use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority::app::Build;
 use cinnabar_authority::app::reload::Files;
 use cinnabar_authority::audit::{self, AUDIT_FILE, AuditHead};
 use cinnabar_authority::bootstrap::{self, Bootstrap};
-use cinnabar_authority::config::{AuthorityConfig, IssuerConfig};
-use cinnabar_authority::custody::issue::{self, CertificateSpec};
-use cinnabar_authority::custody::opening::{Credential, EncodedSecret};
-use cinnabar_authority::custody::operator_keys::{self, Shares};
-use cinnabar_authority::custody::passphrase::{PassphraseArgs, Source};
-use cinnabar_authority::custody::{CaSource, Custody, Opener, UNSEAL_USUAL, folders};
-use cinnabar_authority::issuer::approvals::Approval;
-use cinnabar_authority::issuer::control::{self, Answer, Request};
-use cinnabar_authority::issuer::recipients::{self, KeySelection};
-use cinnabar_authority::new_system::{self, Openers};
+use cinnabar_authority::config::AuthorityConfig;
 use cinnabar_authority::process;
-use cinnabar_authority_api::records::{FORMAT, Mode};
-use cinnabar_authority_api::{DataCenterId, Generation};
+use cinnabar_authority_api::records::FORMAT;
+use cinnabar_custody::control::{self, Request};
+use cinnabar_custody::folders;
+use cinnabar_custody::start::ProcessArgs;
 use cinnabar_runtime::cli::{self, ConfigArgs, EXIT_UNREACHABLE};
-use cinnabar_runtime::config::DurationMs;
-use cinnabar_runtime::id::data_center_name;
-use cinnabar_runtime::pki::CertificateAuthority;
 use cinnabar_runtime::process::failed;
-use cinnabar_runtime::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, file, memory};
-use clap::{Args, Parser, Subcommand};
+use cinnabar_runtime::{Allocator, Env, ProcessError, memory};
+use clap::{Parser, Subcommand};
 use serde_json::{Value, json};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Default validity of an issued certificate, in days.
-const CERTIFICATE_DAYS: u32 = 7;
-
-/// The central authority: keeps the system's secrets, issues machines' keys, creates policy keys, accepts uploads, and
-/// signs records.
+/// The central authority: enrols machines, creates policy keys, accepts uploads, and signs records. `cinnabar-issuer`
+/// has the system secret keys.
 #[derive(Parser)]
 #[command(version, propagate_version = true)]
 struct Cli {
@@ -54,230 +37,12 @@ struct Cli {
     command: Command,
 }
 
-/// The means to open sealed keys: an operator's key, shares of one, or a passphrase.
-#[derive(Args)]
-struct OpeningArgs {
-    /// File with an operator's secret key, instead of a passphrase; only its owner may have access to the file.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["passphrase_file", "passphrase_fd"])]
-    operator_key_file: Option<PathBuf>,
-    /// File with a share of an operator's secret key; repeat the option until there are enough shares.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["operator_key_file", "passphrase_file", "passphrase_fd"])]
-    share_file: Vec<PathBuf>,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
-}
-
-impl OpeningArgs {
-    fn read(self, what: &str) -> Result<Credential, ProcessError> {
-        if let Some(key) = operator_key_of(self.operator_key_file, &self.share_file)? {
-            return Ok(key);
-        }
-        let passphrase = self.passphrase.source().read(what).map_err(failed)?;
-        text_of(&passphrase).map(EncodedSecret::new).map(Credential::Passphrase)
-    }
-}
-
-/// The operator's own key: complete, or in shares.
-#[derive(Args)]
-#[group(required = true, multiple = false)]
-struct OperatorKeyArgs {
-    /// File with your operator's secret key; only its owner may have access to the file.
-    #[arg(long, value_name = "FILE")]
-    operator_key_file: Option<PathBuf>,
-    /// File with a share of a key whose holders approve together; repeat the option until there are enough shares.
-    #[arg(long, value_name = "FILE")]
-    share_file: Vec<PathBuf>,
-}
-
-#[derive(Args)]
-struct ProcessArgs {
-    #[command(flatten)]
-    config: ConfigArgs,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
-}
-
-/// The action to approve: exactly one of these.
-#[derive(Args)]
-#[group(required = true, multiple = false)]
-struct ApprovalArgs {
-    /// Destroy the system secret key of this generation, after the generation itself was destroyed.
-    #[arg(long, value_name = "GENERATION")]
-    destroy: Option<NonZeroU32>,
-    /// Accept the store with this id, which was restored from a backup; or `keys`: the authority's own restored keys.
-    #[arg(long, value_name = "STORE_ID|keys")]
-    restore: Option<String>,
-    /// Unseal outside the usual hours: once, within one hour.
-    #[arg(long)]
-    unseal: bool,
-    /// Seal the system secret keys to other recipients: once, within one hour.
-    #[arg(long)]
-    recipients: bool,
-    /// Replace the cluster's CA: once, within one hour.
-    #[arg(long)]
-    ca: bool,
-}
-
-impl ApprovalArgs {
-    fn approval(&self) -> Result<Approval, ProcessError> {
-        match (self.destroy, self.restore.as_deref()) {
-            (Some(generation), _) => Ok(Approval::Destroy(Generation(generation))),
-            (_, Some("keys")) => Ok(Approval::RestoredKeys),
-            (_, Some(store)) => store.parse().map(Approval::RestoredStore).map_err(|_| ProcessError {
-                message: format!("--restore {store}: write `keys`, or the id that `cinnabar cluster restore` printed"),
-                code: 2,
-            }),
-            _ if self.recipients => Ok(Approval::Recipients),
-            _ if self.ca => Ok(Approval::Ca),
-            _ => Ok(Approval::Unseal),
-        }
-    }
-}
-
-#[derive(Args)]
-struct RecipientsArgs {
-    /// Folder with the sealed keys.
-    #[arg(long)]
-    dir: PathBuf,
-    /// Keys to seal to other recipients; without this option, the command only shows who can open each key.
-    #[arg(long, value_enum)]
-    key: Option<KeySelection>,
-    /// Public key of an operator who can open them from now on; may be repeated.
-    #[arg(long, value_name = "KEY", requires = "key")]
-    to_operator_key: Vec<OperatorPublicKey>,
-    /// File with a passphrase that opens them from now on.
-    #[arg(long, value_name = "FILE", requires = "key")]
-    to_passphrase_file: Option<PathBuf>,
-    #[command(flatten)]
-    with: OpeningArgs,
-}
-
-#[derive(Args)]
-struct InitArgs {
-    /// Name of the cluster: 1 to 63 of a-z, 0-9 and '-'. It is part of every key and record and cannot be changed.
-    #[arg(long)]
-    cluster: ClusterId,
-    /// Folder that will contain the folders `issuer` and `serve` with the sealed keys; new or empty.
-    #[arg(long)]
-    dir: PathBuf,
-    /// Mark the system as a demonstration; this cannot be changed.
-    #[arg(long)]
-    demo: bool,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
-    /// File with a separate passphrase for the CA key, which the issuer's process reads; by default the first
-    /// passphrase.
-    #[arg(long, value_name = "FILE")]
-    ca_passphrase_file: Option<PathBuf>,
-    /// File with a separate passphrase for the system secret keys; by default that of the CA key.
-    #[arg(long, value_name = "FILE")]
-    system_passphrase_file: Option<PathBuf>,
-    /// Public key of an operator who can open all sealed keys, too; may be repeated.
-    #[arg(long, value_name = "KEY")]
-    operator_key: Vec<OperatorPublicKey>,
-    /// Folder with ca.pem and ca.key, if the cluster has a CA already; remove ca.key afterwards.
-    #[arg(long, value_name = "DIR")]
-    ca: Option<PathBuf>,
-}
-
-#[derive(Args)]
-struct IssueArgs {
-    /// Folder with the sealed keys.
-    #[arg(long)]
-    dir: PathBuf,
-    /// Role of the holder: voter, replica, authority, operator, service, scraper or provisioner. Edge machines enrol
-    /// instead.
-    #[arg(long)]
-    role: Role,
-    /// The holder's name in the cluster.
-    #[arg(long)]
-    name: NodeName,
-    /// A host name for the certificate; may be repeated.
-    #[arg(long)]
-    dns: Vec<String>,
-    /// An address for the certificate; may be repeated.
-    #[arg(long)]
-    ip: Vec<IpAddr>,
-    /// A data centre whose new machines a provisioner may enrol; may be repeated.
-    #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
-    data_center: Vec<DataCenterId>,
-    /// Validity in days.
-    #[arg(long, default_value_t = CERTIFICATE_DAYS)]
-    days: u32,
-    /// Path of the files, without the extension.
-    #[arg(long)]
-    out: PathBuf,
-    /// Overwrite existing files.
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
-}
-
 #[derive(Subcommand)]
 enum Command {
     /// Create a production system from one plan: its sealed keys, and a folder for each host with all of its files.
     Bootstrap(Bootstrap),
-    /// Create a system: its CA, record-signing key and system key pair, sealed separately, in one folder for each
-    /// process.
-    Init(InitArgs),
-    /// Issue a certificate of the cluster: OUT.pem, OUT.key, and ca.pem in the same folder.
-    Issue(IssueArgs),
-    /// Run the issuer: it has the system secret keys and the CA key, and uses them for `serve`.
-    Issuer(ProcessArgs),
-    /// Split the folder of an authority that ran as one process into `issuer` and `serve`, each for its own user.
-    Split {
-        /// The folder. No authority may be running in it.
-        #[arg(long)]
-        dir: PathBuf,
-    },
     /// Serve machines, operators and customers.
     Serve(ProcessArgs),
-    /// Load the system secret keys into the running authority's memory for a limited time, to issue machines' keys.
-    Unseal {
-        /// Folder with the sealed keys.
-        #[arg(long)]
-        dir: PathBuf,
-        /// Duration, such as 15m; at most 8h.
-        #[arg(long = "for", value_name = "TIME")]
-        time: Option<DurationMs>,
-        /// Open only the key of this generation; the others do not change.
-        #[arg(long, value_name = "N")]
-        generation: Option<NonZeroU32>,
-        #[command(flatten)]
-        with: OpeningArgs,
-    },
-    /// Approve an action that needs several operators, according to the issuer's configuration.
-    Approve {
-        /// Folder with the sealed keys.
-        #[arg(long)]
-        dir: PathBuf,
-        #[command(flatten)]
-        what: ApprovalArgs,
-        #[command(flatten)]
-        key: OperatorKeyArgs,
-    },
-    /// Show who can open the sealed keys, or seal one of them to other recipients, without a rotation.
-    Recipients(RecipientsArgs),
-    /// Create an operator's key pair: OUT.key, to be kept away from the authority, and OUT.pub with the value for `init
-    /// --operator-key`.
-    OperatorKey {
-        /// Path of the files, without the extension.
-        #[arg(long)]
-        out: PathBuf,
-        /// Split the secret key: 3/5 creates OUT.1.share to OUT.5.share, and any 3 of them together replace the key.
-        #[arg(long, value_name = "K/N")]
-        shares: Option<Shares>,
-        /// Overwrite existing files.
-        #[arg(long)]
-        force: bool,
-    },
-    /// Remove the system secret keys from the running authority's memory now.
-    Reseal {
-        /// Folder with the sealed keys.
-        #[arg(long)]
-        dir: PathBuf,
-    },
     /// Show the state of the running authority.
     Status {
         /// Folder with the sealed keys.
@@ -314,26 +79,9 @@ fn run(command: Command) -> Result<Value, ProcessError> {
     match command {
         Command::Bootstrap(command) if command.example => cli::print(bootstrap::EXAMPLE).map(|()| Value::Null),
         Command::Bootstrap(command) => bootstrap::run(&command),
-        Command::Init(args) => init(args),
-        Command::Issue(args) => issue(args),
-        Command::Issuer(args) => issuer(&args),
-        Command::Split { dir } => split(&dir),
         Command::Serve(args) => serve(&args),
-        Command::Unseal { dir, time, generation, with } => {
-            let seconds = time.map_or(UNSEAL_USUAL, |time| time.as_duration()).as_secs();
-            let with = with.read("the system secret keys")?;
-            ask_issuer(&dir, &Request::Unseal { with, seconds, generation: generation.map(Generation) })
-        }
-        Command::Approve { dir, what, key } => {
-            let with = operator_key_of(key.operator_key_file, &key.share_file)?;
-            let with = with.ok_or_else(|| failed("name a file with your operator's key"))?;
-            ask_issuer(&dir, &Request::Approve { with, what: what.approval()? })
-        }
-        Command::Recipients(args) => recipients_of(args),
-        Command::OperatorKey { out, shares, force } => operator_key(&out, shares, force),
-        Command::Reseal { dir } => ask_issuer(&dir, &Request::Reseal),
-        Command::Status { dir } => match ask(&folders::serve(&dir), &Request::Status) {
-            Err(error) if error.code == EXIT_UNREACHABLE => ask(&folders::issuer(&dir), &Request::Status),
+        Command::Status { dir } => match control::report(&folders::serve(&dir), &Request::Status) {
+            Err(error) if error.code == EXIT_UNREACHABLE => control::report(&folders::issuer(&dir), &Request::Status),
             answer => answer,
         },
         Command::CheckInventory { config } => {
@@ -363,158 +111,6 @@ fn audit_verify(file: Option<PathBuf>, dir: Option<&Path>, anchor: Option<&Audit
     Ok(report)
 }
 
-fn init(args: InitArgs) -> Result<Value, ProcessError> {
-    let (cluster, dir, operators) = (&args.cluster, &args.dir, &args.operator_key);
-    let mode = if args.demo { Mode::Demo } else { Mode::Production };
-    let env = Env::system();
-    let first = args.passphrase.source().read_new("the new system").map_err(failed)?;
-    let other = |path: Option<PathBuf>, what| path.map(|path| Source::File(path).read(what)).transpose();
-    let second = other(args.ca_passphrase_file, "the CA's key").map_err(failed)?;
-    let third = other(args.system_passphrase_file, "the system secret keys").map_err(failed)?;
-    let existing = args.ca.map(|ca| CertificateAuthority::load(&ca.join("ca.pem"), &ca.join("ca.key"))).transpose();
-    let existing = existing.map_err(failed)?;
-    let ca = second.as_ref().unwrap_or(&first);
-    let openers = Openers { records: &first, ca, system: third.as_ref().unwrap_or(ca), operators };
-    let existing = existing.as_ref().map(CaSource::Existing);
-    let fresh = new_system::make(dir, (cluster, mode), existing, &openers, &env).map_err(failed)?;
-    Ok(json!({
-        "cluster": cluster.to_string(),
-        "mode": format!("{mode:?}").to_lowercase(),
-        "folder": dir.display().to_string(),
-        "record_key": hex::encode(fresh.records.verifying_key().to_bytes()),
-        "generation": 1,
-    }))
-}
-
-/// Requests the certificate from the authority that is running in the folder, or opens the sealed key itself if none
-/// is.
-fn issue(args: IssueArgs) -> Result<Value, ProcessError> {
-    let IssueArgs { dir, role, name, mut dns, ip, data_center, days, out, force, passphrase } = args;
-    dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
-    let (dir, wanted) = (&folders::issuer(&dir), &CertificateSpec { role, name, dns, ip, days });
-    let env = Env::system();
-    let custody = Custody::open(dir, env.clock.clone()).map_err(failed)?;
-    let secret = passphrase.source().read(&format!("the authority of {}", custody.cluster())).map_err(failed)?;
-    let identity = Identity { cluster: custody.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
-    let text = EncodedSecret::new(text_of(&secret)?);
-    let (certificate, key, ca) = match ask_process(dir, &Request::Issue { passphrase: text, wanted: wanted.clone() }) {
-        Ok(Answer { issued: Some(issued), .. }) => (issued.certificate, issued.key, issued.ca),
-        Ok(answer) => return Err(failed(answer.error)),
-        Err(_) => {
-            let log =
-                audit::Audit::open(&dir.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(failed)?;
-            let opener = Opener::Passphrase(&secret);
-            let (ca, mut issued) = issue::issue(&custody, &log, opener, "local user", wanted, &env).map_err(failed)?;
-            let key = EncodedSecret::new(std::mem::take(&mut *issued.key_pem));
-            (issued.certificate_pem.clone(), key, ca.certificate_pem().to_owned())
-        }
-    };
-    let with = |ending: &str| file::with_ending(&out, ending);
-    let folder = file::folder(&out);
-    let wrong = |path: &Path, error: std::io::Error| failed(format!("{}: {error}", path.display()));
-    std::fs::create_dir_all(folder).map_err(|error| wrong(folder, error))?;
-    let write = |path: PathBuf, text: &str, mode, force| {
-        file::write_synced(&path, text.as_bytes(), mode, force).map_err(|error| wrong(&path, error))
-    };
-    write(with(".key"), key.expose(), file::PRIVATE, force)?;
-    write(with(".pem"), &certificate, file::PUBLIC, force)?;
-    if !folder.join("ca.pem").exists() {
-        write(folder.join("ca.pem"), &ca, file::PUBLIC, false)?;
-    }
-    Ok(json!({
-        "identity": identity.to_string(),
-        "certificate": with(".pem").display().to_string(),
-        "key": with(".key").display().to_string(),
-    }))
-}
-
-/// An operator's key from a file, or combined from shares in files; `None` without any file.
-fn operator_key_of(file: Option<PathBuf>, shares: &[PathBuf]) -> Result<Option<Credential>, ProcessError> {
-    if let Some(file) = file {
-        let key = Source::File(file).read("an operator's key").map_err(failed)?;
-        return text_of(&key).map(|text| Some(Credential::OperatorKey(EncodedSecret::new(text))));
-    }
-    if shares.is_empty() {
-        return Ok(None);
-    }
-    let shares = shares.iter().map(|file| Source::File(file.clone()).read("a share"));
-    let shares = shares.collect::<Result<Vec<_>, _>>().map_err(failed)?;
-    let key = OperatorSecretKey::from_shares(&shares).map_err(|error| match error {
-        cinnabar_abe::Error::Malformed { problem, .. } => failed(format!("--share-file: {problem}")),
-        other => failed(other),
-    })?;
-    text_of(&key.to_text()).map(|text| Some(Credential::OperatorKey(EncodedSecret::new(text))))
-}
-
-/// Shows who can open the sealed keys; before that, seals them to new recipients if there are any.
-fn recipients_of(args: RecipientsArgs) -> Result<Value, ProcessError> {
-    let dir = args.dir;
-    if let Some(which) = args.key {
-        let folder = if which == KeySelection::Records { folders::serve(&dir) } else { folders::issuer(&dir) };
-        let with = args.with.read("what they are sealed to now")?;
-        let new = args.to_passphrase_file.map(|path| Source::File(path).read("what they are sealed to next"));
-        let passphrase =
-            new.transpose().map_err(failed)?.map(|new| text_of(&new).map(EncodedSecret::new)).transpose()?;
-        let operators = args.to_operator_key.iter().map(ToString::to_string).collect();
-        change_recipients(&folder, with, recipients::NewRecipients { which, operators, passphrase })?;
-    }
-    list_recipients(&dir)
-}
-
-fn list_recipients(dir: &Path) -> Result<Value, ProcessError> {
-    let mut report = serde_json::Map::new();
-    for folder in [folders::issuer(dir), folders::serve(dir)] {
-        let custody = Custody::open(&folder, Env::system().clock).map_err(failed)?;
-        let list = recipients::list(&custody).map_err(failed)?;
-        report.extend(list.into_iter().map(|(secret, who)| (secret.to_string(), who.into())));
-    }
-    Ok(Value::Object(report))
-}
-
-/// Sends the change to the process that is running in the folder, or changes the sealed files itself if none is.
-fn change_recipients(folder: &Path, with: Credential, wanted: recipients::NewRecipients) -> Result<(), ProcessError> {
-    let request = Request::Recipients { with, wanted };
-    match ask_process(folder, &request) {
-        Ok(answer) if answer.error.is_empty() => return Ok(()),
-        Ok(answer) => return Err(failed(answer.error)),
-        Err(_) => {}
-    }
-    let Request::Recipients { with, wanted } = request else { unreachable!("it was made above") };
-    recipients::change_stopped(folder, &with, &wanted, &Env::system()).map_err(failed)
-}
-
-/// Creates an operator's key pair in two files, or with its secret half in shares.
-fn operator_key(out: &Path, shares: Option<Shares>, force: bool) -> Result<Value, ProcessError> {
-    let (public, secrets) = operator_keys::make(out, shares, force, &*Env::system().rng).map_err(failed)?;
-    Ok(json!({
-        "public_key": public.to_string(),
-        "fingerprint": public.fingerprint().to_string(),
-        "key": secrets.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" "),
-    }))
-}
-
-fn text_of(secret: &SecretBytes) -> Result<String, ProcessError> {
-    std::str::from_utf8(secret.expose()).map(str::to_owned).map_err(|_| failed("the passphrase is not text"))
-}
-
-fn issuer(args: &ProcessArgs) -> Result<Value, ProcessError> {
-    let conf: IssuerConfig = args.config.load()?;
-    let secret = args.passphrase.source().read("the CA's key").map_err(failed)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
-    runtime.block_on(process::issuer::run(Env::system(), conf, secret, env!("CARGO_PKG_VERSION")))?;
-    Ok(Value::Null)
-}
-
-/// Splits the folder, unless an authority is running in it.
-fn split(dir: &Path) -> Result<Value, ProcessError> {
-    if ask_process(dir, &Request::Status).is_ok() {
-        return Err(failed(format!("an authority is running in {}: stop it first", dir.display())));
-    }
-    folders::split(dir).map_err(failed)?;
-    let shown = |folder: PathBuf| folder.display().to_string();
-    Ok(json!({ "issuer": shown(folders::issuer(dir)), "serve": shown(folders::serve(dir)) }))
-}
-
 fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
     let conf: AuthorityConfig = args.config.load()?;
     let secret = args.passphrase.source().read(&format!("the authority of {}", conf.cluster)).map_err(failed)?;
@@ -522,31 +118,4 @@ fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
     let build = Build { version: env!("CARGO_PKG_VERSION"), record_format: FORMAT };
     runtime.block_on(process::serve(Env::system(), conf, secret, build))?;
     Ok(Value::Null)
-}
-
-/// Sends a request to the issuer. When this returns, `serve` knows the new state.
-fn ask_issuer(dir: &Path, request: &Request) -> Result<Value, ProcessError> {
-    let answer = ask(&folders::issuer(dir), request)?;
-    // `serve` reads the issuer's state when it gets a request. If it is not running, there is nothing to update.
-    let _ = ask_process(&folders::serve(dir), &Request::Status);
-    Ok(answer)
-}
-
-/// Sends a request to the process that is running in a folder.
-fn ask_process(dir: &Path, request: &Request) -> std::io::Result<Answer> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(control::ask(dir, request))
-}
-
-fn ask(dir: &Path, request: &Request) -> Result<Value, ProcessError> {
-    let answer: Answer = ask_process(dir, request).map_err(|error| ProcessError {
-        message: format!(
-            "no authority answers in {}: {error}; --dir must be the folder that `init` made, and its processes must run",
-            dir.display()
-        ),
-        code: EXIT_UNREACHABLE,
-    })?;
-    if !answer.error.is_empty() {
-        return Err(failed(answer.error));
-    }
-    serde_json::to_value(answer).map_err(failed)
 }

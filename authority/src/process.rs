@@ -3,8 +3,8 @@
 //! Order of a start: memory protection, configuration, identity, secrets, ports, the store, missing records of the
 //! store, servers. Order of an end: report not ready, accept nothing new, finish what is in progress, wipe the secrets.
 
+mod control;
 pub mod gauges;
-pub mod issuer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,25 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
+use cinnabar_custody::control::Control;
+use cinnabar_custody::directory::{Opener, Secret};
+use cinnabar_custody::remote::Remote;
+use cinnabar_custody::start::{cores, finish, open_folder, until_shutdown};
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::health::{self, Health};
 use cinnabar_runtime::process::{config, failed};
-use cinnabar_runtime::shutdown::Drained;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{
     Acceptor, Admin, Env, Hangup, ProcessError, Role, Shutdown, Tls, descriptors, memory, scrape, systemd, telemetry,
 };
 use parking_lot::RwLock;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tonic::service::Routes;
 use tower::ServiceBuilder;
 use tower::util::MapRequest;
 
+use self::control::Local;
 use crate::acme::{self, Acme};
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
@@ -36,7 +40,6 @@ use crate::app::{App, Build, put_what_is_missing};
 use crate::audit::{Audit, acts};
 use crate::canaries::Canaries;
 use crate::config::{AuthorityConfig, VOTERS_MAX};
-use crate::custody::{Custody, Opener, Secret};
 use crate::customers::policies::Policies;
 use crate::customers::policies::retirement::Retirement;
 use crate::customers::uploads::Uploads;
@@ -48,11 +51,6 @@ use crate::fleet::preview::RoundTrips;
 use crate::fleet::reports::{Reports, Sharing};
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
-use crate::issuer::control::Control;
-use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{Keys, LocalKeys};
-use crate::issuer::remote::Remote;
-use crate::issuer::start::{cores, open_folder};
 use crate::limits::{
     AUTHENTICATED_CONNECTIONS_MAX, ENDING_CONNECTIONS_MAX, MACHINES_MAX, MEMBER_CONNECTION_LIFE_S_MAX,
     NEW_CONNECTIONS_MAX, SILENT_CONNECTIONS_MAX, machines_port,
@@ -90,8 +88,7 @@ const REVOKED_LOOK: Duration = Duration::from_secs(10);
 /// Maximum age of a voter's last checkpoint while the authority reports that it is ready.
 const STORE_SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// Serves until it is asked to stop. `passphrase` opens the record-signing key, and the CA key if it is in this
-/// process.
+/// Serves until it is asked to stop. `passphrase` opens the record-signing key.
 ///
 /// # Errors
 /// [`ProcessError`] with its exit code.
@@ -130,9 +127,9 @@ pub async fn serve_seen(
         SILENT_CONNECTIONS_MAX + NEW_CONNECTIONS_MAX + AUTHENTICATED_CONNECTIONS_MAX + ENDING_CONNECTIONS_MAX;
     let machines = machines_port(inventory.machines().count(), conf.handshakes_per_source);
     descriptors::raise(machines.descriptors() + customers);
-    let (custody, audit) = open_folder(&conf.data_dir, &env)?;
-    let remote = issuer_of(&conf, &custody)?;
-    let records = custody.records(Opener::Passphrase(&passphrase)).map_err(failed)?;
+    let local = open_local(&conf, &env)?;
+    let records = local.custody.records(Opener::Passphrase(&passphrase)).map_err(failed)?;
+    drop(passphrase);
     let guard = Arc::new(StoreGuard::open(&conf.data_dir).map_err(config)?);
     metrics::describe();
     access::describe();
@@ -141,18 +138,17 @@ pub async fn serve_seen(
     let (serving, seen) = watch::channel(Err("starting".to_owned()));
     health.watch_ready("serving", seen);
     serve_pages(&conf, &env, &tls, health::router(health.clone(), prometheus))?;
-    let control = Control::bind(&conf.data_dir, custody.clone(), audit.clone(), env.clone()).map_err(failed)?;
-    shutdown.spawn(control.asking(remote.clone()).serve(shutdown.clone()));
+    let control = Control::bind(&conf.data_dir).map_err(failed)?;
+    shutdown.spawn(control.serve(local.clone(), shutdown.clone()));
     shutdown.spawn(tls.clone().watch(shutdown.clone()));
-    let cores = cores();
-    let (keys, ca) = open_issuer(&custody, remote, (&env, &cores), passphrase)?;
-    let renewals = renew_certificates(&ca, &tls, &audit, &env, &shutdown);
+    let ca = Arc::new(Certifier::new(local.issuer.clone(), local.custody.clone()).map_err(failed)?);
+    let renewals = renew_certificates(&ca, &tls, &local.audit, &env, &shutdown);
     let ports = Ports::bind(&conf, &env)?;
     let https = ports.customers.as_ref().map(|(_, https)| https.clone());
     if let Some(https) = https.clone() {
         shutdown.spawn(https.watch(shutdown.clone()));
     }
-    let app = assemble(conf, (env, cores), tls, (custody, keys), audit, inventory, (records, guard), build)?;
+    let app = assemble(conf, local, tls, inventory, records, guard, build.record_format)?;
     show(&app);
     let progress = follow(&app, &shutdown);
     check_health(&app, &health, progress.clone());
@@ -162,7 +158,7 @@ pub async fn serve_seen(
     let Some(()) = done.transpose()? else { return finish(shutdown).await };
     spawn_watchers(&app, progress.clone(), &shutdown);
     let Some(()) = asked.run_or_stop(prepare(&app)).await else { return finish(shutdown).await };
-    serve_callers(&app, (ca, renewals), ports, progress, &shutdown)?;
+    serve_callers(&app, ca, renewals, ports, progress, &shutdown)?;
     let _ = serving.send_replace(Ok(String::new()));
     tracing::info!(version = build.version, cluster = %app.conf.cluster, "the authority is serving");
     until_asked(&app, &asked, &mut hangup, https).await;
@@ -185,42 +181,16 @@ async fn bootstrap(
     }
 }
 
-/// The issuer's process, if the configuration names one. Then its keys must not be in this process's folder.
-fn issuer_of(conf: &AuthorityConfig, custody: &Custody) -> Result<Option<Arc<Remote>>, ProcessError> {
+/// Opens this process's folder, in which the issuer's keys must not be, and its audit log.
+fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> {
+    let (custody, audit) = open_folder(&conf.data_dir, env)?;
     if *custody.cluster() != conf.cluster {
         return Err(config(format!("cluster: is {}, the keys in data_dir are of {}", conf.cluster, custody.cluster())));
     }
-    let has_its_keys = custody.has(Secret::Ca) || !custody.generations().map_err(config)?.is_empty();
-    match &conf.issuer {
-        Some(_) if has_its_keys => Err(config(
-            "data_dir: the issuer's keys are here too: run `cinnabar-authority split`, or leave out [issuer]",
-        )),
-        None if !has_its_keys => Err(config("issuer: name its socket: the system secret keys are not in data_dir")),
-        issuer => Ok(issuer.as_ref().map(|issuer| Arc::new(Remote::new(issuer)))),
+    if custody.has(Secret::Ca) || !custody.generations().map_err(config)?.is_empty() {
+        return Err(config("data_dir: the issuer's keys are here: name the folder `serve` that `init` made"));
     }
-}
-
-/// The issuer's work: done by its own process, or here with the keys in this process's folder.
-fn open_issuer(
-    custody: &Arc<Custody>,
-    remote: Option<Arc<Remote>>,
-    (env, cores): (&Env, &Arc<Semaphore>),
-    passphrase: SecretBytes,
-) -> Result<(Keys, Arc<Certifier>), ProcessError> {
-    if let Some(remote) = remote {
-        let cluster = custody.cluster().clone();
-        let ca_pem = ArcSwap::from_pointee(custody.ca_certificate_pem().map_err(failed)?);
-        let certifier = Certifier::Elsewhere { remote: remote.clone(), cluster, custody: custody.clone(), ca_pem };
-        return Ok((Keys::Elsewhere(remote), Arc::new(certifier)));
-    }
-    tracing::warn!(
-        "this process has the system secret keys and customers' keys: `cinnabar-authority split` separates them"
-    );
-    let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
-    drop(passphrase);
-    let keys = LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() };
-    let ca = Arc::new(IssuingCa::of(ca, custody.clone(), env.clone()));
-    Ok((Keys::Here(keys), Arc::new(Certifier::Here { ca })))
+    Ok(Local { custody, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone() })
 }
 
 /// Serves probes and metrics: to this machine, and to scrapers on other machines.
@@ -283,17 +253,16 @@ fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, s
     });
 }
 
-#[allow(clippy::too_many_arguments, reason = "one caller")]
 fn assemble(
     conf: AuthorityConfig,
-    (env, cores): (Env, Arc<Semaphore>),
+    local: Local,
     tls: Arc<Tls>,
-    (custody, keys): (Arc<Custody>, Keys),
-    audit: Arc<Audit>,
     inventory: Inventory,
-    (records, guard): (RecordSigningKey, Arc<StoreGuard>),
-    Build { record_format, .. }: Build,
+    records: RecordSigningKey,
+    guard: Arc<StoreGuard>,
+    record_format: u8,
 ) -> Result<Arc<App>, ProcessError> {
+    let (Local { custody, audit, issuer: keys, env }, cores) = (local, cores());
     let cluster = conf.cluster.clone();
     let target = Target::Tcp { addresses: conf.voters.clone(), tls: tls.clone(), roles: VOTER_ROLES };
     let client = Client::new(ClientConfig { target, env: env.clone(), deadline: STORE_DEADLINE }).map_err(failed)?;
@@ -366,7 +335,8 @@ impl Ports {
 /// Serves machines and operators on one port, customers on the other.
 fn serve_callers(
     app: &Arc<App>,
-    (ca, renewals): (Arc<Certifier>, Arc<Renewals>),
+    ca: Arc<Certifier>,
+    renewals: Arc<Renewals>,
     ports: Ports,
     progress: watch::Receiver<Option<Progress>>,
     shutdown: &Shutdown,
@@ -402,7 +372,7 @@ fn serve_callers(
     let signers = Arc::new(Signers::new(publisher, custody, app.audit.clone(), app.env.clone()));
     let _ = api.signers.set(signers.clone());
     until_shutdown(shutdown, signers.run());
-    let cluster_ca = replace_ca(app, (ca, &renewals), &reports, shutdown)?;
+    let cluster_ca = replace_ca(app, ca, &renewals, &reports, shutdown)?;
     let _ = api.cluster_ca.set(cluster_ca);
     let _ = api.restrictions.set(Arc::new(Restrictions::new(app.uploads.clone())));
     let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
@@ -451,7 +421,8 @@ fn process_name(conf: &AuthorityConfig) -> String {
 /// Replaces the cluster's CA when an operator asks for it.
 fn replace_ca(
     app: &App,
-    (certifier, renewals): (Arc<Certifier>, &Renewals),
+    certifier: Arc<Certifier>,
+    renewals: &Renewals,
     reports: &Arc<Reports>,
     shutdown: &Shutdown,
 ) -> Result<Arc<ClusterCa>, ProcessError> {
@@ -489,12 +460,6 @@ fn renew_certificates(
     let renewals = Renewals::new(ca.clone(), tls.clone(), audit.clone(), env.clone());
     until_shutdown(shutdown, renewals.clone().keep_own());
     renewals
-}
-
-/// Runs a task until the shutdown.
-fn until_shutdown(shutdown: &Shutdown, task: impl Future<Output = ()> + Send + 'static) {
-    let stop = shutdown.clone();
-    shutdown.spawn(async move { stop.run_or_stop(task).await });
 }
 
 /// Ends tokens of revoked certificates, as long as this process runs.
@@ -571,11 +536,4 @@ fn check_health(app: &Arc<App>, health: &Health, progress: watch::Receiver<Optio
         let active = directory.active_system().ok_or("no generation of the system is active")?;
         Ok(format!("generation {}", active.generation))
     });
-}
-
-async fn finish(shutdown: Shutdown) -> Result<(), ProcessError> {
-    match shutdown.drain().await {
-        Drained::Complete => Ok(()),
-        Drained::TimedOut { left } => Err(failed(format!("{left} tasks did not end in time"))),
-    }
 }

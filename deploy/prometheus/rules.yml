@@ -126,7 +126,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: The system secret keys are not open, so no machine gets new keys and a rotation waits.
-          action: Run `cinnabar-authority unseal`.
+          action: Run `cinnabar-issuer unseal`.
 
       - alert: CinnabarAuditLogFailing
         expr: cinnabar_authority_audit_log_failing == 1

@@ -20,7 +20,6 @@ NOT_RUN = [
     (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/system/edge/door.rs runs it"),
     (r"docs/sign-in.md \$ cinnabar console", "tests/system/authority/console.rs runs it"),
     (r"docs/production.md \$ .* bootstrap plan.toml", "needs a terminal; tests/system/production.rs runs it"),
-    (r"docs/authority.md \$ cinnabar-authority split", "needs an old folder; authority/tests/commands.rs runs it"),
     (r"docs/credentials.md \$ cinnabar rotate ca start --stolen$", "docs/rotation.md runs the same line"),
     (r"docs/simulation.md \$ .* --with-authority", "takes minutes; `make sim` runs it"),
     (r"docs/simulation.md \$ .* --input", "needs the file of a failure"),
@@ -122,7 +121,7 @@ def check_names(shell, command):
     target = re.match(r"make ([a-z][\w-]*)", command)
     if target and f"\n{target[1]}:" not in (ROOT / "Makefile").read_text():
         raise Failure(f"the Makefile has no target `{target[1]}`")
-    for call in re.finditer(r"(?:^|[;&|('] *|\bdo |sudo )(cinnabar(?:-authority|-sim)?) ([^;&|#)]*)", command):
+    for call in re.finditer(r"(?:^|[;&|('] *|\bdo |sudo )(cinnabar(?:-authority|-issuer|-sim)?) ([^;&|#)]*)", command):
         called = call[1]
         usage = shell.run(f"{called} --help")
         for word in call[2].replace("'", " ").split():

@@ -125,8 +125,8 @@ def start_authority(shell, page):
     # Without the optional webhook and CA, and with both processes under this user.
     shell.write("authority.toml", re.sub(r"(?m)^\[(webhook|acme)\](.+\n)+|^user = .*", "", page.sample("[customers]")))
     page.through(shell, "check-inventory")
-    page.only(shell, "issuer --config")
-    page.only(shell, "serve --config")
+    page.only(shell, "cinnabar-issuer serve")
+    page.only(shell, "cinnabar-authority serve")
     await_probe(shell, "readyz", 7503, 7501)
     page.only(shell, "context add demo")
     page.before(shell, "policy check")
@@ -197,10 +197,10 @@ def certificates(shell, authority, page):
 
 
 def recipients(shell, page):
-    shell.run("cinnabar-authority operator-key --out carol")
+    shell.run("cinnabar-issuer operator-key --out carol")
     page.before(shell, "approve")
     # The remaining examples assume that Carol and the passphrase open the keys, not the shares.
-    shell.run('cinnabar-authority recipients --dir authority --key system --to-operator-key "$(cat carol.pub)" '
+    shell.run('cinnabar-issuer recipients --dir authority --key system --to-operator-key "$(cat carol.pub)" '
               "--to-passphrase-file passphrase --share-file board.1.share --share-file board.2.share")
     restart_issuer(shell, approvals=2)
     page.only(shell, "approve")
@@ -210,7 +210,7 @@ def recipients(shell, page):
 
 def restart_issuer(shell, approvals):
     shell.stop("issuer.toml")
-    shell.run(f"cinnabar-authority issuer --config issuer.toml --set approvals={approvals} "
+    shell.run(f"cinnabar-issuer serve --config issuer.toml --set approvals={approvals} "
               "--passphrase-file passphrase 2>>issuer.log &")
     await_probe(shell, "readyz", 7503, 7501)
 

@@ -152,11 +152,12 @@ fn one_plan_makes_a_system_that_serves_a_site() {
     };
     let (text, https) = plan(&folder);
     let (plan, passphrase) = (write("plan.toml", &text), write("passphrase", PASSPHRASE));
-    let authority = |args: &[&str]| {
-        let mut command = Command::new(built("cinnabar-authority"));
+    let program = |name: &str, args: &[&str]| {
+        let mut command = Command::new(built(name));
         run(command.args(args).args(["--passphrase-file", &passphrase]), COMMAND_MAX).unwrap()
     };
-    let steps = authority(&["bootstrap", &plan, "--out", &folder.join("hosts").display().to_string()]);
+    let steps =
+        program("cinnabar-authority", &["bootstrap", &plan, "--out", &folder.join("hosts").display().to_string()]);
     check_syntax(&folder);
     let mut processes: Vec<Child> = Vec::new();
     for (name, _) in HOSTS {
@@ -177,7 +178,7 @@ fn one_plan_makes_a_system_that_serves_a_site() {
     });
     let keys = folder.join("core-1/state/authority").display().to_string();
     eventually(READY_MAX, "the authority serves", || operator.run(&["dc", "list"]).ok());
-    authority(&["unseal", "--dir", &keys]);
+    program("cinnabar-issuer", &["unseal", "--dir", &keys]);
 
     let url = format!("https://127.0.0.1:{https}");
     let (children, visitors) = machine(&folder, &operator, &url);

@@ -11,6 +11,7 @@
 //! - [`sealing`]: the offer and the proof for a key that its owner wraps.
 //! - [`schema`]: the labels of machines and their possible values.
 //! - [`compile`]: the compiler from a customer's policy text to the policy that keys are encrypted under.
+//! - [`problem`]: the response to a rejected request.
 //! - [`place`]: places on the globe, and the round trip between them.
 //!
 //! Invariant: bytes become values only through [`verify::Verifier`]; names are validated on construction.
@@ -24,6 +25,7 @@ pub mod keyspace;
 pub mod limits;
 pub mod names;
 pub mod place;
+pub mod problem;
 pub mod records;
 pub mod report;
 pub mod schema;

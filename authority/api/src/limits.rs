@@ -75,3 +75,5 @@ const _: () = assert!(2 * POLICY_TEXT_BYTES_MAX + 4096 < RECORD_BYTES_MAX);
 const _: () = assert!(2 * ROTATION_MACHINES_MAX * (ID_BYTES_MAX + 8) + 4096 < RECORD_BYTES_MAX);
 // A key, its signature and their framing.
 const _: () = assert!(SIGNERS_MAX * (32 + SIGNATURE_BYTES + 64) + 4096 < RECORD_BYTES_MAX);
+/// Maximum number of characters that an error repeats from a word of the request.
+pub const ECHO_CHARS_MAX: usize = 80;

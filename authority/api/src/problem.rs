@@ -12,6 +12,7 @@ use cinnabar_abe::Span;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
+use crate::compile::PolicyProblem;
 use crate::limits::ECHO_CHARS_MAX;
 
 /// The media type of a problem.
@@ -188,6 +189,17 @@ impl Problem {
         }))
     }
 
+    /// The problem for a refused policy text; `pointer` names the field with the text.
+    #[must_use]
+    pub fn of_policy(problem: &PolicyProblem, pointer: &'static str) -> Self {
+        let known = Code::ALL.iter().find(|code| code.as_str() == problem.code);
+        let refused = match known {
+            Some(code) => Self::new(*code, problem.message.clone()),
+            None => Self::new(Code::PolicySyntax, problem.message.clone()).spoken_as(problem.code),
+        };
+        refused.at(pointer).span(problem.span).hint(problem.hint.clone())
+    }
+
     /// Sets the code of a policy error; `type` does not change.
     #[must_use]
     pub fn spoken_as(mut self, code: &'static str) -> Self {
@@ -303,12 +315,12 @@ pub fn not_found(what: &str) -> Problem {
 mod tests {
     use std::collections::HashSet;
 
-    use cinnabar_authority_api::compile::{Vocabulary, compile};
     use serde_json::json;
 
     use super::*;
+    use crate::compile::{Vocabulary, compile};
 
-    const PAGE: &str = include_str!("../../docs/errors.md");
+    const PAGE: &str = include_str!("../../../docs/errors.md");
 
     #[test]
     fn a_problem_has_a_cause_a_location_and_a_hint() {
@@ -332,7 +344,7 @@ mod tests {
     #[test]
     fn a_policy_error_keeps_its_own_code_and_position() {
         let text = "(region: EU) (not country: FR)";
-        let schema = cinnabar_authority_api::Schema::default();
+        let schema = crate::Schema::default();
         let words = Vocabulary { schema: &schema, data_centers: &Default::default(), held: &|_| true };
         let error = compile(text, &"acme".parse().unwrap(), &words).unwrap_err();
         let problem = serde_json::to_value(Problem::of_policy(&error, "/policy")).unwrap();
@@ -356,7 +368,7 @@ mod tests {
     #[test]
     fn no_code_is_also_the_code_of_a_policy_error() {
         // The kinds of policy errors cannot be enumerated, so their codes are read from the `match` that defines them.
-        let (_, source) = include_str!("../../abe/src/error/syntax.rs").split_once("pub fn code(").unwrap();
+        let (_, source) = include_str!("../../../abe/src/error/syntax.rs").split_once("pub fn code(").unwrap();
         let taken: Vec<&str> = source.split_once("\n    }\n").unwrap().0.split('"').skip(1).step_by(2).collect();
         assert!(taken.contains(&cinnabar_abe::PolicyErrorKind::LeftOver.code()), "{taken:?}");
         for code in Code::ALL {

@@ -1,17 +1,13 @@
-//! Configuration of the authority: one TOML file for each process. Every key is documented here, and unknown keys are
-//! refused.
-
-pub mod hours;
+//! Configuration of the authority: one TOML file. Every key is documented here, and unknown keys are refused.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+pub use cinnabar_custody::remote::IssuerSocket;
 use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::telemetry::LogConfig;
-use cinnabar_runtime::{AcceptorLimits, ClusterId, TlsFiles, users};
+use cinnabar_runtime::{AcceptorLimits, ClusterId, TlsFiles};
 use serde::{Deserialize, Serialize};
-
-use crate::config::hours::Hours;
 
 /// Largest number of voters in the configuration.
 pub const VOTERS_MAX: usize = 16;
@@ -24,10 +20,8 @@ pub struct AuthorityConfig {
     pub cluster: ClusterId,
     /// The folder `serve` that `init` made: the key that signs records, audit log, control socket.
     pub data_dir: PathBuf,
-    /// The issuer's process, which has the system secret keys and the CA's key. If left out, these keys are in
-    /// `data_dir`, and in the memory of this process together with customers' keys.
-    #[serde(default)]
-    pub issuer: Option<IssuerSocket>,
+    /// The issuer's process, which has the system secret keys and the CA's key.
+    pub issuer: IssuerSocket,
     /// `host:port` of voters of the store, the preferred one first.
     pub voters: Vec<String>,
     /// Address for machines and operators, with mutual TLS.
@@ -87,88 +81,6 @@ const fn canaries() -> bool {
 
 fn handshakes_per_source() -> usize {
     AcceptorLimits::default().handshakes_per_source_max
-}
-
-/// Connection to the issuer's process.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct IssuerSocket {
-    /// Its socket.
-    pub socket: PathBuf,
-    /// The user that it runs as, a name or a number; if left out, the user of this process.
-    #[serde(default, deserialize_with = "users::one")]
-    pub user: Option<u32>,
-}
-
-/// The configuration of the issuer's process.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct IssuerConfig {
-    /// The folder `issuer` that `init` made: system secret keys, the CA's key, audit log, control socket.
-    pub data_dir: PathBuf,
-    /// The socket at which `serve` calls it.
-    pub socket: PathBuf,
-    /// Users that may call it, names or numbers; if empty, only its own user.
-    #[serde(default, deserialize_with = "users::list")]
-    pub users: Vec<u32>,
-    /// Number of operators who must approve before a system secret key is destroyed, the keys are sealed to other
-    /// recipients or unsealed outside `unseal_hours`, the cluster's CA is replaced, or a restored store or restored
-    /// keys are used; with 0, no approval is needed.
-    #[serde(default)]
-    pub approvals: u8,
-    /// Days and hours in UTC in which one operator may unseal, such as `mon-fri 08:00-18:00`; empty for any time.
-    #[serde(default)]
-    pub unseal_hours: Hours,
-    /// Loopback address of `/livez`, `/readyz` and `/metrics`.
-    #[serde(default)]
-    pub admin_listen: Option<SocketAddr>,
-    /// Bounds for its work within an hour.
-    #[serde(default)]
-    pub limits: IssuerLimits,
-    /// Keys for machines while no operator has unsealed the system secret keys.
-    #[serde(default)]
-    pub unattended: UnattendedConfig,
-    /// Format and content of the log on standard error.
-    #[serde(default)]
-    pub log: LogConfig,
-}
-
-/// Bounds for the issuer's work within an hour: more work means that an attacker controls its caller, or that the
-/// cluster has grown.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct IssuerLimits {
-    /// Attribute keys that it makes for machines.
-    pub machine_keys: u32,
-    /// Private halves of policies' keys that it opens.
-    pub policy_keys: u32,
-    /// Certificates that it issues.
-    pub certificates: u32,
-}
-
-impl Default for IssuerLimits {
-    fn default() -> Self {
-        Self { machine_keys: 20_000, policy_keys: 20_000, certificates: 20_000 }
-    }
-}
-
-/// Keys for machines while no operator has unsealed the system secret keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct UnattendedConfig {
-    /// An operator's key that the service manager gives the issuer: a name in `$CREDENTIALS_DIRECTORY`, or a path.
-    /// Empty for none.
-    pub credential: PathBuf,
-    /// Largest number of attribute keys within an hour.
-    pub machine_keys: u32,
-    /// Number of attribute keys within an hour above which there is an alarm.
-    pub alarm: u32,
-}
-
-impl Default for UnattendedConfig {
-    fn default() -> Self {
-        Self { credential: PathBuf::new(), machine_keys: 100, alarm: 20 }
-    }
 }
 
 /// An ACME CA. Setting it agrees to the CA's terms of service.

@@ -1,24 +1,12 @@
-//! The issuer: all work that uses the system secret keys and the key of the cluster's CA.
+//! Requests to the issuer: all work that uses the system secret keys and the key of the cluster's CA.
 //!
 //! Flow: machines get their attribute keys ([`Issuer::machine_key`]); a rotation and a new wrapping get the private
 //! half of a policy's key for a moment ([`Issuer::policy_key`]); a rotation makes the next generation and destroys the
-//! old one. [`Keys`] uses the keys in this process, or calls the issuer's process, which `process` runs and which
-//! answers only the calls in `calls`.
+//! old one. The issuer's process does the work; [`Remote`] is its client.
 //! Invariant: no caller gets a system secret key. Before a key is opened, made or destroyed, the audit log has a line
 //! about it.
 
-pub mod approvals;
-pub mod attributes;
-pub mod calls;
 pub mod certifier;
-pub mod control;
-pub mod home;
-pub mod issuing_ca;
-pub mod keys;
-pub mod metrics;
-pub mod recipients;
-pub mod remote;
-pub mod start;
 
 use std::sync::Arc;
 
@@ -26,14 +14,16 @@ use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::{PublicKey, SecretBytes};
 use cinnabar_authority_api::records::{Content, PolicyCiphertext, PolicyRef, State};
 use cinnabar_authority_api::{Checked, Generation, MachineId, RecordKey};
+pub use cinnabar_custody::calls::Access;
+use cinnabar_custody::calls::PublicKeyDigest;
+use cinnabar_custody::directory::{CustodyError, of_custody};
+use cinnabar_custody::remote::Remote;
+use cinnabar_custody::start::on_core;
 use cinnabar_runtime::Env;
 use tokio::sync::Semaphore;
 
-use self::calls::PublicKeyDigest;
-use self::keys::{Keys, of_custody, on_core};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
-use crate::custody::CustodyError;
 use crate::digest::sha256;
 use crate::metrics::policy_keys_opened;
 use crate::problem::{Code, Problem, internal};
@@ -43,23 +33,12 @@ use crate::records::publisher::Publisher;
 /// Actor in the audit log for work that no person requested.
 pub const OURSELVES: &str = "authority";
 
-/// Access to a generation's secret key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    /// The key is unsealed.
-    Open,
-    /// The key is here, but sealed.
-    Sealed,
-    /// The key's file is missing, or contains another key: another process of the authority made the generation.
-    Missing,
-}
-
 /// Service for all work that needs a system secret key.
 pub struct Issuer {
     /// Has the ciphertexts of policy keys, and signs new public keys.
     pub publisher: Arc<Publisher>,
-    /// The system secret keys, here or in the issuer's process.
-    pub keys: Keys,
+    /// Client of the issuer's process, which has the system secret keys.
+    pub keys: Arc<Remote>,
     /// Gets a line before each act.
     pub audit: Arc<Audit>,
     /// Clocks and randomness.
@@ -101,7 +80,7 @@ impl Issuer {
         system.is_some_and(|system| self.keys.serves_machines(generation, &system.public_key))
     }
 
-    /// Access to the secret key of a generation that is in use. May read the folder of sealed keys.
+    /// Access to the secret key of a generation that is in use.
     pub fn access(&self, directory: &Directory, generation: Generation) -> Access {
         let system = directory.systems().get(&generation);
         system.map_or(Access::Missing, |system| self.keys.access(generation, &system.public_key))
@@ -218,7 +197,7 @@ impl Issuer {
             (active, directory.systems().last_key_value().map_or(active, |(last, _)| *last))
         };
         tell(&self.audit, OURSELVES, "make system key pair", &format!("after generation {active}"), &[]).await?;
-        self.keys.new_generation((active, self.public_key(active)?), after, &self.publisher).await
+        self.keys.new_generation((active, self.public_key(active)?), after).await
     }
 
     /// Destroys a generation's secret key permanently. A missing one is no error.

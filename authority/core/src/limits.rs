@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
+pub use cinnabar_custody::limits::{AUDIT_LINES_MAX, CERTIFICATE_DAYS, ISSUER_CALLS_MAX, RENEWED_AFTER_END};
 use cinnabar_runtime::AcceptorLimits;
 
 // === Names ===
@@ -53,8 +54,6 @@ const _: () = assert!(CHAIN_BYTES_MAX / 3 * 4 < PEM_BYTES_MAX);
 
 /// Maximum number of fields in one JSON object of a request.
 pub const JSON_FIELDS_MAX: usize = 32;
-/// Maximum number of characters that an error repeats from a word of the request.
-pub const ECHO_CHARS_MAX: usize = 80;
 /// Largest body of a request, in bytes: a chain and a key as PEM with escaped line ends, and the other fields.
 pub const BODY_BYTES_MAX: usize = 256 * 1024;
 /// Largest body of a request without credentials, in bytes: a machine's token and signing request, with room.
@@ -377,20 +376,10 @@ pub const CONNECTION_END_S_MAX: u64 = 15;
 
 /// Interval at which the authority checks its own certificate; it then also repeats a failed renewal.
 pub const OWN_CERTIFICATE_LOOK: Duration = Duration::from_secs(600);
-/// Open connections to the issuer's process.
-pub const ISSUER_CONNECTIONS_MAX: usize = 64;
-/// Open connections of one user to the issuer's process.
-pub const ISSUER_CONNECTIONS_PER_USER_MAX: usize = 32;
-/// Calls that one `serve` process makes to the issuer at the same time; there is room for two such processes and their
-/// status queries.
-pub const ISSUER_CALLS_MAX: usize = 14;
-const _: () = assert!(2 * (ISSUER_CALLS_MAX + 1) < ISSUER_CONNECTIONS_PER_USER_MAX);
 /// Machines whose attribute keys are made at the same time. However many machines request keys, some calls stay free
 /// for the policy keys of a rotation.
 pub const ISSUED_AT_ONCE: usize = 8;
 const _: () = assert!(ISSUED_AT_ONCE < ISSUER_CALLS_MAX);
-/// Validity of the cluster's CA, in days.
-pub const CA_DAYS: u32 = 3650;
 /// Processes whose reports about trusted CAs are kept: every machine, and as many others.
 pub const TRUST_REPORTS_MAX: usize = 2 * MACHINES_MAX;
 /// Time after its last report for which a process counts as live; also the longest time that a process may need to
@@ -404,8 +393,6 @@ const _: () = assert!(TRUST_REPORT_LIVE.as_secs() < REPLICA_REPORT_LIVE.as_secs(
 pub const CA_RENEWALS_PER_S_MAX: u32 = 5;
 /// Shortest time between two renewals of one identity's certificate.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// Longest time after its expiry for which an operator can still renew a certificate.
-pub const RENEWED_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Default number of certificates on one page of a list.
 pub const PAGE_LEN_DEFAULT: u32 = 20;
@@ -447,10 +434,6 @@ pub const VOTER_STATUS_AGE_MAX: Duration = Duration::from_secs(2);
 pub const NODES_PAGE: usize = 1_000;
 /// Number of round trips after which a page ends with the current data centre.
 pub const ROUND_TRIPS_PAGE: usize = 10_000;
-/// Newest lines of the audit log that a call returns.
-pub const AUDIT_LINES_MAX: usize = 200;
-/// Largest part of the audit log that is read for them, in bytes.
-pub const AUDIT_READ_BYTES_MAX: u64 = 256 * 1024;
 
 // === Exposed keys ===
 
@@ -481,13 +464,6 @@ pub const WEBHOOK_INTERVAL_MS_DEFAULT: u64 = 60_000;
 
 // === Approvals ===
 
-/// Approvals of operators that the issuer remembers; a newer one replaces the oldest.
-pub const APPROVALS_MAX: usize = 256;
-/// Generation numbers that a new generation may skip: those of cancelled rotations.
-pub const GENERATIONS_SKIPPED_MAX: u32 = 100;
-/// Validity of an approval for a single action, such as unsealing outside the usual hours.
-pub const UNSEAL_APPROVED_MAX: Duration = Duration::from_secs(3_600);
-
 // === New machines ===
 
 /// Maximum number of upstreams that a new machine gets: as many as its configuration accepts.
@@ -510,8 +486,6 @@ pub const STORE_FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Maximum number of machines in an inventory.
 pub const MACHINES_MAX: usize = 200_000;
-/// Validity of a machine's certificate, in days; it is renewed daily.
-pub const CERTIFICATE_DAYS: u32 = 7;
 
 #[cfg(test)]
 mod tests {

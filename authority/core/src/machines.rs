@@ -53,7 +53,7 @@ use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
 use crate::input::fields::SecretText;
 use crate::issuer::Issuer;
-use crate::issuer::certifier::{self, Certifier};
+use crate::issuer::certifier::Certifier;
 use crate::limits::ISSUED_AT_ONCE;
 use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
@@ -319,7 +319,7 @@ impl Machines {
     }
 
     async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<(Certificate, Identity), Problem> {
-        let identity = certifier::identity(self.cluster(), machine)?;
+        let identity = cinnabar_custody::calls::identity(self.cluster(), machine)?;
         Ok((self.deps.ca.certify(machine, request).await?, identity))
     }
 

@@ -1,17 +1,9 @@
 //! The authority's metrics, without those of its HTTP server. Most of them are updated every few seconds.
 
 use cinnabar_authority_api::{Generation, Kind, RecordError};
+use cinnabar_custody::metrics::describe_system_keys;
+pub use cinnabar_custody::metrics::system_keys;
 use metrics::{Counter, counter, gauge};
-
-cinnabar_runtime::metric_names! {
-    pub fn describe_system_keys;
-    UNSEALED = "cinnabar_authority_system_keys_unsealed",
-        describe_gauge("1 while the system secret keys are in memory");
-    UNATTENDED_ALARM = "cinnabar_authority_unattended_alarm",
-        describe_gauge("1 while more machines got keys without an operator than expected");
-    AUDIT_LOG_FAILING = "cinnabar_authority_audit_log_failing",
-        describe_gauge("1 while the audit log cannot be written, and so nothing can be changed");
-}
 
 cinnabar_runtime::metric_names! {
     fn describe_names;
@@ -125,12 +117,6 @@ pub fn machine_call(call: &'static str, done: bool) -> Counter {
     counter!(MACHINE_CALLS, "call" => call, "result" => if done { "ok" } else { "refused" })
 }
 
-/// Sets the state of the system secret keys, as every process of the authority knows it.
-pub fn system_keys(is_open: bool, is_above: bool) {
-    gauge!(UNSEALED).set(f64::from(u8::from(is_open)));
-    gauge!(UNATTENDED_ALARM).set(f64::from(u8::from(is_above)));
-}
-
 /// Describes all metrics, and starts every counter at zero.
 pub fn describe() {
     describe_system_keys();
@@ -174,11 +160,6 @@ pub fn acme_failing(orders: usize) {
 /// Counter of messages to the webhook.
 pub fn webhook(is_sent: bool) -> Counter {
     counter!(WEBHOOK, "result" => if is_sent { "sent" } else { "failed" })
-}
-
-/// Sets whether the audit log fails.
-pub fn audit_log(failing: bool) {
-    gauge!(AUDIT_LOG_FAILING).set(f64::from(u8::from(failing)));
 }
 
 /// Counter of refused records.

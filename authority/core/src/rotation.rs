@@ -25,6 +25,7 @@ use arc_swap::ArcSwap;
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, Rotation, State, System};
 use cinnabar_authority_api::{Generation, MachineId};
+use cinnabar_custody::directory::{CustodyError, of_custody};
 use cinnabar_runtime::Env;
 use parking_lot::Mutex;
 
@@ -34,10 +35,8 @@ pub use self::progress::{Blocker, Next, Progress, Share, Step};
 pub use self::view::{RestrictionView, RotationStatus, RotationView};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
-use crate::custody::CustodyError;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::{GenerationReports, Reports};
-use crate::issuer::keys::of_custody;
 use crate::issuer::{Access, Issuer};
 use crate::machines::issue::World;
 use crate::problem::{Code, Problem};

@@ -4,7 +4,7 @@
 //! Invariant: a frame is written into a buffer that is large enough from the start and is wiped afterwards, so that no
 //! copy of a secret stays in memory. Layout: `docs/formats.md#issuer-calls`.
 
-use std::io;
+use std::{fmt, io};
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::client::MESSAGE_BYTES_MAX;
@@ -12,14 +12,13 @@ use cinnabar_authority_api::limits::RECORD_BYTES_MAX;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
 use cinnabar_kv_api::StoreId;
-use cinnabar_runtime::codec;
+use cinnabar_runtime::{ClusterId, Identity, Role, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 
-use crate::issuer::attributes::Pairs;
-use crate::problem::{Code, Problem};
+use crate::problem::{Code, Problem, internal};
 
 /// Version of the calls. A process refuses calls of another version.
 pub const VERSION: u8 = 1;
@@ -30,6 +29,8 @@ pub const ANSWER_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
 /// SHA-256 of a generation's public key, as the records have it.
 pub type PublicKeyDigest = [u8; 32];
+/// Labels with their values, in ascending order of the labels.
+pub type Pairs = Vec<(String, String)>;
 
 /// Request of `serve` to the issuer. Before every call except [`Call::State`] is carried out, the issuer's audit log
 /// has a line about it.
@@ -205,6 +206,48 @@ pub struct State {
     pub unattended_alarm: bool,
 }
 
+impl State {
+    /// Access to the secret key of a generation that has this public key.
+    pub fn access(&self, generation: Generation, public_key: &PublicKeyDigest) -> Access {
+        match self.open.iter().find(|(open, _)| *open == generation) {
+            Some((_, found)) if found == public_key => Access::Open,
+            // The open key is not the one in the records.
+            Some(_) => Access::Missing,
+            None if self.here.contains(&generation) => Access::Sealed,
+            None => Access::Missing,
+        }
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.remaining_ms {
+            0 => f.write_str("sealed"),
+            left => write!(f, "unsealed for another {} s", left / 1000),
+        }
+    }
+}
+
+/// Access to a generation's secret key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The key is unsealed.
+    Open,
+    /// The key is here, but sealed.
+    Sealed,
+    /// The key's file is missing, or contains another key: another process of the authority made the generation.
+    Missing,
+}
+
+/// A CA that can replace the present one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NextCa {
+    /// Its certificate, PEM.
+    pub certificate_pem: String,
+    /// Its link to the present one, PEM.
+    pub link_pem: String,
+}
+
 /// Reason for a refusal.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Refusal {
@@ -246,6 +289,15 @@ impl<'de> Deserialize<'de> for Secret {
         // The length comes first, so the buffer is allocated once.
         Vec::<u8>::deserialize(deserializer).map(|bytes| Self(SecretBytes::new(bytes)))
     }
+}
+
+/// The identity of an edge machine.
+///
+/// # Errors
+/// `internal` for a machine whose id is not a valid name.
+pub fn identity(cluster: &ClusterId, machine: &MachineId) -> Result<Identity, Problem> {
+    let name = machine.as_str().parse().map_err(|error| internal("a machine's name", &error))?;
+    Ok(Identity { cluster: cluster.clone(), role: Role::Edge, name })
 }
 
 /// Sends a value as one frame.

@@ -7,7 +7,7 @@ use cinnabar_abe::seal::OperatorSecretKey;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use zeroize::Zeroizing;
 
-use super::Opener;
+use crate::directory::Opener;
 
 /// Passphrase or key that opens a sealed key.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,6 +63,15 @@ impl EncodedSecret {
     /// The text itself.
     pub fn expose(&self) -> &str {
         &self.0
+    }
+
+    /// Copies a passphrase or a key's text.
+    ///
+    /// # Errors
+    /// Message for the operator if it is not UTF-8.
+    pub fn of(secret: &SecretBytes) -> Result<Self, &'static str> {
+        let text = std::str::from_utf8(secret.expose()).map_err(|_| "the passphrase is not text")?;
+        Ok(Self::new(text.to_owned()))
     }
 
     /// Takes ownership of a text.

@@ -1,15 +1,11 @@
 //! Recipients of the sealed keys: lists them, and changes them without a rotation, for example when an operator leaves.
 
-use std::path::Path;
-
 use cinnabar_abe::seal::{OperatorPublicKey, PassphraseCost, Recipient};
-use cinnabar_runtime::Env;
 use serde::{Deserialize, Serialize};
 
-use crate::audit::{AUDIT_FILE, Audit, Entry};
-use crate::custody::opening::{Credential, EncodedSecret};
-use crate::custody::{Custody, Secret};
-use crate::issuer::approvals::check_stopped;
+use crate::audit::{Audit, Entry};
+use crate::directory::{CustodyError, KeyDirectory, Opener, Secret};
+use crate::opening::{Credential, EncodedSecret};
 
 /// Selection of sealed keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -39,7 +35,7 @@ pub struct NewRecipients {
 ///
 /// # Errors
 /// Message for the operator.
-pub fn list(custody: &Custody) -> Result<Vec<(Secret, String)>, String> {
+pub fn list(custody: &KeyDirectory) -> Result<Vec<(Secret, String)>, String> {
     let all = [KeySelection::Ca, KeySelection::Records, KeySelection::System].map(|which| secrets(custody, which));
     let all = all.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     let known = all.into_iter().filter(|secret| custody.has(*secret)).map(|secret| {
@@ -49,18 +45,18 @@ pub fn list(custody: &Custody) -> Result<Vec<(Secret, String)>, String> {
     known.collect()
 }
 
-/// Seals keys to other recipients, after writing that to the audit log. Copies of the old files still open for the old
-/// recipients. Blocks.
+/// Seals keys to other recipients with `seal`, after writing that to the audit log. Copies of the old files still open
+/// for the old recipients. Blocks.
 ///
 /// # Errors
 /// Message for the operator; files after the failed one are unchanged.
 pub fn change(
-    custody: &Custody,
+    custody: &KeyDirectory,
     audit: &Audit,
     actor: &str,
     with: &Credential,
     wanted: &NewRecipients,
-    env: &Env,
+    seal: impl Fn(Secret, Opener<'_>, &[Recipient<'_>]) -> Result<(), CustodyError>,
 ) -> Result<(), String> {
     let operators = wanted.operators.iter().map(|text| text.parse::<OperatorPublicKey>());
     let operators = operators.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
@@ -80,28 +76,13 @@ pub fn change(
             let (subject, to) = (secret.to_string(), names.join(", "));
             let entry = Entry { actor, act: "seal to others", subject: &subject, details: &[("to", to.as_str())] };
             audit.append(&entry).map_err(|error| error.to_string())?;
-            let changed = custody.change_recipients(secret, opener, &recipients, &*env.rng);
-            changed.map_err(|error| error.to_string())?;
+            seal(secret, opener, &recipients).map_err(|error| error.to_string())?;
         }
         Ok(())
     })
 }
 
-/// As [`change`], in a folder over which no process runs. Nobody can give approvals then, so it is refused if they are
-/// needed.
-///
-/// # Errors
-/// As [`change`].
-pub fn change_stopped(folder: &Path, with: &Credential, wanted: &NewRecipients, env: &Env) -> Result<(), String> {
-    let custody = Custody::open(folder, env.clock.clone()).map_err(|error| error.to_string())?;
-    if wanted.which == KeySelection::System {
-        check_stopped(&custody, folder, env.clock.now())?;
-    }
-    let audit = Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone());
-    change(&custody, &audit.map_err(|error| error.to_string())?, "local user", with, wanted, env)
-}
-
-fn secrets(custody: &Custody, which: KeySelection) -> Result<Vec<Secret>, String> {
+fn secrets(custody: &KeyDirectory, which: KeySelection) -> Result<Vec<Secret>, String> {
     Ok(match which {
         KeySelection::Ca => vec![Secret::Ca],
         KeySelection::Records => vec![Secret::Records],

@@ -13,13 +13,16 @@ use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::local::{LocalPeer, dial};
+use cinnabar_runtime::users;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::calls::{ANSWER_BYTES_MAX, Answer, CALL_BYTES_MAX, CaAct, Call, PublicKeyDigest, State, receive, send};
-use crate::config::IssuerSocket;
-use crate::custody::NextCa;
+use crate::calls::{
+    ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAct, Call, NextCa, PublicKeyDigest, State, receive, send,
+};
+use crate::digest::sha256;
 use crate::limits::ISSUER_CALLS_MAX;
 use crate::problem::{Code, Problem, internal};
 
@@ -29,6 +32,17 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// Longest duration of any other call: a new generation is sealed to passphrases, each of which takes seconds.
 const CALL_MAX: Duration = Duration::from_secs(60);
+
+/// Connection to the issuer's process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IssuerSocket {
+    /// Its socket.
+    pub socket: PathBuf,
+    /// The user that it runs as, a name or a number; if left out, the user of this process.
+    #[serde(default, deserialize_with = "users::one")]
+    pub user: Option<u32>,
+}
 
 /// Client of the issuer's process.
 pub struct Remote {
@@ -59,6 +73,19 @@ impl Remote {
     /// `unavailable` when it did not answer.
     pub fn state(&self) -> Result<State, Problem> {
         self.state.lock().clone()
+    }
+
+    /// Access to the secret key of a generation that has this public key.
+    pub fn access(&self, generation: Generation, public_key: &[u8]) -> Access {
+        // It is unknown whether a process that does not answer has the key. It does not count as missing.
+        self.state().map_or(Access::Sealed, |state| state.access(generation, &sha256(public_key)))
+    }
+
+    /// Can machines get keys of a generation with this public key? True if it is open, or if keys are made unattended.
+    pub fn serves_machines(&self, generation: Generation, public_key: &[u8]) -> bool {
+        let wanted = (generation, sha256(public_key));
+        let unattended = || self.state().is_ok_and(|state| state.unattended.contains(&wanted));
+        self.access(generation, public_key) == Access::Open || unattended()
     }
 
     /// Requests the state of the keys. Callers that wait at the same time share the next answer.
@@ -237,7 +264,7 @@ impl Remote {
 
 fn silent(why: &dyn Display) -> Problem {
     Problem::new(Code::Unavailable, format!("The issuer's process does not answer: {why}."))
-        .hint("An operator starts `cinnabar-authority issuer`, or corrects `[issuer]` in the configuration.")
+        .hint("An operator starts `cinnabar-issuer serve`, or corrects `[issuer]` in the configuration.")
 }
 
 fn expect_done(answer: &Answer) -> Result<(), Problem> {

@@ -12,61 +12,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cinnabar_abe::seal::{Fingerprint, RecipientInfo};
-use cinnabar_authority_api::Generation;
-use cinnabar_kv_api::StoreId;
+use cinnabar_custody::control::Approval;
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::home;
 use crate::config::hours::Hours;
-use crate::custody::folders::RULE_FILE;
 use crate::custody::{Custody, Opener, Secret};
 use crate::limits::{APPROVALS_MAX, UNSEAL_APPROVED_MAX};
 use crate::problem::{Code, Problem, internal};
 
+/// Name of the file in the issuer's folder with the number of operators who must approve.
+const RULE_FILE: &str = "approvals";
 /// Largest length, in digits, of the required number in its file.
 const RULE_DIGITS_MAX: usize = 3;
-
-/// Act that operators approve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
-#[serde(rename_all = "snake_case")]
-pub enum Approval {
-    /// The secret key of a destroyed generation is destroyed.
-    #[display("Destroying the secret key of generation {_0}")]
-    Destroy(Generation),
-    /// The authority continues with a store that was restored from a backup.
-    #[display("Continuing with the restored store {_0}")]
-    RestoredStore(StoreId),
-    /// The issuer works with keys that were restored from a backup.
-    #[display("Using keys that were restored from a backup")]
-    RestoredKeys,
-    /// The system secret keys are unsealed outside the usual hours, once.
-    #[display("Unsealing outside the usual hours")]
-    Unseal,
-    /// The system secret keys are sealed to other recipients, once. Operators who can open them can also approve.
-    #[display("Sealing the system secret keys to others")]
-    Recipients,
-    /// The cluster's CA is replaced, once.
-    #[display("Replacing the cluster's CA")]
-    Ca,
-}
-
-impl Approval {
-    /// The option of `cinnabar-authority approve`.
-    fn option(self) -> String {
-        match self {
-            Self::Destroy(generation) => format!("--destroy {generation}"),
-            Self::RestoredStore(store) => format!("--restore {store}"),
-            Self::RestoredKeys => "--restore keys".to_owned(),
-            Self::Unseal => "--unseal".to_owned(),
-            Self::Recipients => "--recipients".to_owned(),
-            Self::Ca => "--ca".to_owned(),
-        }
-    }
-}
 
 /// One operator's approval.
 struct OperatorApproval {
@@ -175,12 +136,12 @@ impl Approvals {
         if others.len() < missing {
             let detail = format!("{what} needs {missing} more approvals, and only {} could give one.", others.len());
             return Err(refused(detail).hint(
-                "`cinnabar-authority recipients --key system` seals the system secret keys to more operators' keys.",
+                "`cinnabar-issuer recipients --key system` seals the system secret keys to more operators' keys.",
             ));
         }
         let more = if missing == 1 { "approval" } else { "approvals" };
         let detail = format!("{what} needs {missing} more {more}, of: {}.", others.join(", "));
-        let command = format!("cinnabar-authority approve --dir DIR {} --operator-key-file FILE", what.option());
+        let command = format!("cinnabar-issuer approve --dir DIR {} --operator-key-file FILE", what.option());
         Err(refused(detail).hint(format!("Each runs `{command}`; then repeat this.")))
     }
 
@@ -274,8 +235,6 @@ pub fn check_stopped(custody: &Custody, folder: &Path, now: Instant) -> Result<(
     let path = folder.join(RULE_FILE);
     let needed = match read_bounded(&path, RULE_DIGITS_MAX) {
         Ok(text) => std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()),
-        // In this folder one process has all keys, and such a process has no such rule.
-        Err(error) if error.kind() == io::ErrorKind::NotFound && custody.has(Secret::Records) => Some(0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err("Whether operators must approve this is not known here: start the issuer once.".to_owned());
         }

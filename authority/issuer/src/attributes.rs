@@ -4,9 +4,6 @@ use cinnabar_abe::{AttributeKey, Attributes};
 
 use crate::problem::{Problem, internal};
 
-/// Labels with their values, in ascending order of the labels.
-pub type Pairs = Vec<(String, String)>;
-
 /// Makes the key of one generation through `keygen`, and checks that it has the requested attributes.
 ///
 /// # Errors

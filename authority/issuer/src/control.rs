@@ -1,365 +1,130 @@
-//! The control socket: with it, an operator on the authority's host unseals and reseals keys and reads the status.
-//!
-//! One request and one answer per connection, each a line of JSON. Invariant: only the process's own user and root get
-//! answers. A passphrase is sent only over this socket, and no part of it stays in memory: lines are read and written
-//! in buffers that never grow, and contain secrets as base64, of which the parser makes no copies.
+//! The issuer's part of the control socket: operators unseal keys, approve actions, and get certificates.
 
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::Generation;
-use cinnabar_runtime::env::BoxIo;
-use cinnabar_runtime::local::{LocalListener, bind, dial};
-use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Clock, Env, Shutdown};
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
-use zeroize::Zeroizing;
+use cinnabar_custody::control::{Answer, Approval, Handler, IssuedPem, Request};
+use cinnabar_custody::opening::Credential;
+use cinnabar_custody::recipients::{self, KeySelection, NewRecipients};
+use cinnabar_runtime::Env;
 
-use crate::audit::{Audit, Entry};
-use crate::custody::issue::{self, issue};
-use crate::custody::opening::{Credential, EncodedSecret};
+use crate::approvals::{Approvals, check_stopped};
+use crate::audit::{AUDIT_FILE, Audit, Entry};
 use crate::custody::{Custody, Opener};
-use crate::issuer::approvals::{Approval, Approvals};
-use crate::issuer::calls::State;
-use crate::issuer::recipients::{KeySelection, NewRecipients, change};
-use crate::issuer::remote::Remote;
+use crate::issue::issue;
 use crate::problem::Problem;
 
-/// Name of the socket in the data folder.
-pub const SOCKET_FILE: &str = "control.sock";
-/// Largest request or answer in bytes.
-pub const LINE_BYTES_MAX: usize = 8 * 1024;
-/// Longest duration of one connection; opening a sealed key takes seconds.
-const CONNECTION_MAX: Duration = Duration::from_secs(60);
-
-/// Request of an operator.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "snake_case")]
-pub enum Request {
-    /// Return the status of the authority.
-    Status,
-    /// Unseal the system secret keys for a limited time.
-    Unseal {
-        /// Passphrase or operator's key that opens them.
-        with: Credential,
-        /// Time in seconds.
-        seconds: u64,
-        /// The only generation to unseal; none for all.
-        generation: Option<Generation>,
-    },
-    /// Remove the system secret keys from memory now.
-    Reseal,
-    /// Approve an act that no single operator may perform.
-    Approve {
-        /// The operator's key.
-        with: Credential,
-        /// The act.
-        what: Approval,
-    },
-    /// Seal keys to other recipients.
-    Recipients {
-        /// Passphrase or operator's key that opens them.
-        with: Credential,
-        /// The keys and their new recipients.
-        wanted: NewRecipients,
-    },
-    /// Issue a certificate with a new key.
-    Issue {
-        /// The passphrase that the CA's key is sealed to.
-        passphrase: EncodedSecret,
-        /// The requested certificate.
-        wanted: issue::CertificateSpec,
-    },
+/// The issuer's state, shared by its two sockets.
+#[derive(Clone)]
+pub struct Context {
+    /// The sealed keys.
+    pub custody: Arc<Custody>,
+    /// The issuer's audit log.
+    pub audit: Arc<Audit>,
+    /// Operators' approvals.
+    pub approvals: Arc<Approvals>,
+    /// Clock and randomness.
+    pub env: Env,
 }
 
-/// Answer of the authority.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Answer {
-    /// Error message; empty if the request succeeded.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub error: String,
-    /// The cluster.
-    pub cluster: String,
-    /// `production` or `demo`.
-    pub mode: String,
-    /// `sealed` or `unsealed`; `unreachable` when the issuer's process does not answer.
-    pub system_keys: String,
-    /// Seconds until the last of them is sealed again; 0 when all are.
-    pub seals_in_s: u64,
-    /// Generations whose keys are sealed while others are open, separated by spaces.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub still_sealed: String,
-    /// Approvals that must be given before anything else is done, for keys that were restored from a backup.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub waits_for: String,
-    /// Last line of the audit log, `seq:hash`.
-    pub audit_head: String,
-    /// `ok`, or the error with which it cannot be written: then no change is possible.
-    #[serde(default)]
-    pub audit_log: String,
-    /// The issued certificate, if the request was for one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub issued: Option<IssuedPem>,
-}
-
-/// A certificate with its key, for the operator.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct IssuedPem {
-    /// The certificate.
-    pub certificate: String,
-    /// Its private key.
-    pub key: EncodedSecret,
-    /// The CA's certificate.
-    pub ca: String,
-}
-
-/// Server of the control socket.
-pub struct Control {
-    listener: LocalListener,
-    path: PathBuf,
-    custody: Arc<Custody>,
-    audit: Arc<Audit>,
-    env: Env,
-    /// The issuer's process, if it has the system secret keys.
-    issuer: Option<Arc<Remote>>,
-    approvals: Arc<Approvals>,
-}
-
-impl Control {
-    /// Binds the socket in the data folder; replaces one that a dead process left.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
-    pub fn bind(folder: &Path, custody: Arc<Custody>, audit: Arc<Audit>, env: Env) -> io::Result<Self> {
-        let path = folder.join(SOCKET_FILE);
-        let listener = bind(&path, Some(0o600)).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => io::Error::new(error.kind(), "an authority is running in this folder"),
-            _ => error,
-        })?;
-        Ok(Self { listener, path, custody, audit, env, issuer: None, approvals: Arc::default() })
-    }
-
-    /// The same server, for a process that takes operators' approvals.
-    #[must_use]
-    pub fn approving(self, approvals: Arc<Approvals>) -> Self {
-        Self { approvals, ..self }
-    }
-
-    /// The same server, for a process that asks the issuer's process about the system secret keys.
-    #[must_use]
-    pub fn asking(self, issuer: Option<Arc<Remote>>) -> Self {
-        Self { issuer, ..self }
-    }
-
-    /// Answers requests until the shutdown, one connection after the other.
-    pub async fn serve(self, shutdown: Shutdown) {
-        while let Some(accepted) = shutdown.run_or_stop(self.listener.accept()).await {
-            let Ok((stream, peer)) = accepted else {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            };
-            match timeout(CONNECTION_MAX, self.answer(stream, peer.user)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "control socket"),
-                Err(_) => tracing::warn!("control socket: a request took too long"),
+impl Handler for Context {
+    fn execute(&self, request: Request, actor: &str) -> Result<Option<IssuedPem>, String> {
+        match request {
+            Request::Status => {}
+            Request::Reseal => {
+                self.custody.reseal();
+                self.tell(actor, "reseal", &[])?;
             }
+            Request::Issue { passphrase, wanted } => {
+                let opener = Opener::Passphrase(&passphrase.to_secret());
+                return issue(&self.custody, &self.audit, opener, actor, &wanted, &self.env).map(Some);
+            }
+            Request::Approve { with, what } => self.approve(actor, &with, what)?,
+            Request::Recipients { with, wanted } => self.change_recipients(actor, &with, &wanted)?,
+            Request::Unseal { with, seconds, generation } => self.unseal(actor, &with, generation, seconds)?,
         }
-        let _ = std::fs::remove_file(&self.path);
+        Ok(None)
     }
 
-    async fn answer(&self, mut stream: BoxIo, uid: u32) -> io::Result<()> {
-        if uid != rustix::process::geteuid().as_raw() && uid != 0 {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {uid} is not allowed")));
-        }
-        let mut line = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
-        let mut len = 0;
-        while len < line.len() && !line[..len].contains(&b'\n') {
-            match stream.read(&mut line[len..]).await? {
-                0 => break,
-                read => len += read,
-            }
-        }
-        let done = match serde_json::from_slice::<Request>(&line[..len]) {
-            Ok(request) => self.act(request, uid).await,
-            Err(error) => Err(format!("not a request: {error}")),
-        };
-        drop(line);
-        let (error, issued) = match done {
-            Ok(issued) => (String::new(), issued),
-            Err(error) => (error, None),
-        };
-        stream.write_all(&to_line(&self.status(error, issued))?).await
-    }
-
-    async fn act(&self, request: Request, uid: u32) -> Result<Option<IssuedPem>, String> {
-        if let Some(issuer) = &self.issuer {
-            issuer.refresh().await;
-            let refused = "the keys are in the issuer's folder: name that one, or the one above both, with --dir";
-            match &request {
-                Request::Status => return Ok(None),
-                Request::Recipients { wanted, .. } if wanted.which == KeySelection::Records => {}
-                _ => return Err(refused.to_owned()),
-            }
-        }
-        let (custody, audit, env) = (self.custody.clone(), self.audit.clone(), self.env.clone());
-        let approvals = self.approvals.clone();
-        let actor = format!("local user {uid}");
-        let acted = blocking(move || -> Result<Option<IssuedPem>, String> {
-            let tell = |act, details: &[(&'static str, &str)]| {
-                let entry = Entry { actor: &actor, act, subject: "system secret keys", details };
-                audit.append(&entry).map(drop).map_err(|error| error.to_string())
-            };
-            match request {
-                Request::Status => Ok(None),
-                Request::Reseal => {
-                    custody.reseal();
-                    tell("reseal", &[]).map(|()| None)
-                }
-                Request::Issue { passphrase, wanted } => {
-                    let secret = passphrase.to_secret();
-                    let opener = Opener::Passphrase(&secret);
-                    let (ca, mut issued) = issue(&custody, &audit, opener, &actor, &wanted, &env)?;
-                    let key = EncodedSecret::new(std::mem::take(&mut issued.key_pem));
-                    let ca = ca.certificate_pem().to_owned();
-                    Ok(Some(IssuedPem { certificate: issued.certificate_pem.clone(), key, ca }))
-                }
-                Request::Approve { with, what } => {
-                    approve(&custody, &approvals, &with, what, &*env.clock, &tell).map(|()| None)
-                }
-                Request::Recipients { with, wanted } => {
-                    let is_system = wanted.which == KeySelection::System;
-                    if is_system {
-                        approvals.check_recipients(&custody, env.clock.now()).map_err(|problem| told(&problem))?;
-                    }
-                    change(&custody, &audit, &actor, &with, &wanted, &env)?;
-                    if is_system {
-                        approvals.use_up(Approval::Recipients);
-                    }
-                    Ok(None)
-                }
-                Request::Unseal { with, seconds, generation } => {
-                    unseal(&custody, &approvals, &with, (generation, seconds), &*env.clock, &tell).map(|()| None)
-                }
-            }
-        });
-        acted.await.map_err(|error| error.to_string())?
-    }
-
-    fn status(&self, error: String, issued: Option<IssuedPem>) -> Answer {
-        let state = match &self.issuer {
-            Some(issuer) => issuer.state(),
-            None => Ok(State::of(&self.custody)),
-        };
-        let system_keys = match &state {
-            Ok(state) if state.remaining_ms == 0 => "sealed",
-            Ok(_) => "unsealed",
-            Err(_) => "unreachable",
-        };
-        let state = state.unwrap_or_default();
-        let is_open = |generation: &Generation| state.open.iter().any(|(open, _)| open == generation);
-        let sealed = state.here.iter().filter(|generation| state.remaining_ms > 0 && !is_open(generation));
-        let still_sealed = sealed.map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let seals_in_s = state.remaining_ms / 1000;
+    async fn status(&self) -> Answer {
         let waits_for = self.approvals.check_keys(&self.custody, self.env.clock.now()).err();
-        Answer {
-            error,
-            cluster: self.custody.cluster().to_string(),
-            mode: format!("{:?}", self.custody.mode()).to_lowercase(),
-            system_keys: system_keys.to_owned(),
-            seals_in_s,
-            still_sealed,
-            waits_for: waits_for.as_ref().map(told).unwrap_or_default(),
-            audit_head: self.audit.head().to_string(),
-            audit_log: self.audit.failing().unwrap_or_else(|| "ok".to_owned()),
-            issued,
-        }
+        let status = Answer::status(&self.custody, &self.audit, Some(self.custody.state()));
+        Answer { waits_for: waits_for.as_ref().map(told).unwrap_or_default(), ..status }
     }
 }
 
-/// Writes a line to the audit log: the act and its details.
-type AuditWriter<'a> = dyn Fn(&'static str, &[(&'static str, &str)]) -> Result<(), String> + 'a;
+impl Context {
+    fn tell(&self, actor: &str, act: &'static str, details: &[(&'static str, &str)]) -> Result<(), String> {
+        let entry = Entry { actor, act, subject: "system secret keys", details };
+        self.audit.append(&entry).map(drop).map_err(|error| error.to_string())
+    }
 
-/// Accepts an operator's approval, after writing it to the audit log.
-fn approve(
-    custody: &Custody,
-    approvals: &Approvals,
-    with: &Credential,
-    what: Approval,
-    clock: &dyn Clock,
-    tell: &AuditWriter<'_>,
-) -> Result<(), String> {
-    with.open(|opener| {
-        let by = approvals.person(custody, what, opener)?;
-        let (what_text, with) = (what.to_string(), format!("operator key {by}"));
-        tell("approve", &[("what", &what_text), ("with", &with)])?;
-        approvals.give(what, by, clock.now());
+    /// Accepts an operator's approval, after writing it to the audit log.
+    fn approve(&self, actor: &str, with: &Credential, what: Approval) -> Result<(), String> {
+        with.open(|opener| {
+            let by = self.approvals.person(&self.custody, what, opener)?;
+            let (what_text, with) = (what.to_string(), format!("operator key {by}"));
+            self.tell(actor, "approve", &[("what", &what_text), ("with", &with)])?;
+            self.approvals.give(what, by, self.env.clock.now());
+            Ok(())
+        })
+    }
+
+    /// Unseals the system secret keys, after writing the user and the kind of key to the audit log.
+    fn unseal(&self, actor: &str, with: &Credential, only: Option<Generation>, seconds: u64) -> Result<(), String> {
+        let allowed = self.approvals.unsealing(&self.custody, Duration::from_secs(seconds), &*self.env.clock);
+        let (time, is_approved) = allowed.map_err(|problem| told(&problem))?;
+        let (for_s, of) = (time.as_secs().to_string(), only.map_or_else(|| "all".to_owned(), |only| only.to_string()));
+        with.open(|opener| {
+            let with = match opener {
+                Opener::Passphrase(_) => "passphrase".to_owned(),
+                Opener::Operator(key) => format!("operator key {}", key.public_key().fingerprint()),
+            };
+            self.tell(actor, "unseal", &[("seconds", &for_s), ("generations", &of), ("with", &with)])?;
+            self.custody.unseal_of(only, opener, time).map(drop).map_err(|error| error.to_string())
+        })?;
+        if is_approved {
+            self.approvals.use_up(Approval::Unseal);
+        }
         Ok(())
-    })
+    }
+
+    fn change_recipients(&self, actor: &str, with: &Credential, wanted: &NewRecipients) -> Result<(), String> {
+        let is_system = wanted.which == KeySelection::System;
+        if is_system {
+            self.approvals.check_recipients(&self.custody, self.env.clock.now()).map_err(|problem| told(&problem))?;
+        }
+        recipients::change(&self.custody, &self.audit, actor, with, wanted, |secret, opener, to| {
+            self.custody.change_recipients(secret, opener, to, &*self.env.rng)
+        })?;
+        if is_system {
+            self.approvals.use_up(Approval::Recipients);
+        }
+        Ok(())
+    }
+}
+
+/// Seals keys to other recipients in a folder over which no process runs. Nobody can give approvals then, so it is
+/// refused if they are needed.
+///
+/// # Errors
+/// As [`recipients::change`].
+pub fn change_stopped(folder: &Path, with: &Credential, wanted: &NewRecipients, env: &Env) -> Result<(), String> {
+    let custody = Custody::open(folder, env.clock.clone()).map_err(|error| error.to_string())?;
+    if wanted.which == KeySelection::System {
+        check_stopped(&custody, folder, env.clock.now())?;
+    }
+    let audit = Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone());
+    let audit = Arc::new(audit.map_err(|error| error.to_string())?);
+    let context = Context { custody: Arc::new(custody), audit, approvals: Arc::default(), env: env.clone() };
+    context.change_recipients("local user", with, wanted)
 }
 
 /// A problem in one line.
 fn told(problem: &Problem) -> String {
     format!("{} {}", problem.detail(), problem.advice().unwrap_or_default())
-}
-
-/// Unseals the system secret keys, after writing the user and the kind of key to the audit log.
-fn unseal(
-    custody: &Custody,
-    approvals: &Approvals,
-    with: &Credential,
-    (only, seconds): (Option<Generation>, u64),
-    clock: &dyn Clock,
-    tell: &AuditWriter<'_>,
-) -> Result<(), String> {
-    let (time, is_approved) =
-        approvals.unsealing(custody, Duration::from_secs(seconds), clock).map_err(|problem| told(&problem))?;
-    let (for_s, of) = (time.as_secs().to_string(), only.map_or_else(|| "all".to_owned(), |only| only.to_string()));
-    with.open(|opener| {
-        let with = match opener {
-            Opener::Passphrase(_) => "passphrase".to_owned(),
-            Opener::Operator(key) => format!("operator key {}", key.public_key().fingerprint()),
-        };
-        tell("unseal", &[("seconds", &for_s), ("generations", &of), ("with", &with)])?;
-        let opened = custody.unseal_of(only, opener, time);
-        opened.map(drop).map_err(|error| error.to_string())
-    })?;
-    if is_approved {
-        approvals.use_up(Approval::Unseal);
-    }
-    Ok(())
-}
-
-/// Sends a request to the authority that runs over a data folder.
-///
-/// # Errors
-/// Errors of the operating system; `NotFound` or `ConnectionRefused` when none runs there.
-pub async fn ask(folder: &Path, request: &Request) -> io::Result<Answer> {
-    let (mut stream, _) = dial(&folder.join(SOCKET_FILE)).await?;
-    stream.write_all(&to_line(request)?).await?;
-    let mut answer = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
-    let mut len = 0;
-    while len < answer.len() {
-        match timeout(CONNECTION_MAX, stream.read(&mut answer[len..])).await?? {
-            0 => break,
-            read => len += read,
-        }
-    }
-    serde_json::from_slice(&answer[..len]).map_err(io::Error::other)
-}
-
-/// One line of JSON, in a buffer that does not grow: growing would leave a copy of its content in memory.
-fn to_line(value: &impl Serialize) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut line = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
-    let mut left = line.as_mut_slice();
-    serde_json::to_writer(&mut left, value)?;
-    left.write_all(b"\n")?;
-    let len = LINE_BYTES_MAX - left.len();
-    line.truncate(len);
-    Ok(line)
 }
 
 #[cfg(test)]
@@ -368,13 +133,15 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use base64ct::{Base64, Encoding};
-    use cinnabar_abe::seal::Recipient;
+    use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
     use cinnabar_authority_api::records::Mode;
+    use cinnabar_custody::control::{Control, ask};
+    use cinnabar_custody::opening::EncodedSecret;
+    use cinnabar_runtime::Shutdown;
     use cinnabar_runtime::env::SystemRng;
     use cinnabar_runtime::pki::Validity;
     use cinnabar_runtime::random::generator;
-
-    use cinnabar_abe::seal::OperatorSecretKey;
+    use zeroize::Zeroizing;
 
     use super::*;
     use crate::custody::{CaSource, NewSystem};
@@ -425,9 +192,10 @@ mod tests {
         };
         let custody = Custody::init(&folder.path().join("keys"), &new, &SystemRng, env.clock.clone()).unwrap().custody;
         let audit = Audit::open(&folder.path().join("audit"), custody.cluster(), env.clock.clone()).unwrap();
-        let control = Control::bind(folder.path(), Arc::new(custody), Arc::new(audit), env).unwrap();
+        let context = Context { custody: Arc::new(custody), audit: Arc::new(audit), approvals: Arc::default(), env };
+        let control = Control::bind(folder.path()).unwrap();
         let shutdown = Shutdown::new();
-        let served = tokio::spawn(control.serve(shutdown.clone()));
+        let served = tokio::spawn(control.serve(context, shutdown.clone()));
         // Three bytes that JSON escapes, then 33 that base64 encodes separately, repeated many times: the search also
         // finds the rest of a buffer that was partly overwritten.
         let inverted: Vec<u8> = (0..33).map(|n| !(b'a' + n * 7 % 26)).collect();

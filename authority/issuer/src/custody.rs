@@ -1,166 +1,40 @@
-//! Custody: the authority's three secrets. Each is sealed in its own file, and is open for a limited time only.
+//! Custody of the issuer's secrets. Each is sealed in its own file, and is open for a limited time only.
 //!
-//! Flow: [`Custody::init`] makes them once; [`Custody::open`] reads the public files; `serve` opens the cluster's CA
-//! and the record-signing key ([`Custody::ca`], [`Custody::records`]); an operator unseals the system secret keys for a
-//! limited time ([`Custody::unseal`]), `issuer` uses them in [`Custody::with_system_key`], and they are removed from
-//! memory automatically. A rotation adds a generation ([`Custody::add_generation`]) and destroys an old one.
-//! Invariant: secrets are on disk only in sealed form. Each file is sealed for its own purpose ([`Secret`]), so that
-//! none can replace another. A system secret key is in memory only until its deadline, also if nobody uses it, and so
-//! are the keys that Argon2 made from its passphrases. The public files are signed with the record-signing key, since
-//! somebody could exchange them: the signature is checked when that key is opened.
+//! Flow: [`Custody::init`] makes a system's secrets once; the issuer opens the cluster's CA ([`Custody::ca`]); an
+//! operator unseals the system secret keys for a limited time ([`Custody::unseal`]), the issuer uses them in
+//! [`Custody::with_system_key`], and they are removed from memory automatically. A rotation adds a generation
+//! ([`Custody::add_generation`]) and destroys an old one.
+//! Invariant: a system secret key is in memory only until its deadline, also if nobody uses it, and so are the keys
+//! that Argon2 made from its passphrases.
 //!
 //! Layout: `docs/formats.md#custody`.
 
 mod ca;
-mod files;
-pub mod folders;
-pub mod issue;
-pub mod opening;
-pub mod operator_keys;
-pub mod passphrase;
-mod records;
 mod window;
 
 use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use cinnabar_abe::envelope::PolicySecretKey;
-use cinnabar_abe::seal::{
-    FileKey, OperatorPublicKey, OperatorSecretKey, PassphraseKey, Recipient, RecipientInfo, SealedFile, seal,
-    seal_and_keep,
-};
-use cinnabar_abe::signature::{RecordSigningKey, RecordVerifyingKey};
+use cinnabar_abe::seal::{FileKey, OperatorPublicKey, PassphraseKey, Recipient, RecipientInfo, SealedFile, seal};
+use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{Policy, PublicKey, SecretBytes, SystemSecretKey, setup};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::Mode;
-use cinnabar_runtime::env::RngError;
-use cinnabar_runtime::pki::{CertificateAuthority, PkiError, Validity};
+use cinnabar_custody::directory::files::{self, Folder, Public};
+pub use cinnabar_custody::directory::{CustodyError, Opener, Secret};
+use cinnabar_custody::directory::{KeyDirectory, UNSEAL_MAX};
+use cinnabar_custody::folders;
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{Clock, ClusterId, Rng};
 use parking_lot::Mutex;
 
-pub use self::ca::NextCa;
-use self::files::{Folder, Public};
 pub use self::window::Status;
 use self::window::{OpenKey, Window};
-use cinnabar_runtime::random::generator;
-
-/// Largest number of generations whose secret keys are in one folder: two in use, a few prepared or about to be
-/// destroyed.
-pub const GENERATIONS_MAX: usize = 16;
-/// Default time for which an operator unseals the system secret keys.
-pub const UNSEAL_USUAL: Duration = Duration::from_secs(15 * 60);
-/// Longest time for which the system secret keys are unsealed at once: a working day, for a rotation of a large fleet.
-pub const UNSEAL_MAX: Duration = Duration::from_secs(8 * 3600);
-const _: () = assert!(UNSEAL_USUAL.as_secs() <= UNSEAL_MAX.as_secs());
-
-/// Error while a secret is made, opened or used.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CustodyError {
-    /// A file or folder already exists where the folder should be made. Nothing was changed.
-    #[error("{}: already exists", path.display())]
-    AlreadyThere {
-        /// The folder or file.
-        path: PathBuf,
-    },
-    /// A file cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The error.
-        source: std::io::Error,
-    },
-    /// A file has unexpected content. A person must look.
-    #[error("{}: {problem}", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// Description of the problem.
-        problem: &'static str,
-    },
-    /// A sealed file does not open: the passphrase or key is another one, or the file was changed. The error does not
-    /// tell these cases apart.
-    #[error("{}: it does not open with this passphrase or key; `cinnabar-authority recipients` shows what opens it", path.display())]
-    Rejected {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The system secret keys are sealed. An operator must unseal them.
-    #[error("the system secret keys are sealed")]
-    Sealed,
-    /// Other generations are unsealed, but this one is not.
-    #[error("the secret key of generation {0} is sealed")]
-    GenerationSealed(Generation),
-    /// This folder has no secret key of the generation.
-    #[error("there is no secret key of generation {0} here")]
-    NoGeneration(Generation),
-    /// This folder does not have the CA that replaces the present one.
-    #[error("the new CA is not here")]
-    NoNextCa,
-    /// The folder has [`GENERATIONS_MAX`] generations already: destroy one that is no longer used.
-    #[error("there are {GENERATIONS_MAX} generations already")]
-    TooManyGenerations,
-    /// A new generation cannot be sealed to the recipients of the last one: that one's file has passphrases that nobody
-    /// has entered since it was unsealed.
-    #[error("{}: it is sealed to {wanted} passphrases, of which {known} are known here", path.display())]
-    Passphrases {
-        /// The file of the last generation.
-        path: PathBuf,
-        /// Passphrases among its recipients.
-        wanted: usize,
-        /// Those that operators have entered since the keys were unsealed.
-        known: usize,
-    },
-    /// The time to unseal is shorter than a second or longer than [`UNSEAL_MAX`].
-    #[error("cannot unseal for {} s, allowed are 1 to {} s", asked.as_secs(), UNSEAL_MAX.as_secs())]
-    Window {
-        /// The requested time.
-        asked: Duration,
-    },
-    /// There is no tokio runtime, so no timer could remove the keys from memory. This is a bug of the caller.
-    #[error("no runtime to seal again in")]
-    NoRuntime,
-    /// The CA that should be sealed belongs to another cluster.
-    #[error("the CA is of cluster `{0}`")]
-    OtherCluster(ClusterId),
-    /// The arguments of sealing were refused, or the cryptography failed.
-    #[error(transparent)]
-    Crypto(#[from] cinnabar_abe::Error),
-    /// The cluster's CA could not be made.
-    #[error(transparent)]
-    Pki(#[from] PkiError),
-    /// The operating system gave no random bytes. Stop.
-    #[error(transparent)]
-    Rng(#[from] RngError),
-}
-
-/// One of the authority's secrets.
-/// `Display` writes the purpose for which the secret is sealed; unique for each secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
-pub enum Secret {
-    /// The private key of the cluster's CA.
-    #[display("cluster CA key")]
-    Ca,
-    /// The key that signs records.
-    #[display("record signing key")]
-    Records,
-    /// The system secret key of a generation.
-    #[display("system secret key {_0}")]
-    System(Generation),
-}
-
-/// Passphrase or key that opens a sealed file.
-#[derive(Debug, Clone, Copy)]
-pub enum Opener<'a> {
-    /// A passphrase.
-    Passphrase(&'a SecretBytes),
-    /// An operator's key.
-    Operator(&'a OperatorSecretKey),
-}
 
 /// Source of a new system's CA.
 #[derive(Debug, Clone, Copy)]
@@ -192,7 +66,7 @@ pub struct NewSystem<'a> {
 #[derive(derive_more::Debug)]
 #[debug("NewCustody {{ custody: {custody:?}, .. }}")]
 pub struct NewCustody {
-    /// The folder.
+    /// The issuer's folder.
     pub custody: Custody,
     /// The cluster's CA.
     pub ca: CertificateAuthority,
@@ -202,18 +76,11 @@ pub struct NewCustody {
     pub system_public: PublicKey,
 }
 
-/// The folder with the sealed secrets. Methods that open a file with a passphrase need Argon2's time and memory: call
-/// them where blocking is allowed.
+/// The issuer's [`KeyDirectory`], with the secrets that are open.
 #[derive(derive_more::Debug)]
-#[debug("Custody {{ cluster: {:?}, .. }}", public.cluster)]
+#[debug("Custody {{ cluster: {:?}, .. }}", directory.cluster())]
 pub struct Custody {
-    folder: Folder,
-    /// `public.json` as read at the start. Only its cluster and mode are used, which never change.
-    public: Public,
-    /// `public.json` with the newest record-signing key.
-    current: ArcSwap<Public>,
-    /// Key of the record-signing key's file, which seals the next one; none before the file was opened.
-    records_file: Mutex<Option<FileKey>>,
+    directory: Arc<KeyDirectory>,
     /// Key of the CA key's file, which seals the next one; none before the file was opened.
     ca_file: Mutex<Option<FileKey>>,
     window: Arc<Window>,
@@ -221,7 +88,7 @@ pub struct Custody {
 
 impl Custody {
     /// Makes a new system: CA, record-signing key, system key pair of generation 1; seals each and writes either all
-    /// files into `folder` or none. `folder` may exist if it is empty.
+    /// files into `folder/issuer` and `folder/serve`, or none. `folder` may exist if it is empty.
     ///
     /// # Errors
     /// [`CustodyError::AlreadyThere`], [`CustodyError::File`], [`CustodyError::Crypto`], [`CustodyError::Pki`],
@@ -250,7 +117,7 @@ impl Custody {
         let mut close = |secret: Secret, bytes: &SecretBytes, recipients: &[Recipient<'_>]| {
             let cluster = system.cluster.as_str().as_bytes();
             let sealed = seal(random, &secret.to_string(), cluster, bytes, recipients)?;
-            Ok::<_, CustodyError>((files::name(secret), sealed))
+            Ok::<_, CustodyError>((secret, sealed))
         };
         let ca_key = SecretBytes::new(ca.key_pem().as_bytes().to_vec());
         let sealed = [
@@ -260,8 +127,8 @@ impl Custody {
         ];
         drop((ca_key, system_secret));
         let signed_key = files::sign_system_public(system.cluster, first, &system_public, &records)?;
-        let written = Folder::create(folder, &public, ca.certificate_pem(), (first, &signed_key), &sealed)?;
-        let custody = Self::over(written, public, clock);
+        Folder::create(folder, &public, ca.certificate_pem(), &signed_key, &sealed)?;
+        let custody = Self::open(&folders::issuer(folder), clock)?;
         Ok(NewCustody { custody, ca, records, system_public })
     }
 
@@ -270,71 +137,17 @@ impl Custody {
     /// # Errors
     /// [`CustodyError::File`], [`CustodyError::Damaged`].
     pub fn open(folder: &Path, clock: Arc<dyn Clock>) -> Result<Self, CustodyError> {
-        let folder = Folder::at(folder);
-        let public = folder.read_public()?;
-        Ok(Self::over(folder, public, clock))
+        Ok(Self::over(Arc::new(KeyDirectory::open(folder)?), clock))
     }
 
-    fn over(folder: Folder, public: Public, clock: Arc<dyn Clock>) -> Self {
-        let (current, window) = (ArcSwap::from_pointee(public.clone()), Arc::new(Window::new(clock)));
-        Self { folder, public, current, records_file: Mutex::default(), ca_file: Mutex::default(), window }
-    }
-
-    /// The cluster's name.
-    pub fn cluster(&self) -> &ClusterId {
-        &self.public.cluster
-    }
-
-    /// Mode of the system.
-    pub fn mode(&self) -> Mode {
-        self.public.mode
-    }
-
-    /// The key that verifies this authority's records.
-    pub fn record_verifying_key(&self) -> RecordVerifyingKey {
-        self.current.load().record_key
-    }
-
-    /// The CA's certificate, PEM.
-    ///
-    /// # Errors
-    /// [`CustodyError::File`], [`CustodyError::Damaged`].
-    pub fn ca_certificate_pem(&self) -> Result<String, CustodyError> {
-        self.folder.read_ca_certificate()
-    }
-
-    /// The system public key of a generation, if a record-signing key of this authority has signed it.
-    ///
-    /// # Errors
-    /// [`CustodyError::NoGeneration`], [`CustodyError::File`], [`CustodyError::Damaged`].
-    pub fn system_public(&self, generation: Generation) -> Result<PublicKey, CustodyError> {
-        self.folder.read_system_public(generation, &self.current.load())
-    }
-
-    /// The generations whose secret keys are in this folder, ascending.
-    ///
-    /// # Errors
-    /// [`CustodyError::File`], [`CustodyError::TooManyGenerations`].
-    pub fn generations(&self) -> Result<Vec<Generation>, CustodyError> {
-        self.folder.generations()
-    }
-
-    /// Is a secret in this folder?
-    pub fn has(&self, secret: Secret) -> bool {
-        self.folder.path(secret).exists()
+    /// Custody of the secrets in a directory, all of them sealed.
+    pub fn over(directory: Arc<KeyDirectory>, clock: Arc<dyn Clock>) -> Self {
+        Self { directory, ca_file: Mutex::default(), window: Arc::new(Window::new(clock)) }
     }
 
     /// The generations whose secret keys are open, each with the result of `of` for its public key.
     pub fn open_keys<T>(&self, of: impl Fn(&[u8]) -> T) -> Vec<(Generation, T)> {
         self.window.keys().iter().map(|key| (key.generation, of(&key.public))).collect()
-    }
-
-    /// Recipients of a secret, for people to read.
-    ///
-    /// # Errors
-    /// [`CustodyError::NoGeneration`], [`CustodyError::File`], [`CustodyError::Damaged`].
-    pub fn recipients(&self, secret: Secret) -> Result<Vec<RecipientInfo>, CustodyError> {
-        Ok(self.folder.read_sealed(secret, &self.public.cluster)?.recipients().collect())
     }
 
     // === System secret keys ===
@@ -366,7 +179,7 @@ impl Custody {
             return Err(CustodyError::Window { asked: time });
         }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| CustodyError::NoRuntime)?;
-        let generations = only.map_or_else(|| self.folder.generations(), |only| Ok(vec![only]))?;
+        let generations = only.map_or_else(|| self.generations(), |only| Ok(vec![only]))?;
         let opened = generations.into_iter().map(|generation| (generation, self.open_system(generation, opener)));
         let (mut keys, mut refused) = (Vec::new(), Vec::new());
         for (generation, opened) in opened {
@@ -436,7 +249,7 @@ impl Custody {
             recipients.is_ok_and(|recipients| recipients.contains(&RecipientInfo::Operator(operator)))
         };
         let public = |generation| {
-            let key = self.folder.read_system_key(generation, &self.current.load()).ok()?;
+            let key = self.unsigned_system_public(generation).ok()?;
             Some((generation, of(&key.to_bytes())))
         };
         self.generations().unwrap_or_default().into_iter().filter(is_sealed_to).filter_map(public).collect()
@@ -452,23 +265,18 @@ impl Custody {
     /// number that was used in this folder. The secret key is sealed to the recipients of generation `last`, which must
     /// be open: the operators' keys in its file, and the passphrases that opened it. None of this needs Argon2's time
     /// and memory again. The secret key is read back from disk before this returns, and is open from then on like the
-    /// others. `records` signs the new public key; without it, that key cannot be read from this folder, only from the
-    /// store's records.
+    /// others. The new public key is not signed in this folder, only in the store's records.
     ///
     /// # Errors
     /// [`CustodyError::Sealed`], [`CustodyError::Passphrases`], [`CustodyError::TooManyGenerations`],
-    /// [`CustodyError::File`], [`CustodyError::Crypto`], [`CustodyError::Rng`]; [`CustodyError::Damaged`] when
-    /// `records` is not this system's, or the files of `last` do not belong together.
+    /// [`CustodyError::File`], [`CustodyError::Crypto`], [`CustodyError::Rng`]; [`CustodyError::Damaged`] when the
+    /// files of `last` do not belong together.
     pub fn add_generation(
         &self,
         last: Generation,
         after: Generation,
-        records: Option<&RecordSigningKey>,
         rng: &dyn Rng,
     ) -> Result<(Generation, PublicKey), CustodyError> {
-        if records.is_some_and(|records| records.verifying_key() != self.record_verifying_key()) {
-            return Err(self.folder.damaged(Secret::Records, "public.json names a different key"));
-        }
         let known = self.open_key(last)?;
         // Anybody can seal a file to an operator's key. The recipients of this file are trusted only if it contains the
         // right secret.
@@ -478,7 +286,7 @@ impl Custody {
         let (public, secret) = setup(random)?;
         let (recipients, passphrases) = (known.recipients.clone(), self.passphrases_of(&known)?);
         let made = OpenKey { generation: next, secret, public: public.to_bytes(), recipients, passphrases };
-        let cluster = &self.public.cluster;
+        let cluster = self.cluster();
         let sealed = seal(
             random,
             &Secret::System(next).to_string(),
@@ -486,11 +294,7 @@ impl Custody {
             &made.secret.to_bytes(),
             &made.recipients_again(),
         )?;
-        let signed_key = match records {
-            Some(records) => files::sign_system_public(cluster, next, &public, records)?,
-            None => public.to_bytes(),
-        };
-        self.folder.write_generation(next, &signed_key, &sealed)?;
+        self.folder.write_generation(next, &made.public, &sealed)?;
         if let Err(error) = self.read_back(&made, &sealed, rng) {
             let _ = self.folder.remove_sealed(Secret::System(next));
             return Err(error);
@@ -504,7 +308,7 @@ impl Custody {
         let is_passphrase = |recipient: &&RecipientInfo| matches!(recipient, RecipientInfo::Passphrase(_));
         let wanted = key.recipients.iter().filter(is_passphrase).count();
         let secret = Secret::System(key.generation);
-        let file = self.folder.read_sealed(secret, &self.public.cluster)?;
+        let file = self.folder.read_sealed(secret, self.cluster())?;
         // The file may have been replaced since these passphrases opened it.
         let opens = |known: &&Arc<PassphraseKey>| self.unlock_again(secret, &file, known).is_ok();
         let found: Vec<_> = key.passphrases.iter().filter(opens).cloned().collect();
@@ -519,7 +323,7 @@ impl Custody {
     fn read_back(&self, made: &OpenKey, sealed: &[u8], rng: &dyn Rng) -> Result<(), CustodyError> {
         let secret = Secret::System(made.generation);
         self.folder.check_sealed(secret, sealed)?;
-        let file = self.folder.read_sealed(secret, &self.public.cluster)?;
+        let file = self.folder.read_sealed(secret, self.cluster())?;
         for passphrase in &made.passphrases {
             let file_key = self.unlock_again(secret, &file, passphrase)?;
             self.check_pair(&self.read_system(made.generation, &file, &file_key)?, rng)?;
@@ -531,7 +335,7 @@ impl Custody {
     fn check_pair(&self, key: &OpenKey, rng: &dyn Rng) -> Result<(), CustodyError> {
         let public = PublicKey::from_bytes(&key.public)?;
         let policy: Policy = "check: pair".parse().expect("it is a policy");
-        let cluster = self.public.cluster.as_str().as_bytes();
+        let cluster = self.cluster().as_str().as_bytes();
         let random = &mut generator(rng)?;
         let version = NonZeroU32::MIN;
         let probe = PolicySecretKey::generate(random);
@@ -564,13 +368,10 @@ impl Custody {
         recipients: &[Recipient<'_>],
         rng: &dyn Rng,
     ) -> Result<(), CustodyError> {
-        let bytes = self.open_secret(secret, opener)?;
-        let cluster = self.public.cluster.as_str().as_bytes();
-        let random = &mut generator(rng)?;
-        let (sealed, file_key) = seal_and_keep(random, &secret.to_string(), cluster, &bytes, recipients)?;
         if secret == Secret::Records {
-            return self.replace_records_file(&sealed, file_key, &self.signing_key(&bytes)?);
+            return self.change_record_recipients(opener, recipients, rng);
         }
+        let (_, sealed, file_key) = self.seal_again(secret, opener, recipients, rng)?;
         if secret == Secret::Ca {
             return self.replace_ca_file(&sealed, file_key);
         }
@@ -580,48 +381,6 @@ impl Custody {
             self.window.forget(generation);
         }
         Ok(())
-    }
-
-    fn open_secret(&self, secret: Secret, opener: Opener<'_>) -> Result<SecretBytes, CustodyError> {
-        let (file, file_key, _) = self.unlock_file(secret, opener)?;
-        file_key.open(&file).map_err(|error| self.refused(secret, error))
-    }
-
-    /// Reads a sealed file; returns it with its key, and the passphrase's key if a passphrase opened it.
-    fn unlock_file(
-        &self,
-        secret: Secret,
-        opener: Opener<'_>,
-    ) -> Result<(SealedFile, FileKey, Option<PassphraseKey>), CustodyError> {
-        let cluster = &self.public.cluster;
-        let file = self.folder.read_sealed(secret, cluster)?;
-        let (purpose, cluster) = (secret.to_string(), cluster.as_str().as_bytes());
-        match opener {
-            Opener::Passphrase(passphrase) => {
-                let key = file.passphrase_key(&purpose, cluster, passphrase);
-                let key = key.map_err(|error| self.refused(secret, error))?;
-                let file_key = self.unlock_again(secret, &file, &key)?;
-                Ok((file, file_key, Some(key)))
-            }
-            Opener::Operator(key) => {
-                let file_key = file.unlock_with_key(&purpose, cluster, key);
-                Ok((file, file_key.map_err(|error| self.refused(secret, error))?, None))
-            }
-        }
-    }
-
-    /// The key of a file, opened with the key of a passphrase that was entered before.
-    fn unlock_again(&self, secret: Secret, file: &SealedFile, key: &PassphraseKey) -> Result<FileKey, CustodyError> {
-        let cluster = self.public.cluster.as_str().as_bytes();
-        let unlocked = file.unlock_with_passphrase_key(&secret.to_string(), cluster, key);
-        unlocked.map_err(|error| self.refused(secret, error))
-    }
-
-    fn refused(&self, secret: Secret, error: cinnabar_abe::Error) -> CustodyError {
-        match error {
-            cinnabar_abe::Error::Rejected => CustodyError::Rejected { path: self.folder.path(secret) },
-            other => CustodyError::Crypto(other),
-        }
     }
 
     fn open_system(&self, generation: Generation, opener: Opener<'_>) -> Result<OpenKey, CustodyError> {
@@ -641,9 +400,17 @@ impl Custody {
         let bytes = file_key.open(file).map_err(|error| self.refused(secret, error))?;
         let opened = SystemSecretKey::from_bytes(bytes.expose())
             .map_err(|_| self.folder.damaged(secret, "it holds no system secret key"))?;
-        let public = self.folder.read_system_key(generation, &self.current.load())?.to_bytes();
+        let public = self.unsigned_system_public(generation)?.to_bytes();
         let recipients = file.recipients().collect();
         Ok(OpenKey { generation, secret: opened, public, recipients, passphrases: Vec::new() })
+    }
+}
+
+impl Deref for Custody {
+    type Target = KeyDirectory;
+
+    fn deref(&self) -> &KeyDirectory {
+        &self.directory
     }
 }
 

@@ -11,9 +11,10 @@ use std::time::UNIX_EPOCH;
 
 use cinnabar_runtime::file::{PRIVATE, read_bounded};
 
-use crate::custody::folders::HOME_FILE;
 use crate::digest::sha256;
 
+/// Name of the file in the issuer's folder that contains the folder's location.
+pub const HOME_FILE: &str = "home";
 /// Length of a SHA-256 in hexadecimal digits.
 const DIGEST_CHARS: usize = 64;
 const MACHINE_ID: &str = "/etc/machine-id";
@@ -70,7 +71,6 @@ mod tests {
         assert!(!is_home(&live).unwrap());
         settle(&live).unwrap();
         assert!(is_home(&live).unwrap());
-        // As `split` does, or an operator who tidies up.
         fs::create_dir(&backup).unwrap();
         fs::copy(live.join(HOME_FILE), backup.join(HOME_FILE)).unwrap();
         assert!(!is_home(&backup).unwrap());

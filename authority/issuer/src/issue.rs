@@ -1,32 +1,15 @@
 //! Certificates for the cluster's processes, except edge machines, which enrol.
 
-use cinnabar_runtime::pki::{CertificateAuthority, Issued, San, Validity};
-use cinnabar_runtime::{Env, Identity, NodeName, Role};
-use serde::{Deserialize, Serialize};
+use cinnabar_custody::control::{CertificateSpec, IssuedPem};
+use cinnabar_custody::opening::EncodedSecret;
+use cinnabar_runtime::pki::{CertificateAuthority, San, Validity};
+use cinnabar_runtime::{Env, Identity, Role};
 
 use crate::audit::{Audit, Entry};
 use crate::custody::{Custody, Opener};
 
 /// Longest validity of such a certificate, in days.
 pub const CERTIFICATE_DAYS_MAX: u32 = 397;
-
-/// The requested certificate.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CertificateSpec {
-    /// Role of the holder.
-    pub role: Role,
-    /// Its name in the cluster.
-    pub name: NodeName,
-    /// Host names.
-    #[serde(default)]
-    pub dns: Vec<String>,
-    /// Addresses.
-    #[serde(default)]
-    pub ip: Vec<std::net::IpAddr>,
-    /// Validity in days.
-    pub days: u32,
-}
 
 /// Issues a certificate with a new key. The audit log has a line before the certificate is returned. Blocks, because
 /// the CA's key must be opened.
@@ -40,14 +23,14 @@ pub fn issue(
     actor: &str,
     wanted: &CertificateSpec,
     env: &Env,
-) -> Result<(CertificateAuthority, Issued), String> {
+) -> Result<IssuedPem, String> {
     check(wanted)?;
     let ca = custody.ca(opener).map_err(|error| error.to_string())?;
     let mut issued = issue_by(&ca, audit, actor, wanted, env)?;
     // With the link, processes that trust only the previous CA accept the certificate, too.
     let (link, _) = custody.ca_before().map_err(|error| error.to_string())?;
-    issued.certificate_pem.push_str(&link.unwrap_or_default());
-    Ok((ca, issued))
+    issued.certificate.push_str(&link.unwrap_or_default());
+    Ok(issued)
 }
 
 fn check(wanted: &CertificateSpec) -> Result<(), String> {
@@ -70,7 +53,7 @@ pub fn issue_by(
     actor: &str,
     wanted: &CertificateSpec,
     env: &Env,
-) -> Result<Issued, String> {
+) -> Result<IssuedPem, String> {
     check(wanted)?;
     let identity = Identity { cluster: ca.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
     let (subject, days) = (identity.to_string(), wanted.days.to_string());
@@ -83,5 +66,7 @@ pub fn issue_by(
     let dns = wanted.dns.iter().cloned().map(San::Dns);
     let sans: Vec<San> = dns.chain(wanted.ip.iter().copied().map(San::Ip)).collect();
     let validity = Validity::days(wanted.days, env.clock.unix_ms());
-    ca.issue(&identity, &sans, validity, &*env.rng).map_err(|error| error.to_string())
+    let mut issued = ca.issue(&identity, &sans, validity, &*env.rng).map_err(|error| error.to_string())?;
+    let key = EncodedSecret::new(std::mem::take(&mut *issued.key_pem));
+    Ok(IssuedPem { certificate: issued.certificate_pem.clone(), key, ca: ca.certificate_pem().to_owned() })
 }

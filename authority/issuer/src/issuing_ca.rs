@@ -6,19 +6,19 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use cinnabar_custody::calls::{CaAct, NextCa};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use cinnabar_runtime::threads::blocking;
 use tokio::sync::Mutex;
 
-use super::calls::CaAct;
-use crate::custody::{Custody, CustodyError, NextCa};
+use crate::custody::{Custody, CustodyError};
 use crate::limits::CA_DAYS;
 use crate::problem::{Code, Problem, internal};
 
 /// The CA that issues, and its successor.
 pub struct IssuingCa {
-    custody: Option<Arc<Custody>>,
+    custody: Arc<Custody>,
     pub(super) env: Env,
     current: ArcSwap<ActiveCa>,
     /// Held while the next CA's files change.
@@ -43,12 +43,6 @@ impl ActiveCa {
 }
 
 impl IssuingCa {
-    /// Issues with this CA permanently.
-    pub fn fixed(ca: Arc<CertificateAuthority>, env: Env) -> Self {
-        let current = ArcSwap::from_pointee(ActiveCa { ca, link: String::new(), last: None });
-        Self { custody: None, env, current, changing: Mutex::default() }
-    }
-
     /// Issues with this CA until the next one in the same folder replaces it.
     pub fn of(ca: Arc<CertificateAuthority>, custody: Arc<Custody>, env: Env) -> Self {
         let (link, last) = custody.ca_before().unwrap_or_else(|error| {
@@ -56,7 +50,7 @@ impl IssuingCa {
             (None, None)
         });
         let current = ArcSwap::from_pointee(ActiveCa { ca, link: link.unwrap_or_default(), last });
-        Self { custody: Some(custody), env, current, changing: Mutex::default() }
+        Self { custody, env, current, changing: Mutex::default() }
     }
 
     /// The CA that issues now, with the files that its certificates need.
@@ -134,7 +128,7 @@ impl IssuingCa {
         work: impl FnOnce(&Custody) -> Result<T, CustodyError> + Send + 'static,
     ) -> Result<T, Problem> {
         let failed = "the CA's key";
-        let custody = self.custody.clone().ok_or_else(|| internal(failed, &"its folder is not known"))?;
+        let custody = self.custody.clone();
         let done = blocking(move || work(&custody)).await;
         done.map_err(|error| internal(failed, &error))?.map_err(|error| match error {
             CustodyError::NoNextCa => {

@@ -1,9 +1,8 @@
 //! Metrics of the issuer's process, in addition to those that it shares with `serve`.
 
+use cinnabar_custody::calls::Call;
+use cinnabar_custody::metrics::describe_system_keys;
 use metrics::{Counter, counter, describe_counter};
-
-use super::calls::Call;
-use crate::metrics::describe_system_keys;
 
 /// Calls by `call` and `result` (`done`, `refused`).
 pub const CALLS: &str = "cinnabar_authority_issuer_calls_total";

@@ -5,11 +5,17 @@ use std::path::Path;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{OperatorPublicKey, PassphraseCost, Recipient};
 use cinnabar_authority_api::records::Mode;
+use cinnabar_custody::control::IssuedPem;
+use cinnabar_custody::creation::Creation;
+use cinnabar_custody::folders;
+use cinnabar_custody::opening::EncodedSecret;
 use cinnabar_runtime::pki::Validity;
 use cinnabar_runtime::{ClusterId, Env};
 
-use crate::custody::{CaSource, Custody, CustodyError, NewCustody, NewSystem, folders};
-use crate::issuer::approvals::Approvals;
+use crate::approvals::Approvals;
+use crate::audit::{AUDIT_FILE, Audit};
+use crate::custody::{CaSource, Custody, CustodyError, NewCustody, NewSystem};
+use crate::issue::issue_by;
 use crate::limits::CA_DAYS;
 
 /// The passphrases and operators' keys that open the secrets of a new system.
@@ -31,7 +37,8 @@ pub struct Openers<'a> {
 /// As [`Custody::init`].
 pub fn make(
     dir: &Path,
-    (cluster, mode): (&ClusterId, Mode),
+    cluster: &ClusterId,
+    mode: Mode,
     existing: Option<CaSource<'_>>,
     openers: &Openers<'_>,
     env: &Env,
@@ -47,9 +54,26 @@ pub fn make(
     let ca_source = existing.unwrap_or(fresh_ca);
     let new = NewSystem { cluster, mode, ca_source, ca: &ca, records: &records, system: &system };
     let fresh = Custody::init(dir, &new, &*env.rng, env.clock.clone())?;
-    folders::split(dir)?;
     let issuer = folders::issuer(dir);
     let settled = Approvals::default().over(&issuer);
     settled.map_err(|source| CustodyError::File { path: issuer, source })?;
     Ok(fresh)
+}
+
+/// Creates a production system, and issues its first certificates while the CA's key is in memory.
+///
+/// # Errors
+/// Message for the operator.
+pub fn create(creation: &Creation, env: &Env) -> Result<Vec<IssuedPem>, String> {
+    let Creation { cluster, dir, .. } = creation;
+    let operators = creation.operators.iter().map(|text| text.parse::<OperatorPublicKey>());
+    let operators = operators.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+    let (first, other) =
+        (creation.passphrase.to_secret(), creation.system_passphrase.as_ref().map(EncodedSecret::to_secret));
+    let openers =
+        Openers { records: &first, ca: &first, system: other.as_ref().unwrap_or(&first), operators: &operators };
+    let fresh = make(dir, cluster, Mode::Production, None, &openers, env).map_err(|error| error.to_string())?;
+    let audit = Audit::open(&folders::issuer(dir).join(AUDIT_FILE), cluster, env.clock.clone());
+    let audit = audit.map_err(|error| error.to_string())?;
+    creation.certificates.iter().map(|wanted| issue_by(&fresh.ca, &audit, "local user", wanted, env)).collect()
 }

@@ -1,6 +1,6 @@
 //! The issuer's process: it has the system secret keys and the CA key, and never a customer's key.
 //!
-//! Flow: `cinnabar-authority issuer` runs [`run`]; [`Server`] answers the calls of the module `calls` over a Unix
+//! Flow: `cinnabar-issuer serve` runs [`run`]; [`Server`] answers the calls of the module `calls` over a Unix
 //! socket. Invariant: only listed users are answered. Every call that does more than a query is written to this
 //! process's own audit log before it is executed. Opened policy keys, machines' keys and certificates are limited per
 //! hour. Callers do not wait for each other: each connection has its own task and a limited time to send its call and
@@ -15,6 +15,14 @@ use std::time::Duration;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{Fingerprint, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
+use cinnabar_custody::calls::{
+    self, ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAct, Call, PublicKeyDigest, Secret, identity, receive,
+    send,
+};
+use cinnabar_custody::control::{Approval, Control};
+use cinnabar_custody::directory::of_custody;
+use cinnabar_custody::metrics::system_keys;
+use cinnabar_custody::start::{cores, finish, open_folder, until_shutdown};
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::health::{self, Health};
 use cinnabar_runtime::local::{self, LocalListener, LocalPeer};
@@ -25,22 +33,17 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unattended::Unattended;
+use crate::approvals::Approvals;
 use crate::audit::Audit;
 use crate::audit::acts::{resume, tell};
+use crate::certifier::{certify, renew, renewable};
 use crate::config::{IssuerConfig, IssuerLimits};
+use crate::control::Context;
 use crate::custody::{Custody, Opener, Secret as Sealed};
-use crate::issuer::approvals::{Approval, Approvals};
-use crate::issuer::calls::{
-    self, ANSWER_BYTES_MAX, Answer, CALL_BYTES_MAX, CaAct, Call, PublicKeyDigest, Secret, receive, send,
-};
-use crate::issuer::certifier::{certify, identity, renew, renewable};
-use crate::issuer::control::Control;
-use crate::issuer::issuing_ca::IssuingCa;
-use crate::issuer::keys::{LocalKeys, of_custody};
-use crate::issuer::start::{cores, open_folder};
-use crate::issuer::{Access, metrics};
+use crate::issuing_ca::IssuingCa;
+use crate::keys::LocalKeys;
 use crate::limits::{GENERATIONS_SKIPPED_MAX, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
-use crate::metrics::system_keys;
+use crate::metrics;
 use crate::problem::{Code, Problem};
 
 /// Maximum time for a caller to send its call, and to read its answer.
@@ -70,25 +73,25 @@ pub async fn run(
     // Before anything is counted: earlier counts would be lost.
     let prometheus = telemetry::install_metrics(&shutdown).map_err(failed)?;
     metrics::describe();
-    let (custody, audit) = open_folder(&conf.data_dir, &env)?;
+    let (directory, audit) = open_folder(&conf.data_dir, &env)?;
+    let custody = Arc::new(Custody::over(directory, env.clock.clone()));
     if custody.has(Sealed::Records) {
-        let problem = "the key that signs records is here too: run `cinnabar-authority split`";
+        let problem = "the key that signs records is here: name the folder `issuer` that `init` made";
         return Err(config(format!("data_dir: {}: {problem}", conf.data_dir.display())));
     }
     let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
-    let control = Control::bind(&conf.data_dir, custody.clone(), audit.clone(), env.clone()).map_err(failed)?;
+    let control = Control::bind(&conf.data_dir).map_err(failed)?;
     let unattended = Unattended::read(&conf.unattended, &*env.clock)?;
     if let Some(unattended) = &unattended {
         tell_of(unattended, &custody, &audit).await?;
     }
     let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
-    let approvals = approvals(&conf, nobody)?;
-    shutdown.spawn(control.approving(approvals.clone()).serve(shutdown.clone()));
-    let keys = LocalKeys { custody, env, cores: cores() };
+    let context = Context { custody, audit: audit.clone(), approvals: approvals(&conf, nobody)?, env };
+    shutdown.spawn(control.serve(context.clone(), shutdown.clone()));
     let users = if conf.users.is_empty() { vec![rustix::process::geteuid().as_raw()] } else { conf.users };
     let listener = bind(&conf.socket, &users)?;
-    let server = Server::new(keys, ca, (audit.clone(), approvals), users, &conf.limits);
+    let server = Server::new(context, ca, users, &conf.limits);
     let server = Arc::new(Server { unattended, ..server });
     let health = server.health(&asked);
     if let Some(address) = conf.admin_listen {
@@ -96,7 +99,7 @@ pub async fn run(
         let admin = Admin::bind(address, &*server.keys.env.net).map_err(config)?;
         tokio::spawn(admin.serve(pages));
     }
-    super::until_shutdown(&shutdown, async move {
+    until_shutdown(&shutdown, async move {
         tokio::select! {
             () = server.clone().serve(listener) => {}
             () = server.watch() => {}
@@ -107,7 +110,7 @@ pub async fn run(
     tracing::info!(version, socket = %conf.socket.display(), "the issuer is serving");
     asked.wait().await;
     let _ = std::fs::remove_file(&conf.socket);
-    super::finish(shutdown).await
+    finish(shutdown).await
 }
 
 /// The approvals of operators; at a start there are none.
@@ -124,7 +127,7 @@ fn approvals(conf: &IssuerConfig, nobody: Option<Fingerprint>) -> Result<Arc<App
 async fn tell_of(unattended: &Unattended, custody: &Custody, audit: &Arc<Audit>) -> Result<(), ProcessError> {
     let key = format!("operator key {}", unattended.public_key().fingerprint());
     if unattended.generations(custody).is_empty() {
-        let hint = "`cinnabar-authority recipients` seals the system secret keys to it";
+        let hint = "`cinnabar-issuer recipients` seals the system secret keys to it";
         tracing::error!(key, hint, "unattended.credential opens no system secret key");
     }
     let told = tell(audit, "issuer", "issue machine keys unattended", &"system secret keys", &[("with", &key)]).await;
@@ -158,13 +161,9 @@ pub struct Server {
 
 impl Server {
     /// Answers these users within these limits.
-    pub fn new(
-        keys: LocalKeys,
-        ca: Arc<CertificateAuthority>,
-        (audit, approvals): (Arc<Audit>, Arc<Approvals>),
-        users: Vec<u32>,
-        limits: &IssuerLimits,
-    ) -> Self {
+    pub fn new(context: Context, ca: Arc<CertificateAuthority>, users: Vec<u32>, limits: &IssuerLimits) -> Self {
+        let Context { custody, audit, approvals, env } = context;
+        let keys = LocalKeys { custody, env, cores: cores() };
         let hourly = |key, most| Hourly::new(key, most, &*keys.env.clock);
         Self {
             machine_keys: hourly("limits.machine_keys", limits.machine_keys),
@@ -238,7 +237,7 @@ impl Server {
                     return Err(Problem::new(Code::Conflict, detail));
                 }
                 tell(&self.audit, actor, "make system key pair", &format!("after generation {last}"), &[]).await?;
-                let (generation, public) = self.keys.new_generation(last, after, None).await?;
+                let (generation, public) = self.keys.new_generation(last, after).await?;
                 Ok(Answer::Generation { generation, public_key: public.to_bytes() })
             }
             Call::MachineKey { machine, generation, public_key, attributes } => {
@@ -296,7 +295,7 @@ impl Server {
             let now = server.keys.env.clock.now();
             // Sealed keys are not a fault: operators open them only for a limited time.
             let restored = server.approvals.check_keys(&server.keys.custody, now);
-            restored.map(|()| server.keys.state().to_string()).map_err(|problem| problem.detail().to_owned())
+            restored.map(|()| server.keys.custody.state().to_string()).map_err(|problem| problem.detail().to_owned())
         });
         let audit = self.audit.clone();
         health.check_ready("audit_log", move || match audit.failing() {
@@ -316,7 +315,7 @@ impl Server {
     }
 
     fn state(&self) -> calls::State {
-        let (mut state, now) = (self.keys.state(), self.keys.env.clock.now());
+        let (mut state, now) = (self.keys.custody.state(), self.keys.env.clock.now());
         let is_kept = |generation: &Generation| {
             self.approvals.check(&self.keys.custody, Approval::Destroy(*generation), now).is_err()
         };
@@ -375,7 +374,7 @@ impl Server {
     /// Is the secret key of this generation open, and does it belong to the public key in the records?
     fn check(&self, generation: Generation, public_key: &PublicKeyDigest) -> Result<(), Problem> {
         self.check_open(generation)?;
-        match self.keys.state().access(generation, public_key) {
+        match self.keys.custody.state().access(generation, public_key) {
             Access::Open => Ok(()),
             Access::Sealed | Access::Missing => {
                 let detail = format!("The secret key of generation {generation} belongs to another public key.");

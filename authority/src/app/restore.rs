@@ -9,9 +9,6 @@
 //!
 //! [`StoreGuard`]: crate::records::store_guard::StoreGuard
 
-pub mod acts;
-mod machines;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,9 +22,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
-use self::acts::Acts;
-pub use self::acts::LostChange;
-use self::machines::{Missing, is_new, is_new_key};
 use crate::app::App;
 use crate::app::reload::reload_and_log;
 use crate::audit::acts::tell;
@@ -39,6 +33,9 @@ use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
+use crate::restore::acts::Acts;
+pub use crate::restore::acts::LostChange;
+use crate::restore::machines::{self, Missing, is_new, is_new_key};
 
 /// Longest wait until the new store is read, or until a voter has signed a checkpoint that covers the new records.
 const READ_MAX: Duration = Duration::from_secs(10);
@@ -197,7 +194,7 @@ impl Restore {
         let Missing { machines, past } = {
             let (directory, inventory) = (directory.read(), self.app.inventory.load());
             let cluster = self.app.publisher.cluster();
-            self::machines::missing(World { cluster, directory: &directory, inventory: &inventory }, acts)
+            machines::missing(World { cluster, directory: &directory, inventory: &inventory }, acts)
         };
         // Written before the machines' records, which no longer contain these attributes.
         self.put(&past, MACHINES_AT_ONCE, |directory, plan, past| {

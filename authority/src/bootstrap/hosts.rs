@@ -5,9 +5,9 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use cinnabar_custody::control::IssuedPem;
 use cinnabar_runtime::Role;
 use cinnabar_runtime::file::{PASSABLE, PRIVATE, PUBLIC, write_new};
-use cinnabar_runtime::pki::Issued;
 use toml::Value;
 
 use super::plan::{Folder, Host, HostRole, MACHINES, Plan, Port};
@@ -91,13 +91,13 @@ impl HostFolder<'_> {
     ///
     /// # Errors
     /// The file and the fault.
-    pub fn add(&self, role: Role, issued: &Issued, ca: &str) -> Result<(), String> {
+    pub fn add(&self, role: Role, issued: &IssuedPem) -> Result<(), String> {
         let process = role.as_str();
         let tls = |name: &str| self.path(Folder::State, &format!("{}/tls/{name}", state(process)));
         let [ca_file, cert, key] = [tls("ca.pem"), tls(&format!("{process}.pem")), tls(&format!("{process}.key"))];
-        self.put(&ca_file, ca, PUBLIC)?;
-        self.put(&cert, &issued.certificate_pem, PUBLIC)?;
-        self.put(&key, issued.key_pem.as_bytes(), PRIVATE)?;
+        self.put(&ca_file, &issued.ca, PUBLIC)?;
+        self.put(&cert, &issued.certificate, PUBLIC)?;
+        self.put(&key, issued.key.expose(), PRIVATE)?;
         let shown = |path: &Path| quoted(path.display());
         let tls = format!("\n[tls]\nca = {}\ncert = {}\nkey = {}\n", shown(&ca_file), shown(&cert), shown(&key));
         let text = match role {

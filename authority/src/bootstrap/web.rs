@@ -67,7 +67,7 @@ impl WebCertificate {
     ///
     /// # Errors
     /// The file or the field, and how to correct it.
-    pub fn read(name: &str, (cert, key): (&Path, &Path), env: &Env) -> Result<Self, String> {
+    pub fn read(name: &str, cert: &Path, key: &Path, env: &Env) -> Result<Self, String> {
         let files = HttpsFiles { cert: cert.to_owned(), key: key.to_owned() };
         Https::load(files, env.clock.clone()).map_err(|error| format!("authority.cert, authority.key: {error}"))?;
         let text = |path: &Path| {
@@ -103,8 +103,8 @@ mod tests {
             let made = WebCertificate::make(name, &env).unwrap();
             fs::write(&cert, &made.chain_pem).unwrap();
             fs::write(&key, &made.key_pem).unwrap();
-            assert!(WebCertificate::read(name, (&cert, &key), &env).unwrap().ca_pem.is_none());
-            let refused = WebCertificate::read(other, (&cert, &key), &env).map(drop).unwrap_err();
+            assert!(WebCertificate::read(name, &cert, &key, &env).unwrap().ca_pem.is_none());
+            let refused = WebCertificate::read(other, &cert, &key, &env).map(drop).unwrap_err();
             assert!(refused.contains(&format!("is not a server certificate for {other}")), "{refused}");
         }
     }
@@ -117,7 +117,7 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::write(&cert, params.self_signed(&pair).unwrap().pem()).unwrap();
         fs::write(&key, pair.serialize_pem()).unwrap();
-        let refused = WebCertificate::read("keys.example", (&cert, &key), &Env::system()).map(drop).unwrap_err();
+        let refused = WebCertificate::read("keys.example", &cert, &key, &Env::system()).map(drop).unwrap_err();
         assert!(refused.contains("CA:FALSE"), "{refused}");
     }
 }

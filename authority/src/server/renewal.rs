@@ -91,7 +91,7 @@ impl Renewals {
         }
         // Counted before the request is checked: a check costs more than a request.
         self.count(&identity)?;
-        let renewed = self.ca.renew(&identity, old, request).await?;
+        let renewed = self.ca.renew(old, request).await?;
         let actor = format!("{} {}", by.role, by.name);
         tell(&self.audit, &actor, "renew certificate", &identity, &[]).await?;
         Ok(renewed)
@@ -151,7 +151,7 @@ impl Renewals {
 }
 
 fn refused(fault: &VerifyError) -> Problem {
-    let hint = "Issue another one: `cinnabar-authority issue` on the authority's machine.";
+    let hint = "Issue another one: `cinnabar-issuer issue` on the authority's machine.";
     Problem::new(Code::Unauthenticated, format!("This is not renewed: {fault}.")).hint(hint)
 }
 

@@ -15,6 +15,7 @@ mod formats;
 mod issuer;
 mod key_servers;
 mod lifecycle;
+mod machine_service;
 mod policies;
 mod properties;
 mod refusals;

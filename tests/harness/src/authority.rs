@@ -63,7 +63,7 @@ id = "iad-1"
 data_center = "iad"
 "#;
 
-/// Environment variable that names the failpoint at which a process ends (`authority/src/failpoint.rs`).
+/// Environment variable that names the failpoint at which a process ends (`authority/custody/src/failpoint.rs`).
 const ENDS: &str = "AUTHORITY_ENDS";
 
 /// The authority's two processes.
@@ -132,7 +132,7 @@ impl Rig {
         write("schema.toml", setup.schema.unwrap_or_default());
         let us = cluster.credentials("authority", "authority");
         let ca = us.ca.parent().unwrap();
-        let mut init = Command::new(built("cinnabar-authority"));
+        let mut init = Command::new(built("cinnabar-issuer"));
         init.arg("init")
             .args(setup.demo.then_some("--demo"))
             .args(["--cluster", CLUSTER, "--dir"])
@@ -166,13 +166,13 @@ impl Rig {
         );
         let (data, socket) = (shown(&folder.join("data/issuer")), shown(&folder.join("issuer.sock")));
         write("issuer.toml", &format!("data_dir = {data}\nsocket = {socket}\n"));
-        let program = |command: &str, name: &str| {
+        let program = |name: &str| {
             let config = folder.join(format!("{name}.toml"));
-            let command = [built("cinnabar-authority"), command.into(), "--config".into(), config];
+            let command = [built(&format!("cinnabar-{name}")), "serve".into(), "--config".into(), config];
             let command = command.into_iter().chain(["--passphrase-file".into(), folder.join("passphrase")]).collect();
             Program { name: name.to_owned(), command, env: Vec::new(), log: folder.join(format!("{name}.log")) }
         };
-        let (program, issuer) = (program("serve", "authority"), program("issuer", "issuer"));
+        let (program, issuer) = (program("authority"), program("issuer"));
         let operator = cluster.credentials("operator", "carol");
         Self { cluster, folder, listen, operator, customers, admin, program, child: None, issuer, issuing: None }
     }
@@ -207,13 +207,15 @@ impl Rig {
     }
 
     /// The command that fills the store from an inventory in this folder while the authority is down
-    /// (`authority/examples/bulk.rs`).
+    /// (`tools/fixtures/src/bulk.rs`).
     pub fn bulk(&self, inventory: &str) -> Command {
         let voters: Vec<String> = self.cluster.voter_addresses().iter().map(ToString::to_string).collect();
         let tls = self.cluster.credentials("authority", "bulk").cert.with_extension("");
         assert!(tls.with_file_name("ca.pem").exists(), "the CA is next to the certificate");
-        let mut bulk = Command::new(built("examples/bulk"));
-        bulk.arg("--dir").arg(self.folder.join("data/serve")).args(["--passphrase-file", &self.passphrase()]);
+        let mut bulk = Command::new(built("cinnabar-fixtures"));
+        bulk.args(["bulk", "--dir"])
+            .arg(self.folder.join("data/serve"))
+            .args(["--passphrase-file", &self.passphrase()]);
         bulk.arg("--inventory").arg(self.folder.join(inventory)).arg("--tls").arg(tls);
         bulk.args(["--voters", &voters.join(",")]);
         bulk
@@ -310,9 +312,9 @@ impl Rig {
         self.issuing.as_ref().expect("the authority runs").id()
     }
 
-    /// From the next start on, runs a build with a new format of records (`authority/examples/newer_build.rs`).
+    /// From the next start on, runs a build with a new format of records (`tools/fixtures`).
     pub fn become_newer(&mut self) {
-        self.program.command[0] = built("examples/newer_build");
+        self.program.command[0] = built("cinnabar-fixtures");
     }
 
     /// Stops the authority with SIGTERM; returns its exit code, or that of its issuer if the issuer failed.
@@ -356,7 +358,8 @@ impl Rig {
 
     /// Runs one of its commands on its folder; returns the JSON output.
     pub fn command(&self, args: &[&str]) -> Result<Json, Failed> {
-        let mut command = Command::new(built("cinnabar-authority"));
+        let of_authority = ["status", "audit-verify"].contains(&args[0]);
+        let mut command = Command::new(built(if of_authority { "cinnabar-authority" } else { "cinnabar-issuer" }));
         command.args(args).arg("--dir").arg(self.folder.join("data")).args(["-o", "json"]);
         Ok(serde_json::from_str(&run(&mut command, COMMAND_MAX)?).unwrap())
     }

@@ -58,7 +58,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts these machines; the store must already contain them (`authority/examples/bulk.rs`).
+    /// Starts these machines; the store must already contain them (`tools/fixtures/src/bulk.rs`).
     pub fn start(rig: &Rig, names: Vec<String>) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let inside = runtime.enter();

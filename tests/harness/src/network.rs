@@ -1,7 +1,7 @@
 //! A network for rotations: data centres with an edge node each, machines without one, and a store that is full of
 //! certificates under many policies.
 //!
-//! Flow: the data centres start over an empty store; `authority/examples/bulk.rs` fills it while the authority is down;
+//! Flow: the data centres start over an empty store; `tools/fixtures/src/bulk.rs` fills it while the authority is down;
 //! the other machines fetch their keys. Every certificate can be visited at every data centre.
 
 use std::fmt::Write as _;

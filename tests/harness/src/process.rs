@@ -71,7 +71,7 @@ pub fn built(name: &str) -> PathBuf {
     let path = folder.join(name);
     assert!(
         path.exists(),
-        "{} is missing: `cargo build --workspace --bins --examples` makes it, or set {BINARIES}",
+        "{} is missing: `cargo build --workspace --bins` makes it, or set {BINARIES}",
         path.display()
     );
     path

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cinnabar_abe::{Attributes, Policy, PolicyId};
-use cinnabar_authority_api::compile::{Compiled, EVERYWHERE, PolicyProblem};
+use cinnabar_authority_api::compile::{Compiled, EVERYWHERE};
 use cinnabar_authority_api::records::{CompiledPolicy, Restriction};
 use cinnabar_authority_api::schema::{DATA_CENTER, Schema};
 use cinnabar_authority_api::{DataCenterId, SchemaVersion};
@@ -283,17 +283,4 @@ fn few(count: usize) -> String {
 /// A customer's text for display: an empty one is shown as a word.
 pub fn shown(text: &str) -> &str {
     if text.is_empty() { EVERYWHERE } else { text }
-}
-
-impl Problem {
-    /// The problem for a refused policy text; `pointer` names the field with the text.
-    #[must_use]
-    pub fn of_policy(problem: &PolicyProblem, pointer: &'static str) -> Self {
-        let known = Code::ALL.iter().find(|code| code.as_str() == problem.code);
-        let refused = match known {
-            Some(code) => Self::new(*code, problem.message.clone()),
-            None => Self::new(Code::PolicySyntax, problem.message.clone()).spoken_as(problem.code),
-        };
-        refused.at(pointer).span(problem.span).hint(problem.hint.clone())
-    }
 }

@@ -26,7 +26,7 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::records::KeyType;
 
-pub use self::chain::{IssuedBy, is_signed_by, validity};
+pub use self::chain::{IssuedBy, validity};
 pub use self::client::of_client;
 pub use self::error::{CertificateError, Field, OrderFault};
 

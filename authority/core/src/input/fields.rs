@@ -33,7 +33,7 @@ impl SecretText {
     }
 
     /// Writes the text into the one answer that shows it.
-    pub(crate) fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.expose())
     }
 }

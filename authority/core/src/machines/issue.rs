@@ -10,10 +10,10 @@ use cinnabar_authority_api::limits::LIVE_GENERATIONS_MAX;
 use cinnabar_authority_api::records::{Because, Content, Issued, Machine, MachineState, PastIssued, Rotation, State};
 use cinnabar_authority_api::schema::Facts;
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
+use cinnabar_custody::calls::Pairs;
 use cinnabar_runtime::id::ClusterId;
 
 use crate::fleet::inventory::Inventory;
-use crate::issuer::attributes::Pairs;
 use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::{Directory, MachineInfo};

@@ -15,13 +15,13 @@ use cinnabar_authority_api::records::{
     Secret, Signer, State, System, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, Schema, SchemaVersion, Verifier, ZoneId};
+use cinnabar_issuer::attributes::make_key;
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::random::generator;
 use proptest::prelude::*;
 
 use super::*;
 use crate::fleet::preview::{RoundTrips, live_sets, preview};
-use crate::issuer::attributes::make_key;
 
 const NOW: u64 = 1_800_000_000_000;
 const SCHEMA: &str = "[labels.standard]\nmembers = [\"pci\"]\n";

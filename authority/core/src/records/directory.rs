@@ -6,7 +6,6 @@
 //! the directory keeps only what decisions need.
 
 mod canaries;
-mod clients;
 mod machines;
 mod missing;
 pub mod names;
@@ -21,8 +20,8 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
-    Accepted, CaChange, Cert, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked, Signers, Sni,
-    State, System, TlsOptions, Token, Zone,
+    Accepted, CaChange, Cert, Client, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked,
+    Signers, Sni, State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
@@ -136,7 +135,7 @@ pub struct Directory {
     enrolled: HashMap<MachineId, Enrolled>,
     tokens: HashMap<CertId, Token>,
     makers: HashMap<CertId, Maker>,
-    clients: clients::Clients,
+    clients: BTreeMap<CertId, Client>,
     revocations: Arc<Revocations>,
     head: Option<Head>,
     history: Option<History>,
@@ -407,6 +406,11 @@ impl Directory {
             let count = self.ended.entry(zone).or_default();
             *count = if now { *count + 1 } else { count.saturating_sub(1) };
         }
+    }
+
+    /// All clients of the Keyless door, also expired ones.
+    pub fn clients(&self) -> &BTreeMap<CertId, Client> {
+        &self.clients
     }
 
     fn put_cert(&mut self, cert: Cert) {

@@ -248,7 +248,7 @@ impl Follower {
 
 /// The prefixes of the store's keys, in the order in which they are read. Other tasks use the directory in the
 /// meantime: without the record of a narrowed policy, they would take it for a customer's own.
-pub(crate) fn prefixes() -> Vec<&'static str> {
+pub fn prefixes() -> Vec<&'static str> {
     let mut prefixes: Vec<&str> = Kind::ALL.iter().map(|kind| kind.prefix()).collect();
     prefixes.dedup();
     prefixes.sort_by_key(|prefix| *prefix == Kind::Restriction.prefix());

@@ -136,6 +136,12 @@ impl Plan {
     }
 }
 
+impl From<PublishError> for cinnabar_runtime::ProcessError {
+    fn from(error: PublishError) -> Self {
+        cinnabar_runtime::process::failed(error)
+    }
+}
+
 #[cfg(test)]
 impl Plan {
     /// Applies the change to a directory, as if the store had written it.
@@ -244,13 +250,13 @@ impl Publisher {
     }
 
     /// The newest key of this process that the records contain. It also signs a new generation's public key.
-    pub(crate) fn record_key(&self) -> Arc<RecordSigningKey> {
+    pub fn record_key(&self) -> Arc<RecordSigningKey> {
         let directory = self.directory.read();
         self.signing_key(&directory).unwrap_or_else(|| self.keys.read()[0].clone())
     }
 
     /// Adds a key that signs from the moment at which the records contain it.
-    pub(crate) fn add_record_key(&self, key: Arc<RecordSigningKey>) {
+    pub fn add_record_key(&self, key: Arc<RecordSigningKey>) {
         let mut keys = self.keys.write();
         if !keys.contains(&key) {
             keys.push(key);
@@ -258,7 +264,7 @@ impl Publisher {
     }
 
     /// The newest key of this process that may sign.
-    pub(crate) fn signing_key(&self, directory: &Directory) -> Option<Arc<RecordSigningKey>> {
+    pub fn signing_key(&self, directory: &Directory) -> Option<Arc<RecordSigningKey>> {
         let keys = self.keys.read();
         let open = directory.verifier().signers().keys.iter().rev().filter(|signer| signer.end == End::Open);
         let mut found = open.filter_map(|open| keys.iter().find(|key| key.verifying_key().to_bytes() == open.key));

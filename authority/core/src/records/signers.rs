@@ -13,6 +13,7 @@ use std::time::Duration;
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::limits::SIGNERS_MAX;
 use cinnabar_authority_api::records::{End, Signers as Record};
+use cinnabar_custody::directory::KeyDirectory;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
@@ -21,7 +22,6 @@ use serde::Serialize;
 
 use crate::audit::Audit;
 use crate::audit::acts::tell;
-use crate::custody::Custody;
 use crate::limits::RECORD_KEY_OVERLAP;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
@@ -57,14 +57,14 @@ impl From<&Record> for RecordKeyView {
 /// Replaces the record-signing key.
 pub struct Signers {
     publisher: Arc<Publisher>,
-    custody: Arc<Custody>,
+    custody: Arc<KeyDirectory>,
     audit: Arc<Audit>,
     env: Env,
 }
 
 impl Signers {
     /// Replaces the key with which this publisher signs and which this folder contains.
-    pub fn new(publisher: Arc<Publisher>, custody: Arc<Custody>, audit: Arc<Audit>, env: Env) -> Self {
+    pub fn new(publisher: Arc<Publisher>, custody: Arc<KeyDirectory>, audit: Arc<Audit>, env: Env) -> Self {
         Self { publisher, custody, audit, env }
     }
 

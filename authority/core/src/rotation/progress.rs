@@ -386,7 +386,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
         Access::Open => None,
         Access::Sealed => Some(other(
             format!("the secret key of generation {generation} is sealed"),
-            "cinnabar-authority unseal --dir DIR --for 1h".to_owned(),
+            "cinnabar-issuer unseal --dir DIR --for 1h".to_owned(),
         )),
         Access::Missing => Some(other(
             format!(
@@ -394,7 +394,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
                  folder of the process that made it{}",
                 lost(generation)
             ),
-            "cinnabar-authority unseal --dir DIR --for 1h".to_owned(),
+            "cinnabar-issuer unseal --dir DIR --for 1h".to_owned(),
         )),
     });
     let mut waits: Vec<Blocker> = sealed.collect();

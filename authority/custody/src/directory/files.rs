@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::num::NonZeroU32;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use cinnabar_abe::seal::{SEALED_FILE_BYTES_MAX, SealedFile};
@@ -19,19 +19,21 @@ use serde::{Deserialize, Serialize};
 use super::{CustodyError, GENERATIONS_MAX, Secret};
 use crate::failpoint;
 
-pub const PUBLIC_JSON: &str = "public.json";
+pub(crate) const ISSUER: &str = "issuer";
+pub(crate) const SERVE: &str = "serve";
+pub(crate) const PUBLIC_JSON: &str = "public.json";
 const CA_PEM: &str = "ca.pem";
 /// Largest `public.json` in bytes. It contains every key that ever signed records, in hexadecimal digits.
 const PUBLIC_JSON_BYTES_MAX: usize = 64 * 1024;
 const SIGNERS_FORMAT: u8 = 1;
 /// Mode of the folder: only its owner may read or list it.
-pub const FOLDER_MODE: u32 = 0o700;
+const FOLDER_MODE: u32 = 0o700;
 const FORMAT: u8 = 1;
 const PUBLIC_DOMAIN: &str = "cinnabar custody public.json v1";
 const SYSTEM_PUBLIC_DOMAIN: &str = "cinnabar custody system public key v1";
 
 /// Name of the file of a sealed secret.
-pub fn name(secret: Secret) -> String {
+fn name(secret: Secret) -> String {
     match secret {
         Secret::Ca => "ca.sealed".to_owned(),
         Secret::Records => "records.sealed".to_owned(),
@@ -44,6 +46,9 @@ fn public_name(generation: Generation) -> String {
 }
 
 /// [`CustodyError::AlreadyThere`] for anything but an empty folder.
+///
+/// # Errors
+/// Also [`CustodyError::File`].
 pub fn refuse_if_there(path: &Path) -> Result<(), CustodyError> {
     let there = match fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
@@ -59,11 +64,11 @@ pub fn refuse_if_there(path: &Path) -> Result<(), CustodyError> {
 /// Content of `public.json`.
 #[derive(Debug, Clone)]
 pub struct Public {
-    pub cluster: ClusterId,
-    pub mode: Mode,
-    pub record_key: RecordVerifyingKey,
+    pub(super) cluster: ClusterId,
+    pub(super) mode: Mode,
+    pub(super) record_key: RecordVerifyingKey,
     /// Every key that ever signed records; none before the first replacement.
-    pub signers: Option<Signers>,
+    pub(super) signers: Option<Signers>,
     signature: Vec<u8>,
 }
 
@@ -89,6 +94,10 @@ enum ModeWord {
 }
 
 impl Public {
+    /// Signs the content with the record-signing key.
+    ///
+    /// # Errors
+    /// [`CustodyError::Crypto`].
     pub fn sign(
         cluster: &ClusterId,
         mode: Mode,
@@ -164,6 +173,9 @@ fn read_signers(text: &str) -> Option<Signers> {
 // === System public keys ===
 
 /// A generation's public key, followed by the signature of cluster, generation and key.
+///
+/// # Errors
+/// [`CustodyError::Crypto`].
 pub fn sign_system_public(
     cluster: &ClusterId,
     generation: Generation,
@@ -188,31 +200,43 @@ fn system_public_bytes(cluster: &ClusterId, generation: Generation, key: &[u8]) 
 pub struct Folder(PathBuf);
 
 impl Folder {
-    pub fn at(path: &Path) -> Self {
+    pub(super) fn at(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
-    /// Writes all files into a temporary folder next to `path` and then renames it, so that either all files exist or
-    /// none.
+    /// Writes the directories of both processes into a temporary one next to `path` and then renames it, so that either
+    /// all files exist or none.
+    ///
+    /// # Errors
+    /// [`CustodyError::AlreadyThere`], [`CustodyError::File`].
     pub fn create(
         path: &Path,
         public: &Public,
         ca_pem: &str,
-        system_public: (Generation, &[u8]),
-        sealed: &[(String, Vec<u8>)],
-    ) -> Result<Self, CustodyError> {
+        system_public: &[u8],
+        sealed: &[(Secret, Vec<u8>)],
+    ) -> Result<(), CustodyError> {
         let failed = |source| CustodyError::File { path: path.to_owned(), source };
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = path.file_name().ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
         let temporary = parent.join(format!(".{}.{}.init", name.to_string_lossy(), std::process::id()));
         let made = (|| {
             DirBuilder::new().mode(FOLDER_MODE).create(&temporary)?;
-            for (name, bytes) in sealed {
-                write_synced(&temporary.join(name), bytes, PRIVATE, false)?;
+            for part in [ISSUER, SERVE] {
+                let directory = temporary.join(part);
+                DirBuilder::new().mode(FOLDER_MODE).create(&directory)?;
+                for (secret, bytes) in
+                    sealed.iter().filter(|(secret, _)| (*secret == Secret::Records) == (part == SERVE))
+                {
+                    write_synced(&directory.join(self::name(*secret)), bytes, PRIVATE, false)?;
+                }
+                write_synced(&directory.join(public_name(Generation::FIRST)), system_public, PUBLIC, false)?;
+                write_synced(&directory.join(CA_PEM), ca_pem.as_bytes(), PUBLIC, false)?;
+                write_synced(&directory.join(PUBLIC_JSON), &public.encode(), PUBLIC, false)?;
             }
-            write_synced(&temporary.join(public_name(system_public.0)), system_public.1, PUBLIC, false)?;
-            write_synced(&temporary.join(CA_PEM), ca_pem.as_bytes(), PUBLIC, false)?;
-            write_synced(&temporary.join(PUBLIC_JSON), &public.encode(), PUBLIC, false)?;
+            // Two users pass through this directory, and each owns only one of the directories in it.
+            fs::set_permissions(&temporary, fs::Permissions::from_mode(0o711))?;
+            File::open(&temporary)?.sync_all()?;
             // This replaces only an empty folder, so check and replacement are one step.
             fs::rename(&temporary, path)?;
             File::open(parent)?.sync_all()
@@ -226,14 +250,15 @@ impl Folder {
                 }
                 _ => failed(source),
             }
-        })?;
-        Ok(Self(path.to_owned()))
+        })
     }
 
+    /// Path of a secret's file.
     pub fn path(&self, secret: Secret) -> PathBuf {
         self.0.join(name(secret))
     }
 
+    /// The error for a secret's file with unexpected content.
     pub fn damaged(&self, secret: Secret, problem: &'static str) -> CustodyError {
         CustodyError::Damaged { path: self.path(secret), problem }
     }
@@ -243,16 +268,29 @@ impl Folder {
         read_bounded(&path, bytes_max).map_err(|source| CustodyError::File { path, source })
     }
 
+    /// Reads `public.json`.
+    ///
+    /// # Errors
+    /// [`CustodyError::File`], [`CustodyError::Damaged`].
     pub fn read_public(&self) -> Result<Public, CustodyError> {
         let bytes = self.read(PUBLIC_JSON, PUBLIC_JSON_BYTES_MAX)?;
         Public::decode(&bytes).map_err(|problem| CustodyError::Damaged { path: self.0.join(PUBLIC_JSON), problem })
     }
 
-    pub fn replace_public(&self, public: &Public) -> Result<(), CustodyError> {
+    pub(super) fn replace_public(&self, public: &Public) -> Result<(), CustodyError> {
         let path = self.0.join(PUBLIC_JSON);
         write_synced(&path, &public.encode(), PUBLIC, true).map_err(|source| CustodyError::File { path, source })
     }
 
+    pub(super) fn replace_ca_certificate(&self, pem: &str) -> Result<(), CustodyError> {
+        let path = self.0.join(CA_PEM);
+        write_synced(&path, pem.as_bytes(), PUBLIC, true).map_err(|source| CustodyError::File { path, source })
+    }
+
+    /// Reads the CA's certificate, PEM.
+    ///
+    /// # Errors
+    /// [`CustodyError::File`], [`CustodyError::Damaged`].
     pub fn read_ca_certificate(&self) -> Result<String, CustodyError> {
         let bytes = self.read(CA_PEM, PEM_BYTES_MAX)?;
         let problem = "not text";
@@ -260,19 +298,22 @@ impl Folder {
     }
 
     /// The public key of a generation, which the record-signing key has signed.
-    pub fn read_system_public(&self, generation: Generation, public: &Public) -> Result<PublicKey, CustodyError> {
+    pub(super) fn read_system_public(
+        &self,
+        generation: Generation,
+        public: &Public,
+    ) -> Result<PublicKey, CustodyError> {
         let (key, is_signed) = self.read_public_key(generation, public)?;
         let path = self.0.join(public_name(generation));
         if is_signed { Ok(key) } else { Err(CustodyError::Damaged { path, problem: "it is not signed" }) }
     }
 
-    /// The public key of a generation, also without a signature: the issuer's process makes key pairs but cannot sign.
-    /// The caller must compare the key with the one in the records.
-    pub fn read_system_key(&self, generation: Generation, public: &Public) -> Result<PublicKey, CustodyError> {
-        self.read_public_key(generation, public).map(|(key, _)| key)
-    }
-
-    fn read_public_key(&self, generation: Generation, public: &Public) -> Result<(PublicKey, bool), CustodyError> {
+    /// The public key of a generation, and whether it is signed.
+    pub(super) fn read_public_key(
+        &self,
+        generation: Generation,
+        public: &Public,
+    ) -> Result<(PublicKey, bool), CustodyError> {
         let name = public_name(generation);
         let damaged = |problem| CustodyError::Damaged { path: self.0.join(&name), problem };
         let bytes = self
@@ -289,6 +330,10 @@ impl Folder {
         Ok((key, !signature.is_empty()))
     }
 
+    /// Reads a secret's file, without opening it.
+    ///
+    /// # Errors
+    /// [`CustodyError::NoGeneration`], [`CustodyError::File`], [`CustodyError::Damaged`].
     pub fn read_sealed(&self, secret: Secret, cluster: &ClusterId) -> Result<SealedFile, CustodyError> {
         let bytes = self.read(&name(secret), SEALED_FILE_BYTES_MAX).map_err(|error| match secret {
             Secret::System(generation) => absent_means(error, CustodyError::NoGeneration(generation)),
@@ -305,17 +350,28 @@ impl Folder {
         Ok(file)
     }
 
+    /// Replaces a secret's file.
+    ///
+    /// # Errors
+    /// [`CustodyError::File`].
     pub fn replace_sealed(&self, secret: Secret, bytes: &[u8]) -> Result<(), CustodyError> {
         let path = self.path(secret);
         write_synced(&path, bytes, PRIVATE, true).map_err(|source| CustodyError::File { path, source })
     }
 
     /// Checks that a secret's file on disk has these bytes.
+    ///
+    /// # Errors
+    /// [`CustodyError::File`], [`CustodyError::Damaged`].
     pub fn check_sealed(&self, secret: Secret, bytes: &[u8]) -> Result<(), CustodyError> {
         let is_whole = self.read(&name(secret), SEALED_FILE_BYTES_MAX)? == bytes;
         if is_whole { Ok(()) } else { Err(self.damaged(secret, "it is not what was written")) }
     }
 
+    /// Deletes a secret's file.
+    ///
+    /// # Errors
+    /// [`CustodyError::NoGeneration`], [`CustodyError::File`].
     pub fn remove_sealed(&self, secret: Secret) -> Result<(), CustodyError> {
         let path = self.path(secret);
         let remove = || fs::remove_file(&path).and_then(|()| File::open(&self.0)?.sync_all());
@@ -328,10 +384,13 @@ impl Folder {
     }
 
     /// Writes the files of a generation, the sealed one last: a generation exists if its secret exists.
+    ///
+    /// # Errors
+    /// [`CustodyError::File`].
     pub fn write_generation(
         &self,
         generation: Generation,
-        signed_key: &[u8],
+        public_key: &[u8],
         sealed: &[u8],
     ) -> Result<(), CustodyError> {
         let failed = |path: &Path| {
@@ -339,13 +398,13 @@ impl Folder {
             move |source| CustodyError::File { path, source }
         };
         let (public, secret) = (self.0.join(public_name(generation)), self.path(Secret::System(generation)));
-        let write_public = || write_synced(&public, signed_key, PUBLIC, false).map_err(failed(&public));
+        let write_public = || write_synced(&public, public_key, PUBLIC, false).map_err(failed(&public));
         failpoint::step_now("write public key", write_public)?;
         let write_secret = || write_synced(&secret, sealed, PRIVATE, false).map_err(failed(&secret));
         failpoint::step_now("write secret key", write_secret)
     }
 
-    pub fn generations(&self) -> Result<Vec<Generation>, CustodyError> {
+    pub(super) fn generations(&self) -> Result<Vec<Generation>, CustodyError> {
         let found = self.numbers("sealed")?;
         if found.len() > GENERATIONS_MAX { Err(CustodyError::TooManyGenerations) } else { Ok(found) }
     }
@@ -353,6 +412,9 @@ impl Folder {
     /// The generation after `last` and after the highest one that was ever in this folder. Numbers are never used
     /// again: neither that of a destroyed generation, whose public key stays, nor that of a process that died before it
     /// wrote the secret.
+    ///
+    /// # Errors
+    /// [`CustodyError::TooManyGenerations`], [`CustodyError::File`].
     pub fn next_generation(&self, last: Generation) -> Result<Generation, CustodyError> {
         if self.generations()?.len() >= GENERATIONS_MAX {
             return Err(CustodyError::TooManyGenerations);

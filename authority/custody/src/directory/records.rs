@@ -1,8 +1,8 @@
 //! The record-signing key, and its replacement.
 //!
-//! Flow: [`Custody::make_next_records`] seals a new key in a file next to the old one; once the store names it,
-//! [`Custody::keep_signers`] writes `public.json` for it and moves it into place. A process that ends at any point in
-//! between continues at its next start.
+//! Flow: [`KeyDirectory::make_next_records`] seals a new key in a file next to the old one; once the store names it,
+//! [`KeyDirectory::keep_signers`] writes `public.json` for it and moves it into place. A process that ends at any
+//! point in between continues at its next start.
 //! Invariant: a key that records may name is on disk, sealed to the recipients of the old one.
 
 use std::fs::{self, File};
@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use cinnabar_abe::SecretBytes;
-use cinnabar_abe::seal::{FileKey, SEALED_FILE_BYTES_MAX, SealedFile};
+use cinnabar_abe::seal::{FileKey, Recipient, SEALED_FILE_BYTES_MAX, SealedFile};
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::records::Signers;
 use cinnabar_runtime::Rng;
@@ -18,9 +18,9 @@ use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
 use cinnabar_runtime::random::generator;
 
 use super::files::Public;
-use super::{Custody, CustodyError, Opener, Secret};
+use super::{CustodyError, KeyDirectory, Opener, Secret};
 
-impl Custody {
+impl KeyDirectory {
     /// Opens the record-signing key, and checks that `public.json` is signed with it.
     ///
     /// # Errors
@@ -107,9 +107,26 @@ impl Custody {
         }
     }
 
+    /// Seals the record-signing key to other recipients.
+    ///
+    /// # Errors
+    /// Errors of opening and sealing; the old file is then still in place.
+    pub fn change_record_recipients(
+        &self,
+        opener: Opener<'_>,
+        recipients: &[Recipient<'_>],
+        rng: &dyn Rng,
+    ) -> Result<(), CustodyError> {
+        let (seed, sealed, file_key) = self.seal_again(Secret::Records, opener, recipients, rng)?;
+        self.replace_records_file(&sealed, file_key, &self.signing_key(&seed)?)
+    }
+
     /// Replaces the file by one with the same key for other recipients. The next key will be sealed to them, too. `key`
     /// is the sealed key.
-    pub(super) fn replace_records_file(
+    ///
+    /// # Errors
+    /// [`CustodyError::Damaged`] while the key is being replaced; [`CustodyError::File`].
+    pub fn replace_records_file(
         &self,
         sealed: &[u8],
         file_key: FileKey,
@@ -141,7 +158,7 @@ impl Custody {
         moved.map_err(|source| CustodyError::File { path, source })
     }
 
-    pub(super) fn signing_key(&self, seed: &SecretBytes) -> Result<RecordSigningKey, CustodyError> {
+    fn signing_key(&self, seed: &SecretBytes) -> Result<RecordSigningKey, CustodyError> {
         let seed = seed.expose().try_into();
         let seed = seed.map_err(|_| self.folder.damaged(Secret::Records, "it holds no signing key"))?;
         Ok(RecordSigningKey::from_bytes(seed))

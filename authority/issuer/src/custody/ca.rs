@@ -15,6 +15,7 @@ use std::path::PathBuf;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{FileKey, SEALED_FILE_BYTES_MAX, SealedFile};
+use cinnabar_custody::calls::NextCa;
 use cinnabar_runtime::Rng;
 use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
 use cinnabar_runtime::pki::{CertificateAuthority, PEM_BYTES_MAX, Validity};
@@ -22,21 +23,10 @@ use cinnabar_runtime::random::generator;
 
 use super::{Custody, CustodyError, Opener, Secret};
 
-/// A CA that can replace the present one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NextCa {
-    /// Its certificate, PEM.
-    pub certificate_pem: String,
-    /// Its link to the present one, PEM.
-    pub link_pem: String,
-}
-
-impl NextCa {
-    fn read(text: &str) -> Option<Self> {
-        const END: &str = "-----END CERTIFICATE-----\n";
-        let (certificate, link) = text.split_once(END)?;
-        Some(Self { certificate_pem: format!("{certificate}{END}"), link_pem: link.to_owned() })
-    }
+fn parse_next(text: &str) -> Option<NextCa> {
+    const END: &str = "-----END CERTIFICATE-----\n";
+    let (certificate, link) = text.split_once(END)?;
+    Some(NextCa { certificate_pem: format!("{certificate}{END}"), link_pem: link.to_owned() })
 }
 
 impl Custody {
@@ -65,7 +55,7 @@ impl Custody {
         let damaged = |problem| self.folder.damaged(Secret::Ca, problem);
         let key = std::str::from_utf8(key.expose()).map_err(|_| damaged("it holds no PEM"))?;
         let ca = CertificateAuthority::from_pem(certificate_pem, key)?;
-        if *ca.cluster() != self.public.cluster {
+        if ca.cluster() != self.cluster() {
             return Err(damaged("the certificate is another cluster's"));
         }
         Ok(ca)
@@ -177,17 +167,6 @@ impl Custody {
         Ok((self.read_ca_file("ca.link.pem")?, self.read_ca_file("ca.last.pem")?))
     }
 
-    /// Stores the certificate (PEM) of the CA that issues, in the folder of a process that does not have its key.
-    ///
-    /// # Errors
-    /// [`CustodyError::File`].
-    pub fn keep_ca_certificate(&self, pem: &str) -> Result<(), CustodyError> {
-        if self.folder.read_ca_certificate()? == pem {
-            return Ok(());
-        }
-        self.write_ca_file("ca.pem", pem.as_bytes(), PUBLIC)
-    }
-
     /// Replaces the file by one with the same key for other recipients. The next CA's key will be sealed to them, too.
     pub(super) fn replace_ca_file(&self, sealed: &[u8], file_key: FileKey) -> Result<(), CustodyError> {
         let mut known = self.ca_file.lock();
@@ -216,7 +195,7 @@ impl Custody {
     fn read_next_ca(&self) -> Result<Option<NextCa>, CustodyError> {
         let Some(text) = self.read_ca_file("ca.next.pem")? else { return Ok(None) };
         let damaged = CustodyError::Damaged { path: self.ca_path("ca.next.pem"), problem: "not two certificates" };
-        NextCa::read(&text).map(Some).ok_or(damaged)
+        parse_next(&text).map(Some).ok_or(damaged)
     }
 
     fn open_next_ca(&self, next: &NextCa) -> Result<CertificateAuthority, CustodyError> {

@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cinnabar_abe::Attributes;
-use cinnabar_abe::seal::PassphraseCost;
+use cinnabar_abe::seal::{OperatorSecretKey, PassphraseCost, seal_and_keep};
+use cinnabar_custody::directory::UNSEAL_USUAL;
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 
 use super::*;
@@ -52,13 +54,18 @@ fn init(folder: &Path, keys: &[OperatorSecretKey; 3]) -> Result<NewCustody, Cust
     Custody::init(folder, &new, &SystemRng, clock())
 }
 
-/// A folder with a system of three operators, and its path.
+/// A system of three operators, and the path of its issuer's folder.
 fn made() -> (tempfile::TempDir, PathBuf, [OperatorSecretKey; 3], NewCustody) {
     let outer = tempfile::tempdir().unwrap();
     let folder = outer.path().join("custody");
     let keys = std::array::from_fn(|_| operator());
     let fresh = init(&folder, &keys).unwrap();
-    (outer, folder, keys, fresh)
+    (outer, folder.join("issuer"), keys, fresh)
+}
+
+/// The directory of `serve`, next to the issuer's.
+fn serve(issuer: &Path) -> KeyDirectory {
+    KeyDirectory::open(&issuer.with_file_name("serve")).unwrap()
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -76,7 +83,7 @@ fn each_secret_opens_for_its_own_recipients_only() {
     assert_eq!(custody.record_verifying_key(), fresh.records.verifying_key());
     assert_eq!(custody.ca_certificate_pem().unwrap(), fresh.ca.certificate_pem());
     assert_eq!(custody.system_public(Generation::FIRST).unwrap().to_bytes(), fresh.system_public.to_bytes());
-    assert_eq!(custody.records(Opener::Operator(&records)).unwrap(), fresh.records);
+    assert_eq!(serve(&folder).records(Opener::Operator(&records)).unwrap(), fresh.records);
     let opened = custody.ca(Opener::Operator(&ca)).unwrap();
     let identity = "spiffe://prod/edge/e1".parse().unwrap();
     opened.issue(&identity, &[], Validity::hours(1, 20_000 * DAY_MS), &SystemRng).unwrap();
@@ -84,7 +91,7 @@ fn each_secret_opens_for_its_own_recipients_only() {
         assert!(matches!(custody.ca(Opener::Operator(wrong)), Err(CustodyError::Rejected { .. })));
     }
     for wrong in [&ca, &system] {
-        assert!(matches!(custody.records(Opener::Operator(wrong)), Err(CustodyError::Rejected { .. })));
+        assert!(matches!(serve(&folder).records(Opener::Operator(wrong)), Err(CustodyError::Rejected { .. })));
     }
     let info = custody.recipients(Secret::System(Generation::FIRST)).unwrap();
     assert_eq!(info, [RecipientInfo::Operator(system.public_key())]);
@@ -93,14 +100,17 @@ fn each_secret_opens_for_its_own_recipients_only() {
 #[test]
 fn the_folder_is_private_and_holds_no_secret_in_clear() {
     let (_outer, folder, [ca, ..], fresh) = made();
-    let expected = ["ca.pem", "ca.sealed", "public.json", "records.sealed", "system.1.public", "system.1.sealed"]
-        .map(str::to_owned);
-    assert_eq!(names(&folder), expected);
-    assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+    let serve = folder.with_file_name("serve");
+    assert_eq!(names(&folder), ["ca.pem", "ca.sealed", "public.json", "system.1.public", "system.1.sealed"]);
+    assert_eq!(names(&serve), ["ca.pem", "public.json", "records.sealed", "system.1.public"]);
+    for directory in [&folder, &serve] {
+        assert_eq!(fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o700);
+    }
     let key_pem = fresh.custody.ca(Opener::Operator(&ca)).unwrap().key_pem();
     let seed = fresh.records.to_bytes();
-    for name in expected {
-        let path = folder.join(&name);
+    for entry in [&folder, &serve].into_iter().flat_map(|directory| fs::read_dir(directory).unwrap()) {
+        let path = entry.unwrap().path();
+        let name = path.display().to_string();
         let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, if name.ends_with(".sealed") { 0o600 } else { 0o644 }, "{name}");
         let bytes = fs::read(&path).unwrap();
@@ -112,15 +122,16 @@ fn the_folder_is_private_and_holds_no_secret_in_clear() {
 
 #[test]
 fn init_writes_over_nothing_and_leaves_nothing_behind() {
-    let (outer, folder, keys, _) = made();
+    let (outer, folder, keys, fresh) = made();
     let before: Vec<_> = names(&folder).iter().map(|name| fs::read(folder.join(name)).unwrap()).collect();
-    assert!(matches!(init(&folder, &keys), Err(CustodyError::AlreadyThere { .. })));
+    let both = folder.parent().unwrap();
+    assert!(matches!(init(both, &keys), Err(CustodyError::AlreadyThere { .. })));
     let file = outer.path().join("file");
     fs::write(&file, "x").unwrap();
     assert!(matches!(init(&file, &keys), Err(CustodyError::AlreadyThere { .. })));
     // Another process made the folder after the first check: the last step detects it.
-    let public = custody_public(&folder);
-    let late = Folder::create(&folder, &public, "", (Generation::FIRST, &[]), &[]).unwrap_err();
+    let public = fresh.custody.folder.read_public().unwrap();
+    let late = Folder::create(both, &public, "", &[], &[]).unwrap_err();
     assert!(matches!(late, CustodyError::AlreadyThere { .. }), "{late}");
     let no_recipients = NewSystem {
         cluster: &"prod".parse().unwrap(),
@@ -139,17 +150,15 @@ fn init_writes_over_nothing_and_leaves_nothing_behind() {
     let empty = outer.path().join("empty");
     fs::create_dir(&empty).unwrap();
     init(&empty, &keys).unwrap();
-    assert_eq!(fs::metadata(&empty).unwrap().permissions().mode() & 0o777, 0o700);
-}
-
-fn custody_public(folder: &Path) -> Public {
-    Folder::at(folder).read_public().unwrap()
+    assert_eq!(fs::metadata(&empty).unwrap().permissions().mode() & 0o777, 0o711);
 }
 
 #[test]
 fn files_that_are_exchanged_or_changed_are_refused() {
-    let (_outer, folder, keys, fresh) = made();
+    let (_outer, folder, keys, _) = made();
     let (_other_outer, other, _, _) = made();
+    // Both processes read their files with the same code, so one folder with all of them serves.
+    fs::copy(folder.with_file_name("serve").join("records.sealed"), folder.join("records.sealed")).unwrap();
     let path = |name: &str| folder.join(name);
     let open = || Custody::open(&folder, clock());
     let with = |name: &str, bytes: &[u8], check: &dyn Fn()| {
@@ -177,12 +186,6 @@ fn files_that_are_exchanged_or_changed_are_refused() {
     with("public.json", &fs::read(other.join("public.json")).unwrap(), &|| {
         damaged(open().unwrap().records(records).map(drop));
         damaged(open().unwrap().system_public(Generation::FIRST).map(drop));
-        damaged(
-            open()
-                .unwrap()
-                .add_generation(Generation::FIRST, Generation::FIRST, Some(&fresh.records), &SystemRng)
-                .map(drop),
-        );
     });
     with("system.1.public", &fs::read(other.join("system.1.public")).unwrap(), &|| {
         damaged(open().unwrap().system_public(Generation::FIRST).map(drop));
@@ -250,7 +253,7 @@ async fn generations_are_unsealed_separately_and_resealed_at_their_own_deadlines
     let (_outer, _, [.., system], fresh) = made();
     let (custody, opener, first) = (fresh.custody, Opener::Operator(&system), Generation::FIRST);
     custody.unseal(opener, UNSEAL_USUAL).unwrap();
-    let (second, _) = custody.add_generation(first, first, Some(&fresh.records), &SystemRng).unwrap();
+    let (second, _) = custody.add_generation(first, first, &SystemRng).unwrap();
     custody.reseal();
     let unseal = |only, s| custody.unseal_of(Some(only), opener, Duration::from_secs(s));
     let opened = |generation| custody.with_system_key(generation, |_| ());
@@ -292,11 +295,11 @@ async fn generations_come_and_go_and_numbers_are_not_used_again() {
     let (_outer, folder, [ca, _, system], fresh) = made();
     let custody = fresh.custody;
     let opener = Opener::Operator(&system);
-    let add = |last| custody.add_generation(last, last, Some(&fresh.records), &SystemRng);
+    let add = |last| custody.add_generation(last, last, &SystemRng);
     assert!(matches!(add(Generation::FIRST), Err(CustodyError::Sealed)));
     custody.unseal(opener, UNSEAL_USUAL).unwrap();
     let (second, public) = add(Generation::FIRST).unwrap();
-    assert_eq!(custody.system_public(second).unwrap().to_bytes(), public.to_bytes());
+    assert_eq!(custody.unsigned_system_public(second).unwrap().to_bytes(), public.to_bytes());
     assert_eq!(custody.generations().unwrap(), [Generation::FIRST, second]);
     let recipients = |generation| custody.recipients(Secret::System(generation)).unwrap();
     assert_eq!(recipients(second), recipients(Generation::FIRST));
@@ -322,10 +325,6 @@ async fn generations_come_and_go_and_numbers_are_not_used_again() {
     // Another process made the fourth to the sixth.
     let sixth = Generation(NonZeroU32::new(6).unwrap());
     assert!(matches!(add(sixth), Err(CustodyError::NoGeneration(_))));
-    assert!(matches!(
-        custody.add_generation(third, third, Some(&RecordSigningKey::from_bytes(&[7; 32])), &SystemRng),
-        Err(CustodyError::Damaged { .. })
-    ));
 
     custody.change_recipients(Secret::System(third), opener, &to(&[&ca]), &SystemRng).unwrap();
     assert_eq!(recipients(third), [RecipientInfo::Operator(ca.public_key())]);
@@ -343,7 +342,7 @@ async fn a_generation_is_sealed_to_nobody_whom_a_forged_file_names() {
     let forged = seal(random, &purpose, b"prod", &secret.to_bytes(), &to(&[&system, &stranger])).unwrap();
     fs::write(folder.join("system.1.sealed"), forged).unwrap();
     fresh.custody.unseal(Opener::Operator(&system), UNSEAL_USUAL).unwrap();
-    let refused = fresh.custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&fresh.records), &SystemRng);
+    let refused = fresh.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng);
     assert!(matches!(refused, Err(CustodyError::Damaged { .. })), "{refused:?}");
     assert_eq!(fresh.custody.generations().unwrap(), [Generation::FIRST]);
 }
@@ -362,9 +361,8 @@ async fn a_new_generation_opens_with_every_passphrase_of_the_last_one_and_needs_
         records: &to(&[&key]),
         system: &[first, second, Recipient::Operator(key.public_key())],
     };
-    let NewCustody { custody, records, .. } =
-        Custody::init(&outer.path().join("c"), &new, &SystemRng, clock()).unwrap();
-    let add = || custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &SystemRng);
+    let NewCustody { custody, .. } = Custody::init(&outer.path().join("c"), &new, &SystemRng, clock()).unwrap();
+    let add = || custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng);
     let known = |refused| match refused {
         Err(CustodyError::Passphrases { wanted: 2, known, .. }) => known,
         other => panic!("{other:?}"),
@@ -389,8 +387,8 @@ async fn a_new_generation_opens_with_every_passphrase_of_the_last_one_and_needs_
     let (purpose, random) = (Secret::System(made).to_string(), &mut generator(&SystemRng).unwrap());
     let secret = custody.with_system_key(made, |key| key.to_bytes()).unwrap();
     let sealed = seal(random, &purpose, b"prod", &secret, &only).unwrap();
-    fs::write(outer.path().join("c/system.2.sealed"), sealed).unwrap();
-    let refused = custody.add_generation(made, made, Some(&records), &SystemRng);
+    fs::write(outer.path().join("c/issuer/system.2.sealed"), sealed).unwrap();
+    let refused = custody.add_generation(made, made, &SystemRng);
     assert!(matches!(refused, Err(CustodyError::Passphrases { known: 0, .. })), "{refused:?}");
 }
 
@@ -408,8 +406,9 @@ fn a_passphrase_opens_the_files_sealed_to_it() {
         system: &to(&[&keys[1]]),
     };
     let fresh = Custody::init(&outer.path().join("custody"), &new, &SystemRng, clock()).unwrap();
-    assert_eq!(fresh.custody.records(Opener::Passphrase(&right)).unwrap(), fresh.records);
-    let refused = fresh.custody.records(Opener::Passphrase(&wrong));
+    let serve = serve(&outer.path().join("custody/issuer"));
+    assert_eq!(serve.records(Opener::Passphrase(&right)).unwrap(), fresh.records);
+    let refused = serve.records(Opener::Passphrase(&wrong));
     assert!(matches!(refused, Err(CustodyError::Rejected { .. })));
     let refused = fresh.custody.ca(Opener::Passphrase(&right));
     assert!(matches!(refused, Err(CustodyError::Rejected { .. })), "no passphrase closes that one");
@@ -417,8 +416,8 @@ fn a_passphrase_opens_the_files_sealed_to_it() {
 
 #[test]
 fn sealing_the_record_key_to_others_brings_back_none_that_was_replaced() {
-    let (_outer, _, [_, records, _], fresh) = made();
-    let (custody, opener, carol) = (fresh.custody, Opener::Operator(&records), operator());
+    let (_outer, folder, [_, records, _], _) = made();
+    let (custody, opener, carol) = (serve(&folder), Opener::Operator(&records), operator());
     let old = custody.records(opener).unwrap();
     // A change of recipients that overlaps with a replacement of the key: the old key is read and sealed before the
     // replacement, which takes the time of a passphrase, and written after it.

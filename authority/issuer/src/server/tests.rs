@@ -7,6 +7,8 @@ use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_abe::{Policy, PublicKey};
 use cinnabar_authority_api::PolicyKeyVersion;
 use cinnabar_authority_api::records::{Mode, PolicyIdField, PolicyRef};
+use cinnabar_custody::folders;
+use cinnabar_custody::remote::{IssuerSocket, Remote};
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::pki::{Issued, NewKey, Validity};
@@ -17,13 +19,11 @@ use tokio::net::UnixStream;
 
 use super::*;
 use crate::audit::verify;
+use crate::config::UnattendedConfig;
 use crate::config::hours::Hours;
-use crate::config::{IssuerSocket, UnattendedConfig};
-use crate::custody::{CaSource, Custody, NewCustody, NewSystem, folders};
+use crate::custody::{CaSource, Custody, NewCustody, NewSystem};
 use crate::digest::sha256;
-use crate::issuer::home;
-use crate::issuer::keys::Keys;
-use crate::issuer::remote::Remote;
+use crate::home;
 
 struct World {
     folder: TempDir,
@@ -63,23 +63,22 @@ impl World {
         };
         let dir = folder.path().join("keys");
         let NewCustody { ca, system_public, .. } = Custody::init(&dir, &new, &SystemRng, env.clock.clone()).unwrap();
-        folders::split(&dir).unwrap();
         let custody = Arc::new(Custody::open(&folders::issuer(&dir), env.clock.clone()).unwrap());
         custody.unseal(Opener::Operator(&operators[0]), Duration::from_secs(600)).unwrap();
         let audit = Arc::new(Audit::open(&folder.path().join("audit"), custody.cluster(), env.clock.clone()).unwrap());
-        let keys = LocalKeys { custody: custody.clone(), env, cores: cores() };
         let us = rustix::process::geteuid().as_raw();
         let users = setup.users.unwrap_or_else(|| vec![us]);
         let socket = folder.path().join("issuer.sock");
         let listener = bind(&socket, &users).unwrap();
         let credential = || OperatorSecretKey::from_text(&operators[1].to_text()).unwrap();
-        let unattended = setup.unattended.map(|conf| Unattended::new(credential(), &conf, &*keys.env.clock));
+        let unattended = setup.unattended.map(|conf| Unattended::new(credential(), &conf, &*env.clock));
         let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
         let approvals = Approvals::new(setup.approvals).but_for(nobody);
         // The folder has no mark that it belongs here.
         let approvals = if setup.restored { approvals.over(&folders::issuer(&dir)).unwrap() } else { approvals };
         let (ca, approvals) = (Arc::new(ca), Arc::new(approvals));
-        let server = Server::new(keys, ca.clone(), (audit, approvals.clone()), users, &setup.limits);
+        let context = Context { custody: custody.clone(), audit, approvals: approvals.clone(), env };
+        let server = Server::new(context, ca.clone(), users, &setup.limits);
         tokio::spawn(Arc::new(Server { unattended, ..server }).serve(listener));
         let remote = Remote::new(&IssuerSocket { socket, user: setup.server_user });
         Self { folder, custody, ca, public: system_public, remote, operators, approvals }
@@ -216,7 +215,7 @@ async fn a_key_pair_that_is_not_the_records_issues_nothing_and_has_no_successor(
     let refused = world.remote.machine_key(&"fra-1".parse().unwrap(), other, &pairs()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Sealed);
     assert_eq!(world.remote.new_generation(other, Generation::FIRST).await.unwrap_err().code(), Code::Sealed);
-    let keys = Keys::Elsewhere(Arc::new(world.remote));
+    let keys = world.remote;
     keys.refresh().await;
     assert_eq!(keys.access(Generation::FIRST, b"another public key"), Access::Missing);
 }
@@ -416,7 +415,7 @@ async fn a_credential_makes_machines_keys_at_night_up_to_a_bound_and_opens_nothi
 async fn machines_are_served_while_the_keys_are_sealed_and_nothing_else_is() {
     let world = World::new(Setup { unattended: Some(UnattendedConfig::default()), ..Setup::default() });
     world.custody.reseal();
-    let (public_key, keys) = (world.public.to_bytes(), Keys::Elsewhere(Arc::new(world.remote)));
+    let (public_key, keys) = (world.public.to_bytes(), world.remote);
     keys.refresh().await;
     assert_eq!(keys.access(Generation::FIRST, &public_key), Access::Sealed);
     assert!(keys.serves_machines(Generation::FIRST, &public_key));

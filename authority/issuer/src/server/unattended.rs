@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
+use cinnabar_custody::calls::PublicKeyDigest;
+use cinnabar_custody::passphrase::Source;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::{Clock, ProcessError};
 
 use super::Hourly;
 use crate::config::UnattendedConfig;
 use crate::custody::Custody;
-use crate::custody::passphrase::Source;
 use crate::digest::sha256;
-use crate::issuer::calls::PublicKeyDigest;
 use crate::problem::Problem;
 
 /// Environment variable with the folder of a service's credentials, set by systemd.

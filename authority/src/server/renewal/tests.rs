@@ -1,6 +1,10 @@
 //! Renewal of certificates: which ones are renewed, and for which callers.
 
+use cinnabar_abe::seal::OperatorSecretKey;
+use cinnabar_issuer::custody::CaSource;
+use cinnabar_issuer::testing::{TestIssuer, new_system};
 use cinnabar_runtime::pki::{CertificateAuthority, Issued, NewKey, Validity};
+use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{Revocation, TlsFiles};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -14,6 +18,7 @@ const WEEK: i64 = 7;
 struct World {
     ca: Arc<CertificateAuthority>,
     renewals: Renewals,
+    _issuer: TestIssuer,
     _folder: TempDir,
 }
 
@@ -21,7 +26,7 @@ struct World {
 struct Holder(Identity, Issued);
 
 impl World {
-    fn new() -> Self {
+    async fn new() -> Self {
         let (env, folder) = (Env::system(), tempfile::tempdir().unwrap());
         let cluster = "prod".parse().unwrap();
         let ca = Arc::new(CertificateAuthority::create(&cluster, days(&env, -90, 90), &*env.rng).unwrap());
@@ -33,9 +38,12 @@ impl World {
         issued.write(&files.cert, &files.key, false).unwrap();
         let tls = Tls::load(&files, &cluster, env.clock.clone()).unwrap();
         let audit = Arc::new(Audit::open(&place("audit.log"), &cluster, env.clock.clone()).unwrap());
-        let certifier = Arc::new(Certifier::fixed(ca.clone(), env.clone()));
+        let operator = OperatorSecretKey::generate(&mut generator(&*env.rng).unwrap());
+        new_system(&place("keys"), &cluster, CaSource::Existing(&ca), &operator, &env);
+        let issuer = TestIssuer::start(&place("keys/issuer"), &operator, &env).await;
+        let certifier = Arc::new(Certifier::new(issuer.remote.clone(), issuer.directory.clone()).unwrap());
         let renewals = Arc::into_inner(Renewals::new(certifier, tls, audit, env)).unwrap();
-        Self { ca, renewals, _folder: folder }
+        Self { ca, renewals, _issuer: issuer, _folder: folder }
     }
 
     /// An identity whose certificate is valid from one day to another, counted from now.
@@ -81,7 +89,7 @@ fn days(env: &Env, from: i64, to: i64) -> Validity {
 
 #[tokio::test]
 async fn a_certificate_that_ended_renews_nothing_over_a_connection_that_is_still_open() {
-    let world = World::new();
+    let world = World::new().await;
     let (voter, operator) = (world.holder("voter/v1", -8, -1), world.holder("operator/alice", -8, -1));
     world.refused(&voter, &voter, "expired").await;
     world.refused(&operator, &operator, "expired").await;
@@ -93,7 +101,7 @@ async fn a_certificate_that_ended_renews_nothing_over_a_connection_that_is_still
 
 #[tokio::test]
 async fn a_one_day_operator_cannot_extend_access_by_renewal() {
-    let world = World::new();
+    let world = World::new().await;
     let (helper, operator) = (world.holder("operator/helper", 0, 1), world.holder("operator/alice", 0, WEEK));
     world.refused(&helper, &helper, "less than 7 days").await;
     // The same certificate, sent as if it were another's.
@@ -108,7 +116,7 @@ async fn a_one_day_operator_cannot_extend_access_by_renewal() {
 
 #[tokio::test]
 async fn nobody_renews_a_revoked_certificate_or_a_machines_or_with_another_key() {
-    let world = World::new();
+    let world = World::new().await;
     let (voter, operator) = (world.holder("voter/v1", -1, WEEK), world.holder("operator/alice", 0, WEEK));
     world.refused(&operator, &world.holder("edge/e1", 0, WEEK), "edge machine's").await;
     world.refused(&voter, &world.holder("voter/v2", 0, WEEK), "only an operator").await;

@@ -21,7 +21,6 @@ use super::sealed::replacement;
 use super::world::{DAY_S, Who, World, at, new_key, upload};
 use super::wrapping::{rotate, switch};
 use crate::acme::{Acme, Ca};
-use crate::app::restore::acts::Acts;
 use crate::config::AcmeConfig;
 use crate::customers::uploads::Upload;
 use crate::customers::uploads::certificates::requests::orders::Attempt;
@@ -33,6 +32,7 @@ use crate::limits::{
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::restore::acts::Acts;
 
 const RETRY_MS: u64 = 60_000;
 
@@ -371,7 +371,7 @@ async fn a_restore_lists_cancelled_renewals_that_it_resumes() {
 #[tokio::test]
 async fn a_key_that_a_lost_machine_could_open_is_renewed_at_once() {
     let (world, ..) = lied_to(json!({})).await;
-    world.unseal();
+    world.unseal().await;
     let id = issued(&world).await;
     pass(&world, RETRY_MS);
     switch(&world, rotate(&world).await).await;

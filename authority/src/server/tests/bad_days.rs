@@ -14,12 +14,12 @@ use serde_json::json;
 
 use super::key_servers::at_home;
 use super::world::{NOW_S, Who, World, upload};
-use crate::app::restore::acts::Acts;
 use crate::machines::heal::Healer;
 use crate::records::directory::Directory;
 use crate::records::follow::{Progress, apply};
 use crate::records::head;
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::restore::acts::Acts;
 use crate::rotation::restriction::Restrictions;
 use crate::server::routes::ROUTES;
 

@@ -114,7 +114,7 @@ async fn a_canary_is_replaced_before_its_end_and_when_its_policy_key_changes() {
     assert_eq!(lifted["eu"].policy, first["eu"].policy);
 
     // A machine in France is lost.
-    world.unseal();
+    world.unseal().await;
     switch(&world, rotate(&world).await).await;
     assert!(pending(&directory.read()).is_none(), "no rotation waits for a canary");
     let rotated = looked(&canaries).await;

@@ -6,7 +6,7 @@ use cinnabar_authority_api::CertId;
 use serde_json::{Value, json};
 
 use super::world::{Answered, NOW_S, Who, World, at, certificate};
-use crate::app::restore::acts::Acts;
+use crate::restore::acts::Acts;
 
 fn new_client() -> Value {
     json!({ "name": "legacy", "certificate": certificate(&[], |_| {}).0, "zones": ["other"], "data_centers": ["fra"] })

@@ -9,6 +9,7 @@ use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::records::{CaChange, CaStep, Content, Enrolled, Revoked};
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
+use cinnabar_issuer::testing::TestIssuer;
 use cinnabar_runtime::env::SystemClock;
 use cinnabar_runtime::pki::{CertificateRequest, NewKey, Validity, is_issued_by};
 use cinnabar_runtime::{Clock, Env, Identity, Tls, TlsFiles};
@@ -18,7 +19,6 @@ use super::world::World;
 use crate::digest::sha256;
 use crate::fleet::reports::Reports;
 use crate::issuer::certifier::Certifier;
-use crate::issuer::issuing_ca::IssuingCa;
 use crate::limits::TRUST_REPORT_LIVE;
 use crate::machines::caller::MachineCaller;
 use crate::problem::Code;
@@ -45,6 +45,7 @@ struct Process {
     tls: Arc<Tls>,
     certifier: Arc<Certifier>,
     reports: Arc<Reports>,
+    keys: TestIssuer,
 }
 
 fn der(pem: &str) -> Vec<u8> {
@@ -61,16 +62,16 @@ async fn put<T: Content>(world: &World, content: T) {
 }
 
 /// Starts a process over the world's folder.
-fn begin(world: &World) -> Process {
-    begin_as("one", world)
+async fn begin(world: &World) -> Process {
+    begin_as("one", world).await
 }
 
-fn begin_as(name: &str, world: &World) -> Process {
-    let (_, custody) = world.reopened();
+async fn begin_as(name: &str, world: &World) -> Process {
     let folder = world.custody_folder();
     let clock = Arc::new(Later(world.clock.clone(), AtomicU64::new(0)));
     let env = Env { clock: clock.clone(), ..Env::system() };
-    let ca = Arc::new(custody.ca(world.opener()).unwrap());
+    let keys = TestIssuer::start(&folder, &world.opener, &env).await;
+    let ca = keys.custody.ca(world.opener()).unwrap();
     let place = |name: &str| folder.join(name);
     let files = TlsFiles { ca: place("trusted.pem"), cert: place("us.pem"), key: place("us.key") };
     if !files.ca.exists() {
@@ -79,8 +80,8 @@ fn begin_as(name: &str, world: &World) -> Process {
         let issued = ca.issue(&us, &[], Validity::days(7, env.clock.unix_ms()), &*env.rng).unwrap();
         issued.write(&files.cert, &files.key, false).unwrap();
     }
-    let tls = Tls::load(&files, custody.cluster(), env.clock.clone()).unwrap();
-    let certifier = Arc::new(Certifier::Here { ca: Arc::new(IssuingCa::of(ca, custody, env.clone())) });
+    let tls = Tls::load(&files, ca.cluster(), env.clock.clone()).unwrap();
+    let certifier = Arc::new(Certifier::new(keys.remote.clone(), keys.directory.clone()).unwrap());
     let reports = Arc::new(Reports::new(env.clock.clone(), Arc::default()));
     let deps = Dependencies {
         publisher: world.api.uploads.publisher.clone(),
@@ -91,7 +92,7 @@ fn begin_as(name: &str, world: &World) -> Process {
         reports: reports.clone(),
         env,
     };
-    Process { cluster_ca: ClusterCa::new(name, deps), clock, tls, certifier, reports }
+    Process { cluster_ca: ClusterCa::new(name, deps), clock, tls, certifier, reports, keys }
 }
 
 impl Process {
@@ -107,7 +108,7 @@ impl Process {
     /// Renews this process's certificate, as `Renewals` does.
     async fn renew_own(&self) {
         let (old, request) = (self.tls.certificate(), self.tls.renewal_request().unwrap());
-        let renewed = self.certifier.renew(self.tls.identity(), &old, &request);
+        let renewed = self.certifier.renew(&old, &request);
         self.tls.install(&renewed.await.unwrap()).unwrap();
     }
 }
@@ -118,8 +119,7 @@ struct Node(Identity, NewKey, Vec<u8>);
 impl Node {
     /// `who` is `ROLE/NAME`.
     fn new(who: &str, process: &Process, world: &World) -> Self {
-        let (_, custody) = world.reopened();
-        let ca = custody.ca(world.opener()).unwrap();
+        let ca = process.keys.custody.ca(world.opener()).unwrap();
         let (who, env) = (format!("spiffe://acme/{who}").parse().unwrap(), Env::system());
         let issued = ca.issue(&who, &[], Validity::days(7, process.clock.unix_ms()), &*env.rng).unwrap();
         let request_der = NewKey::request_again(&issued.key_pem).unwrap();
@@ -128,7 +128,7 @@ impl Node {
     }
 
     async fn renew(&mut self, process: &Process) {
-        let renewed = process.certifier.renew(&self.0, &self.2, &self.1.request_der).await.unwrap();
+        let renewed = process.certifier.renew(&self.2, &self.1.request_der).await.unwrap();
         assert_eq!(renewed.matches("BEGIN CERTIFICATE").count(), 2, "the link comes with it");
         self.2 = der(&renewed);
     }
@@ -137,7 +137,7 @@ impl Node {
 #[tokio::test]
 async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     let mut voter = Node::new("voter/v1", &process, &world);
     let view = process.cluster_ca.start("eve", true, false).await.unwrap();
     let refused = process.cluster_ca.start("eve", false, false).await.unwrap_err();
@@ -154,14 +154,14 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     process.cluster_ca.look().await.unwrap();
     assert_eq!(process.change(&world).step(), CaStep::Trust);
 
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.report(&voter.0, &voter.2, &both);
     process.cluster_ca.look().await.unwrap();
     assert_eq!(process.change(&world).step(), CaStep::Trust, "others may report soon");
     process.settle();
     // The process ends after it has written the record, but before its issuer gets the change.
     put(&world, CaChange { issues_since_ms: change.started_ms + 1, ..change.clone() }).await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     assert_eq!(der(&process.certifier.ca_pem()), change.last);
     process.cluster_ca.look().await.unwrap();
     assert_eq!(der(&process.certifier.ca_pem()), change.next);
@@ -178,7 +178,7 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     process.cluster_ca.finish("eve", None).await.unwrap();
     assert_eq!(process.tls.authorities(), [change.next.to_vec()]);
     assert_eq!(process.cluster_ca.finish("eve", None).await.unwrap_err().code(), Code::Conflict);
-    let begun = begin(&world);
+    let begun = begin(&world).await;
     begun.cluster_ca.look().await.unwrap();
     assert_eq!(begun.cluster_ca.view().change.unwrap().step, "ended");
     let again = begun.cluster_ca.start("eve", false, false).await.unwrap();
@@ -189,7 +189,7 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
 #[tokio::test]
 async fn force_applies_to_one_step_only() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     let voter = Node::new("voter/v1", &process, &world);
     process.cluster_ca.start("eve", false, false).await.unwrap();
     process.settle();
@@ -209,7 +209,7 @@ async fn force_applies_to_one_step_only() {
 #[tokio::test]
 async fn a_stolen_key_gets_nobody_a_certificate_of_the_new_ca() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     // With the old CA's key, anybody can make a certificate for a voter.
     let thief = Node::new("voter/v1", &process, &world);
     process.cluster_ca.start("eve", false, true).await.unwrap();
@@ -220,8 +220,8 @@ async fn a_stolen_key_gets_nobody_a_certificate_of_the_new_ca() {
     let both = [change.last.to_vec(), change.next.to_vec()];
     assert!(!process.cluster_ca.report(&thief.0, &thief.2, &both).renew);
     let waits = process.cluster_ca.view().change.unwrap().waits_for;
-    assert!(waits.iter().any(|wait| wait.reason.contains("`cinnabar-authority issue`")), "{waits:?}");
-    let refused = process.certifier.renew(&thief.0, &thief.2, &thief.1.request_der).await.unwrap_err();
+    assert!(waits.iter().any(|wait| wait.reason.contains("`cinnabar-issuer issue`")), "{waits:?}");
+    let refused = process.certifier.renew(&thief.2, &thief.1.request_der).await.unwrap_err();
     assert_eq!(refused.code(), Code::Forbidden);
     // Machines that the thief invents do not delay the change.
     let invented = "spiffe://acme/edge/fra-9".parse().unwrap();
@@ -237,7 +237,7 @@ async fn a_stolen_key_gets_nobody_a_certificate_of_the_new_ca() {
 #[tokio::test]
 async fn a_change_that_began_before_the_theft_was_noticed_is_no_remedy() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     // The keys of both CAs were in the same folder.
     let first = process.change(&world).next;
@@ -251,7 +251,7 @@ async fn a_change_that_began_before_the_theft_was_noticed_is_no_remedy() {
     assert!(change.stolen && change.next != first && change.next != der(&left.certificate_pem));
 
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     process.cluster_ca.finish("eve", Some(CaStep::Trust)).await.unwrap();
     // The new CA may have renewed the thief's certificate.
@@ -264,14 +264,14 @@ async fn the_old_ca_vouches_for_another_when_the_new_ones_key_is_lost() {
     let world = World::new().await;
     let folder = world.custody_folder();
     let kept = ["ca.pem", "ca.sealed"].map(|name| (name, fs::read(folder.join(name)).unwrap()));
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     process.cluster_ca.finish("eve", Some(CaStep::Trust)).await.unwrap();
     let lost = process.change(&world);
     // The issuer's folder is restored from a backup that was made before the change.
     kept.iter().for_each(|(name, bytes)| fs::write(folder.join(name), bytes).unwrap());
     ["ca.link.pem", "ca.last.pem"].iter().for_each(|name| fs::remove_file(folder.join(name)).unwrap());
-    let begun = begin(&world);
+    let begun = begin(&world).await;
     assert_eq!(begun.cluster_ca.look().await.unwrap_err().code(), Code::Unavailable);
     assert!(begun.cluster_ca.check_issuer().is_err());
     begun.cluster_ca.start("eve", false, false).await.unwrap();
@@ -287,7 +287,7 @@ async fn the_old_ca_vouches_for_another_when_the_new_ones_key_is_lost() {
 #[tokio::test]
 async fn a_change_from_the_far_future_stops_no_other() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     let made = process.certifier.make_next(false).await.unwrap();
     // An attacker who controlled the authority could have signed this record.
     let forged = CaChange {
@@ -313,7 +313,7 @@ async fn a_stolen_key_impersonates_no_machine_that_enrolled_with_an_older_releas
     let mut world = World::new().await;
     world.serve_machines();
     let machines = world.api.machines.clone().unwrap();
-    let process = begin(&world);
+    let process = begin(&world).await;
     // The store has the machines' records, but not their keys.
     let [fra, ams] = ["edge/fra-1", "edge/ams-1"].map(|who| Node::new(who, &process, &world));
     let caller = |Node(who, key, _): &Node| {
@@ -342,7 +342,7 @@ async fn a_stolen_key_impersonates_no_machine_that_enrolled_with_an_older_releas
 #[tokio::test]
 async fn a_revoked_machine_that_still_runs_stops_nothing() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     let fra = Node::new("edge/fra-1", &process, &world);
     let id: MachineId = fra.0.name.as_str().parse().unwrap();
     let key_sha256 = sha256(&CertificateRequest::from_bytes(&fra.1.request_der).unwrap().public_key_der());
@@ -363,7 +363,7 @@ async fn a_revoked_machine_that_still_runs_stops_nothing() {
 #[tokio::test]
 async fn a_process_that_ends_while_it_moves_the_key_finds_the_right_one() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     let (change, folder) = (process.change(&world), world.custody_folder());
     let file = |name: &str| folder.join(name);
@@ -372,7 +372,7 @@ async fn a_process_that_ends_while_it_moves_the_key_finds_the_right_one() {
     assert!(!file("ca.next.sealed").exists() && !file("ca.next.pem").exists());
     // The process ended after it had moved the key, but before it had moved the certificate.
     kept.iter().for_each(|(name, bytes)| fs::write(file(name), bytes).unwrap());
-    let begun = begin(&world);
+    let begun = begin(&world).await;
     assert_eq!(der(&begun.certifier.ca_pem()), change.next);
     assert!(!file("ca.next.pem").exists() && fs::read(file("ca.pem")).unwrap() != kept[0].1);
     // A process that ended before it deleted the last file does not prevent the next change.
@@ -384,7 +384,7 @@ async fn a_process_that_ends_while_it_moves_the_key_finds_the_right_one() {
 #[tokio::test]
 async fn a_replica_that_reported_before_the_change_is_waited_for() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     let [voter, relay] = ["voter/v1", "replica/r1"].map(|who| Node::new(who, &process, &world));
     let old = process.tls.authorities();
     process.cluster_ca.report(&relay.0, &relay.2, &old);
@@ -412,7 +412,7 @@ async fn a_replica_that_reported_before_the_change_is_waited_for() {
 #[tokio::test]
 async fn no_process_of_the_authority_decides_for_those_that_report_to_another() {
     let world = World::new().await;
-    let [one, other] = ["one", "other"].map(|name| begin_as(name, &world));
+    let (one, other) = (begin_as("one", &world).await, begin_as("other", &world).await);
     let [voter, relay] = ["voter/v1", "replica/r1"].map(|who| Node::new(who, &one, &world));
     let old = one.tls.authorities();
     one.cluster_ca.start("eve", false, false).await.unwrap();
@@ -436,7 +436,7 @@ async fn no_process_of_the_authority_decides_for_those_that_report_to_another() 
 #[tokio::test]
 async fn a_new_ca_whose_key_is_lost_never_issues_and_is_given_up() {
     let world = World::new().await;
-    let process = begin(&world);
+    let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     let lost = process.change(&world);
     // As after a restore of the issuer's folder.

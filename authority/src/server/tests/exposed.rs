@@ -100,7 +100,7 @@ async fn lost(world: &World) -> Vec<String> {
 #[tokio::test]
 async fn a_new_key_is_not_lost_and_an_old_one_is_wherever_it_is_stored() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let (key, eu) = (new_key(), "region: EU");
     let body = |name: &str| {
         let (certificate, private_key) = (certificate_for(&[name], &key, |_| ()), key.serialize_pem());
@@ -136,7 +136,7 @@ async fn a_new_key_is_not_lost_and_an_old_one_is_wherever_it_is_stored() {
 #[tokio::test]
 async fn a_key_that_is_renewed_stays_lost() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let key = new_key();
     let mut body =
         json!({ "certificate": certificate_for(&["www.shop.example"], &key, |_| ()), "policy": "region: EU" });
@@ -153,7 +153,7 @@ async fn a_key_that_is_renewed_stays_lost() {
 #[tokio::test]
 async fn a_key_that_came_under_a_restriction_stays_lost_when_that_ends() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let restrictions = restrictions(&world);
     restrictions.set("test", "not country: IN", false, false).await.unwrap();
     let id = stored(&world, "www.shop.example", "region: EU").await;

@@ -22,7 +22,7 @@ async fn a_policy_key_is_opened_while_unsealed_and_after_it_is_audited() {
     let is_audited = || std::fs::read_to_string(world.audit_file()).unwrap().contains("open policy key");
     assert_eq!(world.issuer.policy_key(&policy, "a test").await.unwrap_err().code(), Code::Sealed);
     assert!(!is_audited());
-    world.unseal();
+    world.unseal().await;
     let opened = world.issuer.policy_key(&policy, "a test").await.unwrap();
     assert!(*opened.public_key().as_bytes() == record.public_key && is_audited());
 

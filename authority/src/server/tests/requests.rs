@@ -45,7 +45,7 @@ async fn a_waiting_key_keeps_its_policy_key_follows_a_restriction_and_gets_into_
     let (request, id) = requested(&world, body).await;
     assert_eq!(get(&world, "requests").await["requests"][0]["csr"], request["csr"]);
     end_unused(&world, POLICY_UNUSED_MS).await;
-    world.unseal();
+    world.unseal().await;
     restrictions(&world).set("test", "not country: FR", false, false).await.unwrap();
     wrap_all(&world).await;
 
@@ -90,7 +90,7 @@ async fn a_new_key_pair_changes_the_policy_of_a_certificate_and_keeps_its_settin
 #[tokio::test]
 async fn a_key_that_a_lost_machine_could_open_gets_no_certificate() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let (request, id) = requested(&world, json!({ "hostnames": [NAME], "policy": "region: EU" })).await;
     switch(&world, rotate(&world).await).await;
     wrap_all(&world).await;

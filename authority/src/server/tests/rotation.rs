@@ -13,14 +13,13 @@ use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, danger};
 use cinnabar_authority_api::records::{Because, Cert, Content, PolicyCiphertext, Revoked, State};
 use cinnabar_authority_api::{Generation, Hostname, MachineId, RecordKey, proto};
+use cinnabar_issuer::testing::TestIssuer;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::world::{World, upload};
-use crate::custody::Custody;
 use crate::fleet::reports::{Reports, SILENT_MS};
 use crate::issuer::Issuer;
-use crate::issuer::keys::{Keys, LocalKeys};
 use crate::machines::caller::MachineCaller;
 use crate::machines::{Dependencies, Machines};
 use crate::problem::Code;
@@ -33,7 +32,7 @@ const SECOND: Generation = Generation(std::num::NonZeroU32::new(2).unwrap());
 
 /// A process of the authority that has just started: it knows only the data in the store and in its folder.
 struct Process {
-    custody: Arc<Custody>,
+    keys: TestIssuer,
     issuer: Arc<Issuer>,
     machines: Machines,
     reports: Arc<Reports>,
@@ -42,17 +41,18 @@ struct Process {
 }
 
 impl Process {
-    fn new(world: &World) -> Self {
-        Self::over(world, &world.custody_folder())
+    async fn new(world: &World) -> Self {
+        Self::over(world, &world.custody_folder()).await
     }
 
     /// A process with its own folder of sealed keys.
-    fn over(world: &World, folder: &Path) -> Self {
+    async fn over(world: &World, folder: &Path) -> Self {
         let (env, uploads) = (world.api.uploads.env.clone(), world.rival_uploads());
-        let (custody, cores) = (world.custody(folder), Arc::new(Semaphore::new(2)));
+        let (keys, cores) = (TestIssuer::start(folder, &world.opener, &env).await, Arc::new(Semaphore::new(2)));
+        keys.unseal(&world.opener).await;
         let issuer = Arc::new(Issuer {
             publisher: uploads.publisher.clone(),
-            keys: Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() }),
+            keys: keys.remote.clone(),
             audit: world.audit.clone(),
             env: env.clone(),
             cores,
@@ -71,7 +71,7 @@ impl Process {
         let process = folder.display().to_string();
         let rotations = Rotations::new(&process, issuer.clone(), reports.clone(), inventory);
         let wrapping = Wrapping::new(uploads, issuer.clone());
-        Self { custody, issuer, machines: machines.unwrap(), reports, rotations, wrapping }
+        Self { keys, issuer, machines: machines.unwrap(), reports, rotations, wrapping }
     }
 
     fn rotation(&self) -> RotationView {
@@ -201,7 +201,7 @@ async fn a_rotation_resumes_after_a_crash_at_any_point() {
     let (world, mut edges) = (World::new().await, Edge::all());
     add(&world, 0, "region: EU").await;
     add(&world, 1, "country: DE or country: IN").await;
-    let first = Process::new(&world);
+    let first = Process::new(&world).await;
     for edge in &mut edges {
         edge.live(&first).await;
     }
@@ -211,7 +211,7 @@ async fn a_rotation_resumes_after_a_crash_at_any_point() {
     let (mut turn, mut steps) = (2, BTreeSet::new());
     let last = loop {
         assert!(turn < 400, "it stands still after {steps:?}");
-        let process = Process::new(&world);
+        let process = Process::new(&world).await;
         // In each turn, one machine reads the store.
         let next = turn as usize % edges.len();
         edges[next].live(&process).await;
@@ -235,7 +235,7 @@ async fn a_rotation_resumes_after_a_crash_at_any_point() {
     }
     check_decryption(&world, &last, &edges);
     assert_eq!((last.state(Generation::FIRST), last.state(SECOND)), (Some(State::Destroyed), Some(State::Active)));
-    assert_eq!(last.custody.generations().unwrap(), [SECOND], "the old secret key is gone from the folder");
+    assert_eq!(last.keys.custody.generations().unwrap(), [SECOND], "the old secret key is gone from the folder");
     assert!(records::<PolicyCiphertext>(&world, &last).iter().all(|one| one.generation == SECOND));
     // A machine that was offline during the whole rotation needs only its certificate to come back.
     let mut late = Edge::all().swap_remove(0);
@@ -267,7 +267,7 @@ async fn a_lost_machine_reads_no_key_any_more_whatever_it_has_kept_and_the_other
     for (n, policy) in (0..).zip(["region: EU", "country: US", "", "not country: DE"]) {
         add(&world, n, policy).await;
     }
-    let first = Process::new(&world);
+    let first = Process::new(&world).await;
     for edge in &mut edges {
         edge.live(&first).await;
     }
@@ -287,7 +287,7 @@ async fn a_lost_machine_reads_no_key_any_more_whatever_it_has_kept_and_the_other
     let (mut turn, mut steps) = (0, BTreeSet::new());
     let last = loop {
         assert!(turn < 400, "it stands still after {steps:?}");
-        let process = Process::new(&world);
+        let process = Process::new(&world).await;
         for edge in &mut edges {
             edge.live(&process).await;
         }
@@ -323,7 +323,7 @@ async fn after_the_system_secret_key_was_known_its_keys_open_nothing_and_all_sit
     for (n, policy) in (0..).zip(["region: EU", "country: IN", "", "country: US"]) {
         add(&world, n, policy).await;
     }
-    let first = Process::new(&world);
+    let first = Process::new(&world).await;
     // A thief of the system secret key can make an attribute key for any machine.
     for edge in edges.iter_mut().chain(&mut thieves) {
         edge.live(&first).await;
@@ -336,7 +336,7 @@ async fn after_the_system_secret_key_was_known_its_keys_open_nothing_and_all_sit
         exposed(&directory, &Suspect::Rotations, None, usize::MAX).keys
     };
     let last = loop {
-        let process = Process::new(&world);
+        let process = Process::new(&world).await;
         for edge in &mut edges {
             edge.live(&process).await;
         }
@@ -372,9 +372,9 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
     let (world, mut edges) = (World::new().await, Edge::all());
     let other_folder = world.custody_folder().with_file_name("other");
     copy_folder(&world.custody_folder(), &other_folder);
-    let one = Process::new(&world);
+    let one = Process::new(&world).await;
     one.rotations.start("eve", Because::Routine, false).await.unwrap();
-    let other = Process::over(&world, &other_folder);
+    let other = Process::over(&world, &other_folder).await;
     assert_eq!(other.issuer.missing(), [SECOND]);
     edges[0].live(&other).await;
     assert_eq!(edges[0].keys.keys().collect::<Vec<_>>(), [&Generation::FIRST]);
@@ -384,9 +384,9 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
     // It cannot start another rotation, and the attempt leaves no secret key behind.
     let refused = other.rotations.start("eve", Because::Routine, false).await.unwrap_err();
     assert_eq!(refused.code(), Code::RotationUnderWay);
-    assert_eq!(other.custody.generations().unwrap(), [Generation::FIRST]);
+    assert_eq!(other.keys.custody.generations().unwrap(), [Generation::FIRST]);
     copy_folder(&world.custody_folder(), &other_folder);
-    let other = Process::over(&world, &other_folder);
+    let other = Process::over(&world, &other_folder).await;
     assert!(other.issuer.missing().is_empty());
     edges[0].live(&other).await;
     assert_eq!(edges[0].keys.len(), 2);
@@ -396,10 +396,10 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
 async fn two_processes_that_hear_half_of_the_machines_each_decide_for_all() {
     let (world, mut edges) = (World::new().await, Edge::all());
     let other_folder = world.custody_folder().with_file_name("other");
-    let one = Process::new(&world);
+    let one = Process::new(&world).await;
     one.rotations.start("eve", Because::Routine, false).await.unwrap();
     copy_folder(&world.custody_folder(), &other_folder);
-    let two = Process::over(&world, &other_folder);
+    let two = Process::over(&world, &other_folder).await;
     let (half, rest) = edges.split_at_mut(3);
     // Neither process gets reports from the other half of the machines for a minute.
     tokio::time::pause();
@@ -427,7 +427,7 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
     add(&world, 0, "region: EU").await;
     let other_folder = world.custody_folder().with_file_name("other");
     copy_folder(&world.custody_folder(), &other_folder);
-    let lost = Process::new(&world);
+    let lost = Process::new(&world).await;
     for edge in &mut edges {
         edge.live(&lost).await;
     }
@@ -435,7 +435,7 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
     while lost.rotations.look().await.unwrap() {}
     assert!(records::<PolicyCiphertext>(&world, &lost).iter().any(|one| one.generation == SECOND));
     drop(lost);
-    let process = Process::over(&world, &other_folder);
+    let process = Process::over(&world, &other_folder).await;
     assert_eq!(process.issuer.missing(), [SECOND]);
     let cancelled = process.rotations.change("eve", Change::Cancel).await.unwrap();
     assert_eq!((cancelled.generation, cancelled.rotation.unwrap().state), (1, "cancelled"));
@@ -450,12 +450,12 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_secret_key_that_is_left_is_not_given_up() {
     let world = World::new().await;
-    Process::new(&world).rotations.start("eve", Because::Routine, false).await.unwrap();
+    Process::new(&world).await.rotations.start("eve", Because::Routine, false).await.unwrap();
     // As after a restore: the records are from a time at which the first key was in use, but that key is destroyed.
     let folder = world.custody_folder().with_file_name("other");
     copy_folder(&world.custody_folder(), &folder);
     ["system.1.sealed", "system.1.public"].iter().for_each(|name| fs::remove_file(folder.join(name)).unwrap());
-    let process = Process::over(&world, &folder);
+    let process = Process::over(&world, &folder).await;
     assert_eq!(process.rotations.change("eve", Change::Cancel).await.unwrap_err().code(), Code::Sealed);
     assert_eq!(process.state(SECOND), Some(State::Prepared));
 }
@@ -465,12 +465,10 @@ async fn only_one_of_two_concurrent_rotations_starts() {
     let world = World::new().await;
     let folders = ["one", "two"].map(|name| world.custody_folder().with_file_name(name));
     folders.iter().for_each(|folder| copy_folder(&world.custody_folder(), folder));
-    let [one, two] = folders.each_ref().map(|folder| Process::over(&world, folder));
+    let (one, two) = (Process::over(&world, &folders[0]).await, Process::over(&world, &folders[1]).await);
     // An earlier start in this folder was interrupted: its number is not used again.
-    let records = one.issuer.publisher.record_key();
-    one.custody
-        .add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &cinnabar_runtime::env::SystemRng)
-        .unwrap();
+    one.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &cinnabar_runtime::env::SystemRng).unwrap();
+    one.keys.remote.refresh().await;
     let (first, second) = tokio::join!(
         one.rotations.start("eve", Because::Routine, false),
         two.rotations.start("eve", Because::Routine, false)
@@ -480,7 +478,7 @@ async fn only_one_of_two_concurrent_rotations_starts() {
         both => panic!("{both:?}"),
     };
     assert_eq!(refused.code(), Code::Conflict, "{refused:?}");
-    let later = Process::new(&world);
+    let later = Process::new(&world).await;
     let directory = later.issuer.publisher.directory().read();
     let prepared: Vec<_> = directory.systems().values().filter(|system| system.state == State::Prepared).collect();
     assert_eq!((prepared.len(), directory.rotations().current().unwrap().generation), (1, prepared[0].generation));
@@ -488,14 +486,14 @@ async fn only_one_of_two_concurrent_rotations_starts() {
     let numbers: Vec<u32> = directory.systems().keys().map(|generation| generation.get()).collect();
     assert_eq!(numbers, (1..=prepared[0].generation.get()).collect::<Vec<_>>());
     // Exactly one process has the secret key of the valid generation.
-    let has = |process: &Process| process.custody.opens(prepared[0].generation, &prepared[0].public_key);
+    let has = |process: &Process| process.keys.custody.opens(prepared[0].generation, &prepared[0].public_key);
     assert_eq!(u8::from(has(&one)) + u8::from(has(&two)), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refused() {
     let (world, mut edges) = (World::new().await, Edge::all());
-    let process = Process::new(&world);
+    let process = Process::new(&world).await;
     let start = |because, dry_run| process.rotations.start("eve", because, dry_run);
     let fra: MachineId = "fra-1".parse().unwrap();
     let lost = || Because::Machines(vec![fra.clone(), fra.clone()]);
@@ -508,7 +506,7 @@ async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refus
     );
     // The machine's keys of the new generation would open the same policies again.
     assert_eq!(start(lost(), true).await.unwrap_err().code(), Code::StillTrusted);
-    process.custody.reseal();
+    process.keys.reseal().await;
     assert_eq!(start(Because::Routine, false).await.unwrap_err().code(), Code::Sealed);
     let revoked = process.issuer.publisher.transact(|_| {
         let mut plan = Plan::new();
@@ -520,7 +518,7 @@ async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refus
     let foreseen = start(lost(), true).await.unwrap().rotation.unwrap();
     assert_eq!((foreseen.generation, foreseen.machines, world.store.touched().1), (2, vec![fra.clone()], before));
 
-    let process = Process::new(&world);
+    let process = Process::new(&world).await;
     let change = |change| process.rotations.change("eve", change);
     process.rotations.start("eve", lost(), false).await.unwrap();
     let again = process.rotations.start("eve", Because::Routine, true).await.unwrap_err();

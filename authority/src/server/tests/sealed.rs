@@ -80,7 +80,7 @@ async fn is_read(world: &World, machine: &str, generation: Generation, id: &str)
 #[tokio::test]
 async fn a_sealed_key_is_stored_renewed_and_brought_back_like_any_other() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let first = Customer::new("www.shop.example", EU);
     let offer = first.offer(&world).await;
     let id = world.stored(&first.upload(&offer)).await;
@@ -189,7 +189,7 @@ async fn a_recorded_dry_run_is_no_real_upload() {
 #[tokio::test]
 async fn garbage_for_the_same_certificate_can_be_undone() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let customer = Customer::new("www.shop.example", EU);
     let id = world.stored(&customer.with("private_key", customer.key.serialize_pem()).fields).await;
     // The second attempt must not replace the good copy.
@@ -205,7 +205,7 @@ async fn garbage_for_the_same_certificate_can_be_undone() {
 #[tokio::test]
 async fn nothing_is_stored_under_a_policy_key_that_ended_after_the_offer() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let customer = Customer::new("www.shop.example", EU);
     let refused = async |offer: Offer| {
         let problem = world.shop("POST", "certificates", &customer.upload(&offer)).await.json();
@@ -253,7 +253,7 @@ async fn offers_create_no_more_policy_keys_than_uploads_could() {
 #[tokio::test]
 async fn garbage_delays_neither_a_rotation_nor_a_restriction() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let plain = stored(&world, "plain.shop.example", EU).await;
     let honest = Customer::new("honest.shop.example", EU);
     let honest = world.stored(&honest.upload(&honest.offer(&world).await)).await;

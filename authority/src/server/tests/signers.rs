@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_authority_api::records::{End, Zone};
 use cinnabar_authority_api::{RecordKey, Verifier};
+use cinnabar_custody::directory::{KeyDirectory, Opener};
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::random::generator;
 
 use super::world::{World, upload};
-use crate::custody::{Custody, Opener, Secret};
 use crate::limits::RECORD_KEY_OVERLAP;
 use crate::problem::Code;
 use crate::records::publisher::{Plan, PublishError, Publisher};
@@ -100,7 +100,7 @@ async fn a_compromised_key_is_invalid_at_once() {
 #[tokio::test]
 async fn a_process_that_ends_anywhere_has_the_right_key_at_its_next_start() {
     let world = World::new().await;
-    let (folder, publisher) = (world.custody_folder(), &world.api.uploads.publisher);
+    let (folder, publisher) = (world.serve_folder(), &world.api.uploads.publisher);
     let file = |name: &str| folder.join(name);
     let (sealed, public) = (fs::read(file("records.sealed")).unwrap(), fs::read(file("public.json")).unwrap());
     signers(&world).replace("eve", false).await.unwrap();
@@ -140,9 +140,9 @@ async fn the_next_key_is_sealed_to_those_who_can_open_the_last_one_now() {
     let signers = Signers::new(publisher.clone(), custody.clone(), world.audit.clone(), env);
     let newcomer = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
     let to = [Recipient::Operator(newcomer.public_key())];
-    custody.change_recipients(Secret::Records, world.opener(), &to, &SystemRng).unwrap();
+    custody.change_record_recipients(world.opener(), &to, &SystemRng).unwrap();
     signers.replace("eve", false).await.unwrap();
-    let again = Custody::open(&world.custody_folder(), world.clock.clone()).unwrap();
+    let again = KeyDirectory::open(&world.serve_folder()).unwrap();
     assert!(again.records(world.opener()).is_err(), "who left opens nothing");
     assert_eq!(again.records(Opener::Operator(&newcomer)).unwrap(), *publisher.record_key());
 }

@@ -23,7 +23,7 @@ fn with(field: &str, value: Value) -> Value {
 #[tokio::test]
 async fn settings_stay_until_their_owner_changes_them() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let path = format!("certificates/{}", world.stored(&with("http2", true.into())).await);
     // The version of the stored record, and its settings.
     let stored = async || {

@@ -100,7 +100,7 @@ async fn a_compromised_key_is_never_restored() {
 #[tokio::test]
 async fn a_key_that_a_lost_machine_could_open_does_not_come_back() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let under = |name: &str, policy: &str| {
         let mut body = upload(&[name]);
         body["policy"] = policy.into();
@@ -128,7 +128,7 @@ async fn a_key_that_a_lost_machine_could_open_does_not_come_back() {
 #[tokio::test]
 async fn a_certificate_that_comes_back_is_under_the_restriction_that_came_meanwhile() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let id = world.stored(&upload(&[NAME])).await;
     world.replace(&id, &upload(&[NAME])).await;
     restrictions(&world).set("test", "not country: FR", false, false).await.unwrap();

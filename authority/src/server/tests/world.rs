@@ -1,6 +1,6 @@
 //! The tests' world: six data centres, two zones with a token each, and the HTTP interface.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -11,12 +11,15 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use bytes::Bytes;
-use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
+use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::records::{
     Content, FORMAT, Head, Issued, Machine, MachineState, Mode, SchemaRecord, Signer, State, System, Zone,
 };
 use cinnabar_authority_api::{Generation, Hostname, RecordKey, Schema, SchemaVersion, Verifier};
+use cinnabar_custody::directory::{KeyDirectory, Opener};
+use cinnabar_issuer::custody::{CaSource, NewCustody};
+use cinnabar_issuer::testing::{TestIssuer, new_system};
 use cinnabar_kv_api::{Client, ClientConfig, Target};
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 use cinnabar_runtime::pki::Validity;
@@ -31,7 +34,6 @@ use tower::ServiceExt;
 
 use super::store::Store;
 use crate::audit::Audit;
-use crate::custody::{CaSource, Custody, NewCustody, NewSystem, Opener};
 use crate::customers::policies::Policies;
 use crate::customers::tokens::TokenMaker;
 use crate::customers::uploads::Uploads;
@@ -41,7 +43,6 @@ use crate::fleet::preview::RoundTrips;
 use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
-use crate::issuer::keys::{Keys, LocalKeys};
 use crate::machines::{Dependencies, Machines};
 use crate::records::directory::Directory;
 use crate::records::publisher::Publisher;
@@ -84,9 +85,9 @@ pub struct World {
     pub robot: String,
     /// Uses the system secret keys, which [`World::unseal`] opens.
     pub issuer: Arc<Issuer>,
-    pub custody: Arc<Custody>,
+    pub keys: TestIssuer,
     pub ca: Arc<Certifier>,
-    opener: OperatorSecretKey,
+    pub opener: OperatorSecretKey,
     key_bytes: [u8; 32],
     folder: tempfile::TempDir,
 }
@@ -156,20 +157,6 @@ fn inventory(schema: &Schema, cluster: &ClusterId) -> Inventory {
     Inventory::from_toml(&text, schema, cluster).unwrap()
 }
 
-/// Sealed keys of a new system, which one operator can open.
-fn custody(folder: &Path, cluster: &ClusterId, opener: &OperatorSecretKey, env: &Env) -> NewCustody {
-    let to = [Recipient::Operator(opener.public_key())];
-    let new = NewSystem {
-        cluster,
-        mode: Mode::Production,
-        ca_source: CaSource::New(Validity::days(100, env.clock.unix_ms())),
-        ca: &to,
-        records: &to,
-        system: &to,
-    };
-    Custody::init(&folder.join("custody"), &new, &SystemRng, env.clock.clone()).unwrap()
-}
-
 impl World {
     pub async fn new() -> Self {
         Self::reading(FORMAT).await
@@ -187,7 +174,9 @@ impl World {
         store.serve(&socket);
         let env = Env { clock: clock.clone(), ..Env::system() };
         let opener = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-        let NewCustody { custody, ca, records: key, system_public } = custody(folder.path(), &cluster, &opener, &env);
+        let (dir, ca) = (folder.path().join("custody"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
+        let NewCustody { records: key, system_public, .. } = new_system(&dir, &cluster, ca, &opener, &env);
+        let keys = TestIssuer::start(&dir.join("issuer"), &opener, &env).await;
         let key_bytes = key.to_bytes().expose().try_into().unwrap();
         let mut directory = Directory::new(Verifier::new(cluster.clone(), key.verifying_key()).reading(newest));
         let schema = Schema::default();
@@ -216,10 +205,14 @@ impl World {
         let policies = Arc::new(policies);
         let audit = Arc::new(Audit::open(&folder.path().join("audit"), &cluster, clock.clone()).unwrap());
         let cores = Arc::new(Semaphore::new(2));
-        let custody = Arc::new(custody);
-        let keys = Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
         let (publisher_again, told) = (publisher.clone(), audit.clone());
-        let issuer = Issuer { publisher: publisher_again, keys, audit: told, env: env.clone(), cores: cores.clone() };
+        let issuer = Issuer {
+            publisher: publisher_again,
+            keys: keys.remote.clone(),
+            audit: told,
+            env: env.clone(),
+            cores: cores.clone(),
+        };
         let issuer = Arc::new(issuer);
         let zones = Arc::new(Zones { publisher: publisher.clone(), audit: audit.clone(), env: env.clone() });
         let uploads = Uploads { cluster, publisher, policies, audit: audit.clone(), env, cores };
@@ -227,14 +220,14 @@ impl World {
         let (shop, other) = (token(&api, "shop").await, token(&api, "other").await);
         let made = api.zones.create_operator_token(&operator("eve"), "robot", None).await.unwrap();
         let robot = made.text.expose().to_owned();
-        let ca = Arc::new(Certifier::fixed(Arc::new(ca), api.env.clone()));
+        let ca = Arc::new(Certifier::new(keys.remote.clone(), keys.directory.clone()).unwrap());
         let router = router(api.clone());
-        Self { api, router, store, clock, audit, shop, other, robot, issuer, custody, ca, opener, key_bytes, folder }
+        Self { api, router, store, clock, audit, shop, other, robot, issuer, keys, ca, opener, key_bytes, folder }
     }
 
-    /// Opens the system secret keys for an hour.
-    pub fn unseal(&self) {
-        self.custody.unseal(Opener::Operator(&self.opener), Duration::from_secs(3600)).unwrap();
+    /// Opens the system secret keys.
+    pub async fn unseal(&self) {
+        self.keys.unseal(&self.opener).await;
     }
 
     /// Also serves machines. Each data centre has a second machine that has not enrolled yet. Returns the machines'
@@ -311,22 +304,20 @@ impl World {
         Opener::Operator(&self.opener)
     }
 
-    /// Opens the folder again, as a process does at its start; also returns the record-signing key.
-    pub fn reopened(&self) -> (RecordSigningKey, Arc<Custody>) {
-        let custody = Custody::open(&self.custody_folder(), self.clock.clone()).unwrap();
+    /// Opens the folder of `serve` again, as a process does at its start; also returns the record-signing key.
+    pub fn reopened(&self) -> (RecordSigningKey, Arc<KeyDirectory>) {
+        let custody = KeyDirectory::open(&self.serve_folder()).unwrap();
         (custody.records(Opener::Operator(&self.opener)).unwrap(), Arc::new(custody))
     }
 
-    /// The folder with the sealed keys.
-    pub fn custody_folder(&self) -> PathBuf {
-        self.folder.path().join("custody")
+    /// The folder with the record-signing key.
+    pub fn serve_folder(&self) -> PathBuf {
+        self.folder.path().join("custody/serve")
     }
 
-    /// Sealed keys in a folder, opened as another process of the authority would.
-    pub fn custody(&self, folder: &Path) -> Arc<Custody> {
-        let custody = Custody::open(folder, self.clock.clone()).unwrap();
-        custody.unseal(Opener::Operator(&self.opener), Duration::from_secs(3600)).unwrap();
-        Arc::new(custody)
+    /// The folder with the issuer's sealed keys.
+    pub fn custody_folder(&self) -> PathBuf {
+        self.folder.path().join("custody/issuer")
     }
 
     pub fn audit_file(&self) -> PathBuf {

@@ -100,7 +100,7 @@ impl Machine {
         let directory = world.api.uploads.publisher.directory().read();
         let attributes = directory.machines()[&name.parse().unwrap()].attributes(generation).unwrap();
         let random = &mut generator(&SystemRng).unwrap();
-        let key = world.custody.with_system_key(generation, |system| system.keygen(random, attributes));
+        let key = world.keys.custody.with_system_key(generation, |system| system.keygen(random, attributes));
         Self { generation, key: key.unwrap().unwrap(), known: Vec::new() }
     }
 
@@ -139,7 +139,7 @@ impl Machine {
 #[tokio::test]
 async fn a_restriction_and_its_end_wake_whoever_wraps_keys_again_and_an_upload_does_not() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let changed = world.api.uploads.publisher.directory().read().rewrap().clone();
     let is_woken = || changed.notified().now_or_never().is_some();
     while is_woken() {}
@@ -155,7 +155,7 @@ async fn a_restriction_and_its_end_wake_whoever_wraps_keys_again_and_an_upload_d
 #[tokio::test]
 async fn a_restriction_takes_keys_from_machines_and_its_end_gives_them_back_without_their_owners() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let id = stored(&world, "www.shop.example", "region: EU").await;
     let secret = json!({ "secret": "c2VjcmV0", "policy": "" });
     assert_eq!(world.shop("PUT", "secrets/one", &secret).await.status, 200);
@@ -214,7 +214,7 @@ async fn a_restriction_takes_keys_from_machines_and_its_end_gives_them_back_with
 #[tokio::test]
 async fn the_end_of_a_restriction_widens_nobodys_own_policy() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let wide = stored(&world, "a.shop.example", "region: EU").await;
     let narrow = stored(&world, "b.shop.example", "region: EU and not country: FR").await;
     let restrictions = restrictions(&world);
@@ -230,7 +230,7 @@ async fn the_end_of_a_restriction_widens_nobodys_own_policy() {
 #[tokio::test]
 async fn a_process_that_reads_the_store_again_narrows_no_policy_twice() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let id = stored(&world, "www.shop.example", "region: EU").await;
     let before = cert(&world, &id).await.policy;
     // This process gets no changes from now on.
@@ -263,7 +263,7 @@ async fn uploads_are_under_the_restriction_at_once_and_previews_say_so() {
     assert!(check["warnings"].to_string().contains("restricted"), "{check}");
     // A policy that only the restriction leaves without enough holders is still accepted: its owner cannot change that.
     let id = stored(&world, "www.shop.example", "country: FR or country: DE or country: NL").await;
-    world.unseal();
+    world.unseal().await;
     assert!(pending(&world.api.uploads.publisher.directory().read()).is_none());
     let mut par = Machine::new(&world, "par-1", Generation::FIRST);
     assert!(!par.reads(&world, &cert(&world, &id).await).await);
@@ -351,7 +351,7 @@ pub async fn switch(world: &World, to: Generation) {
 #[tokio::test]
 async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_switch() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let publisher = &world.api.uploads.publisher;
     let (id, german) = (
         stored(&world, "www.shop.example", "region: EU").await,
@@ -386,7 +386,7 @@ async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_
 #[tokio::test]
 async fn exposed_keys_are_still_reported_after_their_policy_key_is_destroyed() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let id = stored(&world, "www.shop.example", "region: EU").await;
     let secret = json!({ "secret": "c2VjcmV0", "policy": "region: EU" });
     assert_eq!(world.shop("PUT", "secrets/one", &secret).await.status, 200);
@@ -407,7 +407,7 @@ async fn exposed_keys_are_still_reported_after_their_policy_key_is_destroyed() {
 #[tokio::test]
 async fn a_paused_rotation_leaves_keys_and_a_restriction_does_not_wait_for_it() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let id = stored(&world, "www.shop.example", "region: EU").await;
     let before = cert(&world, &id).await;
     let next = rotate(&world).await;
@@ -448,7 +448,7 @@ fn served_by(country: &str) -> Upload {
 #[tokio::test]
 async fn a_certificate_is_replaced_while_it_is_wrapped_again() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let body = upload(&["www.shop.example"]);
     let id = world.stored(&body).await;
     let restrictions = restrictions(&world);
@@ -474,7 +474,7 @@ async fn a_certificate_is_replaced_while_it_is_wrapped_again() {
 #[tokio::test]
 async fn a_policy_key_that_misses_a_generation_or_the_restriction_is_never_stored() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let (uploads, user) = (&world.api.uploads, RecordKey::Secret(shop(), "one".parse().unwrap()));
     let directory = uploads.publisher.directory();
     let zone = directory.read().zones()[&shop()].clone();
@@ -501,7 +501,7 @@ async fn a_policy_key_that_misses_a_generation_or_the_restriction_is_never_store
 #[tokio::test]
 async fn uploads_go_on_while_a_restriction_comes_and_goes() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let restrictions = restrictions(&world);
     let operators = async {
         for _ in 0..3 {
@@ -538,7 +538,7 @@ async fn two_owners_who_change_one_certificate_still_meet_a_conflict() {
 #[tokio::test]
 async fn wrapping_again_costs_no_zone_its_quota() {
     let world = World::new().await;
-    world.unseal();
+    world.unseal().await;
     let limits = json!({ "limits": { "keys_max": 20 } }).to_string();
     assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);
     let centers = ["fra", "ams", "waw", "par", "iad", "bom"];
@@ -577,7 +577,7 @@ async fn sealed_keys_are_wrapped_again_once_an_operator_opens_them() {
     let directory = world.api.uploads.publisher.directory();
     assert_eq!(pending(&directory.read()), Pending { policy_keys: 0, customer_keys: 1 }, "the policy has its next key");
     stored(&world, "new.shop.example", "region: EU").await;
-    world.unseal();
+    world.unseal().await;
     assert!(wrapping.look().await.unwrap().is_none());
     assert_eq!(cert(&world, &id).await.earlier.len(), 1);
 }

@@ -33,7 +33,7 @@ pub enum Ca {
         #[arg(long)]
         hurry: bool,
         /// The old CA's key may be compromised: only edge machines' certificates are renewed. First seal it to another
-        /// passphrase: `cinnabar-authority recipients --key ca`.
+        /// passphrase: `cinnabar-issuer recipients --key ca`.
         #[arg(long)]
         stolen: bool,
     },
@@ -93,7 +93,7 @@ fn check_own(at: &AuthorityArgs) -> Result<(), CliError> {
     }
     let file = files.cert.display();
     let mend = match answer["change"]["stolen"].as_bool() {
-        Some(true) => "replace it first with `cinnabar-authority issue`",
+        Some(true) => "replace it first with `cinnabar-issuer issue`",
         _ => "run `cinnabar pki renew` first",
     };
     Err(CliError::Conflict(format!(

@@ -1,5 +1,5 @@
 //! Every act has its line in the authority's audit log, whenever the authority ended: the line is written first.
-//! Source: authority/src/audit.rs; docs/authority.md.
+//! Source: authority/custody/src/audit.rs; docs/authority.md.
 
 use super::Invariant;
 use crate::faults::services::moment::{AuditEntry, Closing, Line};

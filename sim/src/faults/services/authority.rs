@@ -1,4 +1,4 @@
-//! The authority as a host: its folder, its configuration, its process, and the operator who unseals its keys.
+//! The authority as a host: its folder, its configuration, its two processes, and the operator who unseals its keys.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,12 +9,14 @@ use cinnabar_abe::seal::{OperatorSecretKey, PassphraseCost, Recipient};
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority::app::{App, Build};
 use cinnabar_authority::audit::AUDIT_FILE;
-use cinnabar_authority::config::AuthorityConfig;
-use cinnabar_authority::custody::opening::{Credential, EncodedSecret};
-use cinnabar_authority::custody::{CaSource, Custody, NewSystem};
-use cinnabar_authority::issuer::control::{Request, ask};
+use cinnabar_authority::config::{AuthorityConfig, IssuerSocket};
 use cinnabar_authority::process::serve_seen;
 use cinnabar_authority_api::records::{FORMAT, Mode};
+use cinnabar_custody::control::{Request, ask};
+use cinnabar_custody::folders;
+use cinnabar_custody::opening::{Credential, EncodedSecret};
+use cinnabar_issuer::config::IssuerConfig;
+use cinnabar_issuer::custody::{CaSource, Custody, NewSystem};
 use cinnabar_runtime::pki::Validity;
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::telemetry::LogConfig;
@@ -39,11 +41,12 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 /// The authority's process and keys.
 pub struct Authority {
-    /// Its process.
+    /// Its host's processes: `serve` and the issuer, which start and crash together.
     pub process: Process<Arc<App>>,
     /// Verifies its records.
     pub record_key: RecordVerifyingKey,
     conf: AuthorityConfig,
+    issuer: IssuerConfig,
     /// Text of the operator key that the system secret keys are sealed to.
     operator: String,
 }
@@ -78,10 +81,21 @@ impl Authority {
         system.certificates.trust(fresh.ca.certificate_pem())?;
         let inventory_file = folder.join("inventory.toml");
         std::fs::write(&inventory_file, inventory)?;
+        let issuer = IssuerConfig {
+            data_dir: folders::issuer(&data_dir),
+            socket: folder.join("issuer.sock"),
+            users: Vec::new(),
+            approvals: 0,
+            unseal_hours: Default::default(),
+            admin_listen: None,
+            limits: Default::default(),
+            unattended: Default::default(),
+            log: LogConfig::default(),
+        };
         let conf = AuthorityConfig {
             cluster,
-            data_dir,
-            issuer: None,
+            data_dir: folders::serve(&data_dir),
+            issuer: IssuerSocket { socket: issuer.socket.clone(), user: None },
             voters: (0..config.all_voters()).map(address).collect(),
             listen: ([0, 0, 0, 0], PORT).into(),
             advertise: None,
@@ -99,7 +113,7 @@ impl Authority {
         };
         let operator = std::str::from_utf8(operator.to_text().expose())?.to_owned();
         let record_key = fresh.records.verifying_key();
-        Ok(Self { process: Process::new(host, "authority"), record_key, conf, operator })
+        Ok(Self { process: Process::new(host, "authority"), record_key, conf, issuer, operator })
     }
 
     /// Its audit log.
@@ -107,17 +121,21 @@ impl Authority {
         self.conf.data_dir.join(AUDIT_FILE)
     }
 
-    /// Starts its process, and unseals the system secret keys as an operator does.
+    /// Starts its processes, and unseals the system secret keys as an operator does.
     pub fn start(&mut self, system: &mut System) {
         system.trace.note(format_args!("authority starts"));
         let (host, window) = (self.process.host, self.process.begin());
         let (env, conf, shown) = (system.hosts.env(host).clone(), self.conf.clone(), window.clone());
+        let issuer = self.issuer.clone();
         system.hosts.start(host, async move {
+            let issuing =
+                cinnabar_issuer::server::run(env.clone(), issuer, SecretBytes::new(PASSPHRASE.to_vec()), "simulated");
             let (passphrase, build) =
                 (SecretBytes::new(PASSPHRASE.to_vec()), Build { version: "simulated", record_format: FORMAT });
-            window.end(serve_seen(env, conf, passphrase, build, |app| shown.show(app.clone())).await);
+            let serving = serve_seen(env, conf, passphrase, build, |app| shown.show(app.clone()));
+            window.end(tokio::select! { biased; ended = issuing => ended, ended = serving => ended });
         });
-        let unsealing = unseal(self.conf.data_dir.clone(), self.operator.clone());
+        let unsealing = unseal(self.issuer.data_dir.clone(), self.operator.clone());
         system.hosts.on(host, || drop(tokio::spawn(unsealing)));
     }
 }

@@ -16,7 +16,7 @@ pub const NAMES: usize = 6;
 const SIGN_EVERY_MS: u64 = 250;
 /// Number of old records that an attacker restores, in a history with such attacks.
 const ATTACKS: usize = 4;
-/// Steps of the authority's work before and after which it may end (`authority/src/failpoint.rs`).
+/// Steps of the authority's work before and after which it may end (`authority/custody/src/failpoint.rs`).
 const POINTS: [&str; 12] = [
     "start",
     "write public key",
@@ -206,8 +206,14 @@ mod tests {
 
     #[test]
     fn a_crash_point_is_a_step_of_the_authority() {
-        let sources = ["rotation.rs", "rotation/work.rs", "rotation/wrapping.rs", "machines.rs", "custody/files.rs"];
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../authority/src");
+        let sources = [
+            "core/src/rotation.rs",
+            "core/src/rotation/work.rs",
+            "core/src/rotation/wrapping.rs",
+            "core/src/machines.rs",
+            "custody/src/directory/files.rs",
+        ];
+        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../authority");
         let text: String = sources.iter().map(|file| std::fs::read_to_string(folder.join(file)).unwrap()).collect();
         for point in POINTS {
             assert!(text.contains(&format!("\"{point}\"")), "{point}");

@@ -1,6 +1,6 @@
 //! `make bench-authority`: measures the authority's process over three voters, with many machines and certificates.
 //!
-//! One run starts a store, fills it (`authority/examples/bulk.rs`), starts the authority over it, and measures the
+//! One run starts a store, fills it (`tools/fixtures/src/bulk.rs`), starts the authority over it, and measures the
 //! requests for which customers wait: policy checks, uploads under a policy that already has a key, uploads under a new
 //! policy.
 #![forbid(unsafe_code)]

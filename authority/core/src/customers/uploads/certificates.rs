@@ -177,9 +177,9 @@ impl Uploads {
         let mut checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
         self.check_names(zone, &checked.hostnames)?;
         let tls = tls::changed(TlsOptions::default(), upload);
-        let key_server = key_servers::check(upload, (&zone.id, id), &mut checked, now_s)?;
+        let key_server = key_servers::check(upload, &zone.id, id, &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
-        let sealed = self.check_sealed(upload, (&zone.id, id), &checked, &decision)?;
+        let sealed = self.check_sealed(upload, &zone.id, id, &checked, &decision)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
         let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
@@ -321,7 +321,7 @@ impl Uploads {
             tell(&self.audit, actor, act, &fresh.key(), &details).await?;
             let (secret, sealed) = (checked.private_key_pkcs8.as_ref(), ready.sealed.as_ref());
             let attached = Attached { secret, sealed, key_server: key_server.as_ref(), may_repeat: ready.may_repeat };
-            index = self.publish_settled(zone, &fresh, attached, (&mut decision, key), &mut old).await?;
+            index = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
@@ -341,7 +341,8 @@ impl Uploads {
         zone: &Zone,
         fresh: &Cert,
         attached: Attached<'_>,
-        (decision, mut key): (&mut Decision, Option<PolicyKey>),
+        decision: &mut Decision,
+        mut key: Option<PolicyKey>,
         old: &mut Option<StoredCert>,
     ) -> Result<u64, Problem> {
         for n in 0..TRIES_MAX {

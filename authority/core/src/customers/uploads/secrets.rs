@@ -50,7 +50,7 @@ impl Uploads {
         };
         tell(&self.audit, actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)]).await?;
         for n in 0..TRIES_MAX {
-            match self.publish_secret(&zone, (&fresh, is_other), &secret, &key).await {
+            match self.publish_secret(&zone, &fresh, is_other, &secret, &key).await {
                 Ok(index) => {
                     accept(&self.publisher, &zone.id, &decision).await;
                     return Ok((decision, index));
@@ -68,7 +68,8 @@ impl Uploads {
     async fn publish_secret(
         &self,
         zone: &Zone,
-        (fresh, is_other): (&Secret, bool),
+        fresh: &Secret,
+        is_other: bool,
         secret: &SecretBytes,
         key: &PolicyKey,
     ) -> Result<u64, Unwritten> {

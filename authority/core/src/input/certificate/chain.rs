@@ -132,7 +132,7 @@ fn signature_algorithm(certificate: &X509Certificate<'_>, block: usize) -> Resul
 }
 
 /// Does the issuer's key verify the certificate's signature?
-pub fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     let key = issuer.public_key();
     let (Some(signature_id), Some(key_id)) = (outer_algorithm(certificate), first_inside(key.raw)) else {
         return false;

@@ -19,7 +19,7 @@ const DAY_S: u64 = 24 * 3600;
 
 macro_rules! fixture {
     ($name:literal) => {
-        include_str!(concat!("../../../testdata/", $name))
+        include_str!(concat!("../../../../testdata/", $name))
     };
 }
 

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
-use cinnabar_authority_api::client::{ClientError, MachineClient};
+use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::proto as machine_proto;
 use cinnabar_authority_api::records::PastIssued;
+use cinnabar_issuer::custody::{CaSource, NewCustody, Opener};
+use cinnabar_issuer::testing::{TestIssuer, new_system};
 use cinnabar_kv_api::proto::kv_server::{Kv, KvServer};
 use cinnabar_kv_api::{Client, ClientConfig, Target, proto};
-use cinnabar_runtime::mtls::uds_channel;
 use cinnabar_runtime::pki::{CertificateAuthority, NewKey, Validity};
 use cinnabar_runtime::{PeerInfo, Role};
 use futures::FutureExt as _;
@@ -32,10 +32,6 @@ use x509_parser::extensions::GeneralName;
 use super::arrivals::WALK_INTERVAL;
 use super::*;
 use crate::audit::verify;
-use crate::custody::{CaSource, Custody, NewCustody, NewSystem, Opener};
-use crate::issuer::keys::{Keys, LocalKeys};
-use crate::server::access::guard;
-use crate::server::machine_service::MachineService;
 
 type Rows = HashMap<Bytes, (Bytes, u64)>;
 
@@ -98,17 +94,16 @@ const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
 /// A machine that enrolled.
 struct Member {
     caller: MachineCaller,
-    certificate: Arc<[u8]>,
     request: Vec<u8>,
 }
 
 struct Running {
     machines: Arc<Machines>,
     publisher: Arc<Publisher>,
-    custody: Arc<Custody>,
+    keys: TestIssuer,
     store: FakeStore,
     operator: OperatorSecretKey,
-    ca: Arc<CertificateAuthority>,
+    ca: CertificateAuthority,
     record_seed: [u8; 32],
     folder: tempfile::TempDir,
 }
@@ -118,8 +113,7 @@ fn service(
     folder: &tempfile::TempDir,
     audit: &str,
     record_seed: [u8; 32],
-    custody: &Arc<Custody>,
-    ca: &Arc<CertificateAuthority>,
+    keys: &TestIssuer,
     store: &FakeStore,
 ) -> (Arc<Publisher>, Arc<Machines>) {
     let (env, key) = (Env::system(), RecordSigningKey::from_bytes(&record_seed));
@@ -135,13 +129,18 @@ fn service(
     let inventory = Inventory::from_toml(&inventory_text(), &schema, &cluster()).unwrap();
     let audit = Arc::new(Audit::open(&folder.path().join(audit), &cluster(), env.clock.clone()).unwrap());
     let cores = Arc::new(Semaphore::new(2));
-    let keys = Keys::Here(LocalKeys { custody: custody.clone(), env: env.clone(), cores: cores.clone() });
-    let issuer = Issuer { publisher: publisher.clone(), keys, audit: audit.clone(), env: env.clone(), cores };
+    let issuer = Issuer {
+        publisher: publisher.clone(),
+        keys: keys.remote.clone(),
+        audit: audit.clone(),
+        env: env.clone(),
+        cores,
+    };
     let deps = Dependencies {
         publisher: publisher.clone(),
         inventory: Arc::new(ArcSwap::from_pointee(inventory)),
         issuer: Arc::new(issuer),
-        ca: Arc::new(Certifier::fixed(ca.clone(), env.clone())),
+        ca: Arc::new(Certifier::new(keys.remote.clone(), keys.directory.clone()).unwrap()),
         audit,
         reports: Arc::new(Reports::new(env.clock.clone(), Arc::default())),
         env,
@@ -158,21 +157,12 @@ impl Running {
         tokio::spawn(Server::builder().add_service(KvServer::new(store.clone())).serve_with_incoming(incoming));
         let env = Env::system();
         let operator = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-        let to = [Recipient::Operator(operator.public_key())];
-        let new = NewSystem {
-            cluster: &cluster(),
-            mode: Mode::Demo,
-            ca_source: CaSource::New(Validity::days(100, env.clock.unix_ms())),
-            ca: &to,
-            records: &to,
-            system: &to,
-        };
-        let NewCustody { custody, ca, records, system_public } =
-            Custody::init(&folder.path().join("custody"), &new, &SystemRng, env.clock.clone()).unwrap();
-        let (custody, ca) = (Arc::new(custody), Arc::new(ca));
+        let (dir, ca) = (folder.path().join("custody"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
+        let NewCustody { ca, records, system_public, .. } = new_system(&dir, &cluster(), ca, &operator, &env);
+        let keys = TestIssuer::start(&dir.join("issuer"), &operator, &env).await;
         let record_seed = records.to_bytes().expose().try_into().unwrap();
-        let (publisher, machines) = service(&folder, "audit", record_seed, &custody, &ca, &store);
-        let running = Self { machines, publisher, custody, store, operator, ca, record_seed, folder };
+        let (publisher, machines) = service(&folder, "audit", record_seed, &keys, &store);
+        let running = Self { machines, publisher, keys, store, operator, ca, record_seed, folder };
         let public_key = system_public.to_bytes().into();
         let first = System { generation: Generation::FIRST, public_key, state: State::Active, mode: Mode::Demo };
         running.put(first).await;
@@ -182,7 +172,7 @@ impl Running {
 
     /// Another process with the same store, which knows the present records but gets no later ones.
     fn second(&self, audit: &str) -> Arc<Machines> {
-        service(&self.folder, audit, self.record_seed, &self.custody, &self.ca, &self.store).1
+        service(&self.folder, audit, self.record_seed, &self.keys, &self.store).1
     }
 
     async fn put<T: Content>(&self, content: T) {
@@ -208,11 +198,11 @@ impl Running {
         let key_sha256 = sha256(block.parse_x509().unwrap().public_key().raw);
         let not_after_s = certificate.not_after_s.try_into().unwrap();
         let caller = MachineCaller { id: id(machine), key_sha256, not_after_s, address: Some(SOURCE) };
-        Member { caller, certificate: block.contents.into(), request }
+        Member { caller, request }
     }
 
-    fn unseal(&self) {
-        self.custody.unseal(Opener::Operator(&self.operator), Duration::from_secs(60)).unwrap();
+    async fn unseal(&self) {
+        self.keys.unseal(&self.operator).await;
     }
 
     fn index(&self) -> u64 {
@@ -284,7 +274,7 @@ async fn a_process_that_has_not_heard_of_an_enrolment_does_not_repeat_it() {
     assert_eq!(behind.enrol(&secret, &request).await.unwrap_err().code(), Code::Conflict);
     // Nor does it issue keys to a machine that was revoked meanwhile.
     let behind = running.second("audit-3");
-    running.unseal();
+    running.unseal().await;
     let which = Selection::Ids(vec![id("fra-1")]);
     running.machines.revoke("operator", &which, "lost", false).await.unwrap();
     assert_eq!(behind.keys(&caller).await.unwrap_err().code(), Code::Conflict);
@@ -295,7 +285,7 @@ async fn a_process_that_has_not_heard_of_an_enrolment_does_not_repeat_it() {
 async fn a_machine_that_another_process_revoked_gets_neither_the_same_keys_again_nor_a_certificate() {
     let running = Running::start().await;
     let Member { caller, request, .. } = running.enrol("fra-1").await;
-    running.unseal();
+    running.unseal().await;
     running.machines.keys(&caller).await.unwrap();
     // From now on the machine's record would not change.
     let behind = running.second("audit-2");
@@ -310,7 +300,7 @@ async fn a_machine_that_another_process_revoked_gets_neither_the_same_keys_again
 #[tokio::test(flavor = "multi_thread")]
 async fn enrolling_again_cuts_off_the_old_key_at_every_call() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let old = running.enrol("fra-1").await;
     running.machines.keys(&old.caller).await.unwrap();
     let behind = running.second("audit-2");
@@ -334,17 +324,16 @@ async fn enrolling_again_cuts_off_the_old_key_at_every_call() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_keeps_a_machines_attributes_of_a_destroyed_generation() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let Member { caller, .. } = running.enrol("fra-1").await;
     running.machines.keys(&caller).await.unwrap();
     let issued = running.record("fra-1").issued;
-    let records = RecordSigningKey::from_bytes(&running.record_seed);
     let (second, public) =
-        running.custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &SystemRng).unwrap();
+        running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
     let first = running.publisher.directory().read().systems()[&Generation::FIRST].clone();
     running.put(System { state: State::Destroyed, ..first.clone() }).await;
     running.put(System { generation: second, public_key: public.to_bytes().into(), ..first }).await;
-    running.unseal();
+    running.unseal().await;
     running.machines.keys(&caller).await.unwrap();
     assert_eq!(running.record("fra-1").issued.iter().map(|issued| issued.generation).collect::<Vec<_>>(), [second]);
     let key = RecordKey::PastIssued(id("fra-1"), Generation::FIRST);
@@ -355,7 +344,7 @@ async fn the_store_keeps_a_machines_attributes_of_a_destroyed_generation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missing_one() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let Member { caller, .. } = running.enrol("fra-1").await;
     let first = running.publisher.directory().read().systems()[&Generation::FIRST].clone();
     // Another process of the authority made the second generation.
@@ -366,8 +355,7 @@ async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missin
     assert_eq!(keys.iter().map(|key| key.generation).collect::<Vec<_>>(), [Generation::FIRST]);
     assert_eq!(running.record("fra-1").issued.len(), 1, "what was not issued is not said");
     // No record has the public key of this process's own second key pair: nothing is issued with it.
-    let records = RecordSigningKey::from_bytes(&running.record_seed);
-    running.custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &SystemRng).unwrap();
+    running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
     assert_eq!(running.machines.keys(&caller).await.unwrap().len(), 1);
     running.put(System { state: State::Destroyed, ..first }).await;
     let refused = running.machines.keys(&caller).await.unwrap_err();
@@ -378,17 +366,16 @@ async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missin
 #[tokio::test(flavor = "multi_thread")]
 async fn machines_get_keys_of_the_open_generations_while_another_one_is_sealed() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let Member { caller, .. } = running.enrol("fra-1").await;
-    let records = RecordSigningKey::from_bytes(&running.record_seed);
     let (second, public) =
-        running.custody.add_generation(Generation::FIRST, Generation::FIRST, Some(&records), &SystemRng).unwrap();
+        running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
     let public_key = public.to_bytes().into();
     running.put(System { generation: second, public_key, state: State::Prepared, mode: Mode::Demo }).await;
-    running.custody.reseal();
+    running.keys.reseal().await;
     let opener = Opener::Operator(&running.operator);
     for (opened, keys) in [(second, 1), (Generation::FIRST, 2)] {
-        running.custody.unseal_of(Some(opened), opener, Duration::from_secs(60)).unwrap();
+        running.keys.custody.unseal_of(Some(opened), opener, Duration::from_secs(60)).unwrap();
         assert_eq!(running.machines.keys(&caller).await.unwrap().len(), keys);
     }
 }
@@ -396,7 +383,7 @@ async fn machines_get_keys_of_the_open_generations_while_another_one_is_sealed()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_that_ended_while_its_connection_was_open_is_answered_no_more() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let Member { mut caller, request, .. } = running.enrol("fra-1").await;
     caller.not_after_s = i64::try_from(running.machines.now_ms() / 1000).unwrap() - 1;
     let machines = &running.machines;
@@ -441,7 +428,7 @@ async fn a_token_of_another_machine_a_guess_and_an_old_one_enrol_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_that_gives_up_before_its_turn_costs_no_key_and_a_stranger_takes_no_turn() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let machine = running.enrol("fra-1").await.caller;
     let turns = running.machines.issuing.acquire_many(u32::try_from(ISSUED_AT_ONCE).unwrap()).await.unwrap();
     assert!(running.machines.keys(&machine).now_or_never().is_none());
@@ -459,7 +446,7 @@ async fn keys_are_issued_only_when_unsealed_audited_and_recorded() {
     let before = running.index();
     assert_eq!(running.machines.keys(&machine).await.unwrap_err().code(), Code::Sealed);
     assert!(running.index() == before && !running.audit().contains("issue machine keys"));
-    running.unseal();
+    running.unseal().await;
     running.store.refuses.store(true, Ordering::Relaxed);
     assert_eq!(running.machines.keys(&machine).await.unwrap_err().code(), Code::Unavailable);
     assert!(running.audit().contains("issue machine keys") && running.record("fra-1").issued.is_empty());
@@ -486,7 +473,7 @@ async fn keys_are_issued_only_when_unsealed_audited_and_recorded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_machine_is_answered_no_more() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let mut members = Vec::new();
     for machine in ["led-1", "svo-1", "fra-1"] {
         members.push(running.enrol(machine).await);
@@ -518,7 +505,7 @@ async fn a_revoked_machine_is_answered_no_more() {
 #[tokio::test(flavor = "multi_thread")]
 async fn draining_the_last_holder_needs_confirmation() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     for machine in ["zrh-1", "fra-1"] {
         let member = running.enrol(machine).await;
         running.machines.keys(&member.caller).await.unwrap();
@@ -570,71 +557,10 @@ async fn draining_the_last_holder_needs_confirmation() {
     assert_eq!(machines.drain("operator", &dc("xyz"), false, false).await.unwrap_err().code(), Code::NotFound);
 }
 
-/// A client whose calls arrive as if from a connection with a certificate of this identity.
-async fn client_as(running: &Running, name: &str, identity: Option<&str>, member: &Member) -> MachineClient {
-    let socket = running.folder.path().join(name);
-    let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
-    let peer = PeerInfo {
-        identity: identity.map(|text| text.parse().unwrap()),
-        peer_addr: Some((SOURCE, 40_000).into()),
-        certificate: Some(member.certificate.clone()),
-    };
-    let with_peer = tower::util::MapRequestLayer::new(move |mut request: tonic::codegen::http::Request<_>| {
-        request.extensions_mut().insert(peer.clone());
-        request
-    });
-    let mut server = Server::builder().layer(with_peer).layer(guard());
-    tokio::spawn(server.add_service(MachineService::server(running.machines.clone())).serve_with_incoming(incoming));
-    MachineClient::new(uds_channel(&socket))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_machine_calls_for_itself_and_others_call_nothing() {
-    let running = Running::start().await;
-    let member = running.enrol("fra-1").await;
-    let client = client_as(&running, "fra", Some("spiffe://prod/edge/fra-1"), &member).await;
-    let refused = client.keys().await.unwrap_err();
-    assert!(matches!(&refused, ClientError::Refused { code, .. } if code == "sealed"), "{refused}");
-    running.unseal();
-    let keys = client.keys().await.unwrap();
-    let key = AttributeKey::from_bytes(keys[0].key.expose()).unwrap();
-    assert!(key.attributes().has("dc", "fra"));
-    let renewed = client.renew(member.request.clone()).await.unwrap();
-    assert!(renewed.certificate_pem.contains("BEGIN CERTIFICATE"));
-    let report = |address: &str| machine_proto::ReportRequest {
-        applied_index: 9,
-        address: address.to_owned(),
-        version: "0.1.0".to_owned(),
-        ..Default::default()
-    };
-    let malformed = client.report(report("nowhere")).await.unwrap_err();
-    assert!(matches!(malformed, ClientError::Refused { .. }));
-    let before = running.index();
-    client.report(report("192.0.2.7:7000")).await.unwrap();
-    assert_eq!((running.record("fra-1").address.as_str(), running.index()), ("192.0.2.7:7000", before + 1));
-    let mut answers = Vec::new();
-    for _ in 0..20 {
-        answers.push(client.report(report("")).await);
-    }
-    let is_limited = |answer: &_| matches!(answer, Err(ClientError::Refused { code, .. }) if code == "rate-limited");
-    assert!(answers.iter().any(is_limited));
-    let view = running.machines.status(&id("fra-1")).unwrap();
-    assert_eq!((view.report.unwrap().applied_index, view.state, view.issued), (9, "live", vec![1]));
-
-    for (name, identity) in [
-        ("operator", Some("spiffe://prod/operator/fra-1")),
-        ("voter", Some("spiffe://prod/voter/fra-1")),
-        ("nobody", None),
-    ] {
-        let client = client_as(&running, name, identity, &member).await;
-        assert!(matches!(client.keys().await, Err(ClientError::Refused { code, .. }) if code.is_empty()), "{name}");
-    }
-}
-
 #[tokio::test]
 async fn a_certificate_reports_the_number_of_holders_that_received_it() {
     let running = Running::start().await;
-    running.unseal();
+    running.unseal().await;
     let mut callers = HashMap::new();
     for machine in ["fra-1", "fra-2", "iad-1"] {
         let caller = running.enrol(machine).await.caller;

@@ -87,7 +87,7 @@ fn missing(process: &str, report: Option<&Report>, change: &CaChange, now: Insta
 /// After a theft, only machines renew their certificates by themselves.
 pub(super) fn lacks_certificate(change: &CaChange, is_machine: bool) -> &'static str {
     match change.stolen && !is_machine {
-        true => "needs a new certificate: `cinnabar-authority issue`",
+        true => "needs a new certificate: `cinnabar-issuer issue`",
         false => "has a certificate of the old CA",
     }
 }

@@ -71,7 +71,8 @@ impl Registration {
 /// Checks the key server of an upload, if it names one. Its client key becomes the secret of `checked`.
 pub(super) fn check(
     upload: &Upload,
-    (zone, id): (&ZoneId, &CertId),
+    zone: &ZoneId,
+    id: &CertId,
     checked: &mut Checked,
     now_s: u64,
 ) -> Result<Option<KeyServer>, Problem> {

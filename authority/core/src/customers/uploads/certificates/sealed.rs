@@ -177,7 +177,8 @@ impl Uploads {
     pub(super) fn check_sealed(
         &self,
         upload: &Upload,
-        (zone, id): (&ZoneId, &CertId),
+        zone: &ZoneId,
+        id: &CertId,
         checked: &Checked,
         decision: &Decision,
     ) -> Result<Option<ProvenKey>, Problem> {

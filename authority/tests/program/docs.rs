@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cinnabar_authority::config::{AuthorityConfig, IssuerConfig};
+use cinnabar_authority::config::AuthorityConfig;
+use cinnabar_issuer::config::IssuerConfig;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 fn folder() -> &'static Path {
@@ -27,7 +28,8 @@ fn rows(page: &str, heading: &str) -> BTreeMap<String, Vec<String>> {
 
 /// Names of metrics in the source files.
 fn spelled_out() -> BTreeSet<String> {
-    let (mut found, mut folders) = (BTreeSet::new(), vec![folder().join("src")]);
+    let (mut found, mut folders) =
+        (BTreeSet::new(), ["src", "core/src", "custody/src", "issuer/src"].map(|src| folder().join(src)).to_vec());
     while let Some(folder) = folders.pop() {
         for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
@@ -58,7 +60,7 @@ fn every_metric_has_its_row_and_every_row_its_metric() {
         cinnabar_authority::metrics::describe();
         cinnabar_authority::server::access::describe();
         cinnabar_authority::server::metrics::describe(cinnabar_authority::server::routes::labels());
-        cinnabar_authority::issuer::metrics::describe();
+        cinnabar_issuer::metrics::describe();
         recorder.handle().render()
     });
     for (name, cells) in rows {

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_authority_api::records::{Enrolled, Issued, Machine, PastIssued, State};
 use cinnabar_authority_api::{Generation, MachineId};
+use cinnabar_custody::calls::Pairs;
 
 use super::acts::Acts;
-use crate::issuer::attributes::Pairs;
 use crate::machines::issue::World;
 use crate::records::directory::Directory;
 

@@ -9,12 +9,12 @@ use std::path::Path;
 
 use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
+use cinnabar_custody::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::audit::{Act, AuditError, read_acts};
-use crate::issuer::attributes::Pairs;
 use crate::machines::issue::read_issued;
 use crate::records::directory::Directory;
 

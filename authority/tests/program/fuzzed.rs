@@ -1,11 +1,8 @@
 //! Tests with the inputs that fuzzing has found and those from which it starts: each is read as the fuzzers read it.
 
-#[path = "../fuzz/bodies.rs"]
-mod bodies;
-#[path = "../fuzz/seeds.rs"]
-mod seeds;
-
 use std::fs;
+
+use crate::seeds;
 
 #[test]
 fn every_seed_is_sound_and_every_regression_input_holds() {

@@ -1,4 +1,4 @@
-//! Tests of the authority's binary without a store.
+//! Tests of the authority's two programs without a store.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -13,8 +13,23 @@ use std::time::Duration;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::CertificateAuthority;
 
+const AUTHORITY: &str = env!("CARGO_BIN_EXE_cinnabar-authority");
+
+/// The issuer's program, which belongs to another package.
+fn issuer() -> PathBuf {
+    let path = Path::new(AUTHORITY).with_file_name("cinnabar-issuer");
+    assert!(path.exists(), "{} is missing: `cargo build --workspace --bins` makes it", path.display());
+    path
+}
+
+/// Runs a command in the program that has it.
 fn run(folder: &Path, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_cinnabar-authority")).args(args).current_dir(folder).output().unwrap()
+    let of_authority = ["bootstrap", "serve", "status", "audit-verify"].contains(&args[0]);
+    Command::new(if of_authority { AUTHORITY.into() } else { issuer() })
+        .args(args)
+        .current_dir(folder)
+        .output()
+        .unwrap()
 }
 
 fn told(output: &Output) -> String {
@@ -98,8 +113,7 @@ fn one_plan_becomes_a_folder_for_each_host_and_the_cas_key_is_in_none() {
 }
 
 /// The limit of a process's core file at the moment when it opens the named pipe `secret`.
-fn core_limit_when_reading(at: &Path, args: &[&str]) -> String {
-    let binary = env!("CARGO_BIN_EXE_cinnabar-authority");
+fn core_limit_when_reading(at: &Path, binary: &Path, args: &[&str]) -> String {
     let log = fs::File::create(at.join("log")).unwrap();
     let child = Serving(Command::new(binary).args(args).current_dir(at).stderr(log).spawn().unwrap());
     let (opened, is_opened) = mpsc::channel();
@@ -124,18 +138,20 @@ fn memory_is_protected_before_a_secret_is_read() {
     assert!(run(at, &init).status.success());
     assert!(Command::new("mkfifo").args(["-m", "600", "secret"]).current_dir(at).status().unwrap().success());
     let conf = "cluster = \"acme\"\ndata_dir = \"keys\"\nvoters = [\"127.0.0.1:1\"]\nlisten = \"127.0.0.1:0\"\n\
-                inventory = \"none\"\n[tls]\nca = \"ca.pem\"\ncert = \"authority.pem\"\nkey = \"authority.key\"\n";
+                inventory = \"none\"\n[issuer]\nsocket = \"issuer.sock\"\n\
+                [tls]\nca = \"ca.pem\"\ncert = \"authority.pem\"\nkey = \"authority.key\"\n";
     fs::write(at.join("authority.toml"), conf).unwrap();
     fs::write(at.join("issuer.toml"), "data_dir = \"keys/issuer\"\nsocket = \"issuer.sock\"\n").unwrap();
+    let serve = ["serve", "--config", "authority.toml", "--passphrase-file", "secret"];
+    assert_eq!(core_limit_when_reading(at, AUTHORITY.as_ref(), &serve), "0 0");
     for args in [
-        &["issuer", "--config", "issuer.toml", "--passphrase-file", "secret"][..],
-        &["serve", "--config", "authority.toml", "--passphrase-file", "secret"],
+        &["serve", "--config", "issuer.toml", "--passphrase-file", "secret"][..],
         &["unseal", "--dir", "keys", "--passphrase-file", "secret"],
         &["unseal", "--dir", "keys", "--operator-key-file", "secret"],
         &["issue", "--dir", "keys", "--role", "voter", "--name", "v1", "--out", "v1", "--passphrase-file", "secret"],
         &["init", "--cluster", "acme", "--dir", "others", "--passphrase-file", "secret"],
     ] {
-        assert_eq!(core_limit_when_reading(at, args), "0 0", "{args:?}");
+        assert_eq!(core_limit_when_reading(at, &issuer(), args), "0 0", "{args:?}");
     }
 }
 
@@ -160,8 +176,8 @@ fn issuing_with(at: &Path, more: &str) -> Serving {
     let conf = format!("data_dir = \"keys/issuer\"\nsocket = \"issuer.sock\"\n{more}");
     fs::write(at.join("issuer.toml"), conf).unwrap();
     let log = fs::File::create(at.join("log")).unwrap();
-    let child = Command::new(env!("CARGO_BIN_EXE_cinnabar-authority"))
-        .args(["issuer", "--config", "issuer.toml", "--passphrase-file", "passphrase"])
+    let child = Command::new(issuer())
+        .args(["serve", "--config", "issuer.toml", "--passphrase-file", "passphrase"])
         .current_dir(at)
         .stdout(log.try_clone().unwrap())
         .stderr(log)
@@ -259,7 +275,7 @@ fn an_operator_unseals_outside_the_usual_hours_once_another_one_has_approved_it(
 }
 
 #[test]
-fn a_folder_of_one_process_is_divided_once_and_each_process_refuses_the_others_keys() {
+fn each_process_has_its_own_folder_and_the_issuer_refuses_the_other_one() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     for (name, text) in [("passphrase", "a long passphrase\n"), ("issuers", "another passphrase\n")] {
@@ -269,21 +285,14 @@ fn a_folder_of_one_process_is_divided_once_and_each_process_refuses_the_others_k
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase"];
     let made = run(at, &[&init[..], &["--ca-passphrase-file", "issuers"]].concat());
     assert!(made.status.success(), "{}", told(&made));
-    // As before there were two folders: everything is in one.
-    for part in ["issuer", "serve"] {
-        for entry in fs::read_dir(at.join("keys").join(part)).unwrap().map(Result::unwrap) {
-            fs::rename(entry.path(), at.join("keys").join(entry.file_name())).unwrap();
-        }
-        fs::remove_dir(at.join("keys").join(part)).unwrap();
-    }
-    fs::write(at.join("keys/store.json"), "{}").unwrap();
-    fs::write(at.join("issuer.toml"), "data_dir = \"keys\"\nsocket = \"issuer.sock\"\n").unwrap();
-    let start = |passphrase| run(at, &["issuer", "--config", "issuer.toml", "--passphrase-file", passphrase]);
+    fs::write(at.join("issuer.toml"), "data_dir = \"keys/serve\"\nsocket = \"issuer.sock\"\n").unwrap();
+    let start = |passphrase| {
+        let args = ["serve", "--config", "issuer.toml", "--passphrase-file", passphrase];
+        Command::new(issuer()).args(args).current_dir(at).output().unwrap()
+    };
     let refused = start("issuers");
-    assert!(refused.status.code() == Some(64) && told(&refused).contains("cinnabar-authority split"));
+    assert!(refused.status.code() == Some(64) && told(&refused).contains("signs records"), "{}", told(&refused));
 
-    let split = run(at, &["split", "--dir", "keys"]);
-    assert!(split.status.success(), "{}", told(&split));
     let names = |part: &str| {
         let names = fs::read_dir(at.join("keys").join(part)).unwrap().map(|entry| entry.unwrap().file_name());
         let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
@@ -293,9 +302,8 @@ fn a_folder_of_one_process_is_divided_once_and_each_process_refuses_the_others_k
     assert_eq!(names(""), ["issuer", "serve"]);
     let issuers = ["approvals", "ca.pem", "ca.sealed", "home", "public.json", "system.1.public", "system.1.sealed"];
     assert_eq!(names("issuer"), issuers);
-    let serves = ["audit.log", "ca.pem", "public.json", "records.sealed", "store.json", "system.1.public"];
+    let serves = ["audit.log", "ca.pem", "public.json", "records.sealed", "system.1.public"];
     assert_eq!(names("serve"), serves);
-    assert!(!run(at, &["split", "--dir", "keys"]).status.success(), "there is nothing left to divide");
     for part in ["issuer", "serve"] {
         assert_eq!(fs::metadata(at.join("keys").join(part)).unwrap().permissions().mode() & 0o777, 0o700);
     }
@@ -365,7 +373,7 @@ fn nobody_seals_the_system_keys_to_himself_while_the_issuer_is_stopped() {
     let text = told(&refused);
     assert!(!refused.status.success() && text.contains("approvals") && text.contains("Start the issuer"), "{text}");
     assert!(change("records").status.success(), "the rule is for the system secret keys");
-    // As an issuer of an older version leaves the folder, or a backup has it.
+    // As a backup may have it.
     fs::remove_file(at.join("keys/issuer/approvals")).unwrap();
     assert!(told(&change("system")).contains("start the issuer once"), "{}", told(&change("system")));
 

@@ -1,0 +1,82 @@
+//! Client of the cluster's CA, whose key is in the issuer's process.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use cinnabar_authority_api::MachineId;
+use cinnabar_authority_api::client::Certificate;
+use cinnabar_custody::calls::{CaAct, NextCa};
+use cinnabar_custody::directory::{CustodyError, KeyDirectory};
+use cinnabar_custody::remote::Remote;
+use cinnabar_runtime::ClusterId;
+use cinnabar_runtime::threads::blocking;
+
+use crate::problem::{Problem, internal};
+
+/// Requests certificates from the issuer, and keeps the certificate of the CA that issues them.
+pub struct Certifier {
+    remote: Arc<Remote>,
+    directory: Arc<KeyDirectory>,
+    ca_pem: ArcSwap<String>,
+}
+
+impl Certifier {
+    /// Reads the CA's certificate from the directory.
+    ///
+    /// # Errors
+    /// As [`KeyDirectory::ca_certificate_pem`].
+    pub fn new(remote: Arc<Remote>, directory: Arc<KeyDirectory>) -> Result<Self, CustodyError> {
+        Ok(Self { remote, ca_pem: ArcSwap::from_pointee(directory.ca_certificate_pem()?), directory })
+    }
+
+    /// The cluster.
+    pub fn cluster(&self) -> ClusterId {
+        self.directory.cluster().clone()
+    }
+
+    /// The certificate of the CA that issues, PEM.
+    pub fn ca_pem(&self) -> String {
+        String::clone(&self.ca_pem.load())
+    }
+
+    /// Creates the CA that can replace the present one, as [`Remote::make_ca`].
+    ///
+    /// # Errors
+    /// `approval-needed`, `unavailable`, `internal`.
+    pub async fn make_next(&self, fresh: bool) -> Result<NextCa, Problem> {
+        self.remote.make_ca(fresh).await
+    }
+
+    /// Checks that this CA is available, starts to issue with it, or deletes it.
+    ///
+    /// # Errors
+    /// `unavailable`, also when it is in another issuer's folder; `internal`.
+    pub async fn with_next(&self, certificate_pem: &str, act: CaAct) -> Result<(), Problem> {
+        self.remote.use_ca(certificate_pem, act).await?;
+        if !matches!(act, CaAct::Use { .. }) {
+            return Ok(());
+        }
+        let (directory, pem) = (self.directory.clone(), certificate_pem.to_owned());
+        let kept = blocking(move || directory.keep_ca_certificate(&pem)).await;
+        let failed = "the CA's certificate";
+        kept.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))?;
+        self.ca_pem.store(Arc::new(certificate_pem.to_owned()));
+        Ok(())
+    }
+
+    /// Issues an edge machine's certificate for the key of a signing request.
+    ///
+    /// # Errors
+    /// `certificate-request`, `unavailable`, `internal`.
+    pub async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<Certificate, Problem> {
+        self.remote.certify(machine, request, &self.ca_pem()).await
+    }
+
+    /// Renews the certificate `old` (DER), for the same identity and key.
+    ///
+    /// # Errors
+    /// `certificate-request`, `unavailable`, `internal`.
+    pub async fn renew(&self, old: &[u8], request: &[u8]) -> Result<String, Problem> {
+        self.remote.renew(old, request).await
+    }
+}
