@@ -10,6 +10,7 @@ use serde_json::Value;
 const PROGRAMS: &[(&str, &str, &str, i32)] = &[
     ("cinnabar", "voter --config /nowhere", "process", 64),
     ("cinnabar-authority", "serve --config /nowhere", "process", 64),
+    ("cinnabar-issuer", "serve --config /nowhere", "process", 64),
     ("cinnabar-sim", "faults --input /nowhere", "failed", 1),
     ("cinnabar-demo", "up --dir /dev/null/nowhere", "failed", 1),
 ];

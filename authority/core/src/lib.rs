@@ -1,10 +1,10 @@
 //! The authority's decisions: who owns a name and who may hold a key. It signs a record for each decision.
 //!
-//! Each of these parts uses only those after it. [`restore`] finds what a backup has lost.
-//! [`acme`] gets certificates from a CA. [`watch`] raises alarms.
-//! [`canaries`] keeps the certificates that machines probe. [`rotation`] replaces keys. [`machines`] and [`customers`]
-//! decide who gets keys. [`fleet`] knows the machines. [`issuer`] sends requests to the process that has the system
-//! secret keys and the CA. [`records`] is the signed state, and [`input`] parses requests.
+//! Each of these parts uses only those after it. [`restore`] finds what a backup has lost. [`acme`] gets certificates
+//! from a CA. [`watch`] raises alarms. [`canaries`] keeps the certificates that machines probe. [`rotation`] replaces
+//! keys. [`machines`] and [`customers`] decide who gets keys. [`fleet`] knows the machines. [`issuer`] sends requests
+//! to the process that has the system secret keys and the CA. [`records`] is the signed state, and [`input`] parses
+//! requests.
 #![forbid(unsafe_code)]
 
 pub mod acme;
