@@ -37,8 +37,8 @@ BUILD = $(CARGO) build $(PACKAGES) --bins --tests
 CLUSTER = $(CARGO) test $(PACKAGES) --test system --
 
 # At a terminal, cargo shows a progress bar.
-BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority --package cinnabar-issuer \
-    --package cinnabar-harness --bin cinnabar --bin cinnabar-authority --bin cinnabar-issuer --bin cinnabar-demo
+BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
+    --package cinnabar-issuer --package cinnabar-demo --bins
 
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
