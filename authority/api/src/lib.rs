@@ -3,6 +3,7 @@
 //! - [`client`], [`report`], [`proto`]: the requests of machines to the authority, over mutual TLS.
 //! - [`canary`]: the names of the authority's own certificates, which machines probe.
 //! - [`enrolment`]: the token that a machine needs for its first request.
+//! - [`http`]: the requests and responses of the HTTP API.
 //! - [`limits`]: every bound of the contract, by name.
 //! - [`keyspace`]: every key and prefix in the store, built and parsed in one place.
 //! - [`records`]: the record under each kind of key, and its signature.
@@ -12,6 +13,7 @@
 //! - [`schema`]: the labels of machines and their possible values.
 //! - [`compile`]: the compiler from a customer's policy text to the policy that keys are encrypted under.
 //! - [`problem`]: the response to a rejected request.
+//! - [`words`]: numbers with their nouns, for messages.
 //! - [`place`]: places on the globe, and the round trip between them.
 //!
 //! Invariant: bytes become values only through [`verify::Verifier`]; names are validated on construction.
@@ -21,6 +23,7 @@ pub mod canary;
 pub mod client;
 pub mod compile;
 pub mod enrolment;
+pub mod http;
 pub mod keyspace;
 pub mod limits;
 pub mod names;
@@ -32,6 +35,7 @@ pub mod schema;
 pub mod sealing;
 pub mod trust;
 pub mod verify;
+pub mod words;
 
 /// The generated gRPC messages, clients and servers.
 #[allow(missing_docs, clippy::all)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
+use cinnabar_authority_api::http::Shares;
 use cinnabar_authority_api::records::{Cert, Content, EchoedOptions, PolicyIdField, PolicyRef};
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, canary};
 use rcgen::{CertificateParams, DnType, KeyPair};
@@ -21,7 +22,6 @@ use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
 use self::choice::Wanted;
-use self::shares::Shares;
 use crate::audit::acts::tell;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};

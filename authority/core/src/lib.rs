@@ -21,7 +21,8 @@ pub mod records;
 pub mod restore;
 pub mod rotation;
 pub mod watch;
-pub mod words;
+
+pub use cinnabar_authority_api::words;
 
 use cinnabar_authority_api::problem;
 use cinnabar_custody::{audit, digest, failpoint};

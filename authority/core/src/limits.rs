@@ -162,8 +162,6 @@ const _: () = assert!(BODY_BYTES_MAX >= 2 * PEM_BYTES_MAX + PEM_BYTES_MAX / 16 +
 pub const DATA_CENTERS_MIN_DEFAULT: u16 = 3;
 /// Default limit of certificates and secrets in a zone.
 pub const ZONE_KEYS_DEFAULT: u32 = 1_000;
-/// Highest limit of certificates and secrets that an operator may set for a zone.
-pub const ZONE_KEYS_MAX: u32 = 100_000;
 /// Certificates of one hostname. Each change of one of them reads all of them, for each of its names, while other
 /// changes wait.
 pub const NAME_CERTS_MAX: usize = 1_000;
@@ -188,8 +186,6 @@ pub const POLICY_UNUSED_MS: u64 = 3600 * 1000;
 pub const POLICY_REPLACED_MS: u64 = 60 * 1000;
 /// Default limit of a zone's changes per minute.
 pub const ZONE_CHANGES_DEFAULT: u32 = 120;
-/// Highest limit of changes per minute that an operator may set for a zone.
-pub const ZONE_CHANGES_MAX: u32 = 100_000;
 /// Maximum number of tokens of a zone; its removal ends all of them in one change.
 pub const ZONE_TOKENS_MAX: usize = 64;
 /// Maximum number of operators' tokens.
@@ -199,8 +195,6 @@ pub const CLIENTS_MAX: usize = 1024;
 /// Time for which the tokens of a revoked certificate are kept, in ms: an operator who revoked the wrong one has a day
 /// to notice.
 pub const REVOKED_KEPT_MS: u64 = 24 * 3600 * 1000;
-/// Longest validity of a token that expires, in seconds: ten years.
-pub const TOKEN_LIFE_S_MAX: u64 = 10 * 366 * 24 * 3600;
 
 // === Rotations ===
 
@@ -396,8 +390,6 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Default number of certificates on one page of a list.
 pub const PAGE_LEN_DEFAULT: u32 = 20;
-/// Maximum number of certificates on one page of a list.
-pub const PAGE_LEN_MAX: u32 = 50;
 
 // === Console ===
 

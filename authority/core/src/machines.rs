@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::client::{Certificate, MachineKey};
+use cinnabar_authority_api::http::{ActiveOn, Drained, Effect, MachineView, Revocation, SecretText};
 use cinnabar_authority_api::limits::REASON_BYTES_MAX;
 use cinnabar_authority_api::records::{Content, Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::report::Report;
@@ -33,25 +34,20 @@ use cinnabar_runtime::id::{ClusterId, Identity};
 use cinnabar_runtime::pki::CertificateRequest;
 use cinnabar_runtime::{Env, Rng};
 use parking_lot::{Mutex, RwLockReadGuard};
-use schemars::JsonSchema;
-use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use self::arrivals::Arrivals;
-use self::drain::{Effect, effects, pieces};
+use self::drain::{effects, pieces};
 use self::issue::World;
-pub use self::revoke::{BlastRadius, Selection};
+pub use self::revoke::Selection;
 use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
-pub use self::view::MachineView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens::{self, ENROLMENT_MS, Pins, PresentedToken, Provisioner, TokenMaker, mint};
-use crate::customers::uploads::certificates::ActiveOn;
 use crate::digest::sha256;
 use crate::failpoint;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
-use crate::input::fields::SecretText;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
 use crate::limits::ISSUED_AT_ONCE;
@@ -111,30 +107,6 @@ pub struct Grant {
     pub text: SecretText,
     /// End of its validity, in milliseconds since 1970.
     pub expires_ms: u64,
-}
-
-/// Effects of a revocation, also of a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Revocation {
-    /// Machines that it revokes.
-    pub machines: BTreeSet<MachineId>,
-    /// Selected machines that were revoked before.
-    pub already: BTreeSet<MachineId>,
-    /// Keys that the machines of both sets could open.
-    pub blast_radius: BlastRadius,
-    /// Log index of the revocation; 0 for a dry run, and when there was nothing to do.
-    pub index: u64,
-}
-
-/// Effects of a drain or its end, also of a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Drained {
-    /// Machines whose state it changes.
-    pub machines: usize,
-    /// Policies that gain or lose the data centre.
-    pub effects: Vec<Effect>,
-    /// Log index of the last write; 0 for a dry run, and when there was nothing to do.
-    pub index: u64,
 }
 
 impl Machines {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use cinnabar_authority_api::http::{Blocker, RotationStatus, RotationView, Step};
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, Rotation, State, System};
 use cinnabar_authority_api::{Generation, MachineId};
@@ -31,8 +32,7 @@ use parking_lot::Mutex;
 
 use self::others::{PeerTallies, Tally};
 use self::progress::Observations;
-pub use self::progress::{Blocker, Next, Progress, Share, Step};
-pub use self::view::{RestrictionView, RotationStatus, RotationView};
+pub use self::progress::{Next, Progress};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::fleet::inventory::Inventory;
@@ -42,6 +42,7 @@ use crate::machines::issue::World;
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::signers::record_key_view;
 use crate::rotation::wrapping::{Pending, pending};
 use crate::{failpoint, metrics};
 
@@ -175,10 +176,10 @@ impl Rotations {
             generation: directory.active_system().map_or(0, |system| system.generation.get()),
             rotation: directory.rotations().newest().map(|rotation| {
                 let progress = self.progress(&directory, rotation, &hearing);
-                RotationView::new(rotation, progress)
+                progress.view(rotation)
             }),
             restriction: directory.rotations().restriction().map(Into::into),
-            record_key: directory.verifier().signers().into(),
+            record_key: record_key_view(directory.verifier().signers()),
         };
         drop(directory);
         // `waits_for` names sealed keys already.
@@ -286,9 +287,9 @@ impl Rotations {
         let seen = Observations { directory, hearing: &hearing, others, pending, access: &access };
         Ok(RotationStatus {
             generation: rotation.replaces.get(),
-            rotation: Some(RotationView::new(rotation, Progress::of(rotation, &seen))),
+            rotation: Some(Progress::of(rotation, &seen).view(rotation)),
             restriction: directory.rotations().restriction().map(Into::into),
-            record_key: directory.verifier().signers().into(),
+            record_key: record_key_view(directory.verifier().signers()),
         })
     }
 

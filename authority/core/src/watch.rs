@@ -17,23 +17,21 @@ use std::time::Duration;
 use ::metrics::gauge;
 use arc_swap::ArcSwap;
 use cinnabar_abe::PolicyId;
+use cinnabar_authority_api::http::{Alarms, Latency, Warning, WeakPolicy};
 use cinnabar_authority_api::records::{Accepted, PolicyRef};
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::threads::blocking;
 use parking_lot::Mutex;
-use schemars::JsonSchema;
-use serde::Serialize;
 use tokio::sync::watch;
 
 use self::webhook::Notice;
 use crate::customers::accepted::slower;
-use crate::customers::expiry::{self, ExpiryCounts};
-use crate::customers::policies::Warning;
+use crate::customers::expiry;
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{Latency, RoundTrips, latency};
+use crate::fleet::preview::{RoundTrips, latency};
 use crate::fleet::reports::Reports;
-use crate::machines::changes::{LostAccess, compare, lost};
+use crate::machines::changes::{compare, lost};
 use crate::metrics;
 use crate::records::directory::Directory;
 use crate::records::holders::HolderIndex;
@@ -49,50 +47,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const SHARE: u32 = 20;
 /// Maximum number of policies that an alarm names.
 pub const POLICIES_NAMED_MAX: usize = 100;
-
-/// A policy in use that lost holders: fewer data centres hold it than its zone wants or has accepted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct WeakPolicy {
-    /// Its id, hexadecimal.
-    pub policy: String,
-    /// Its canonical text.
-    pub canonical: String,
-    /// The zone that uses it.
-    pub zone: ZoneId,
-    /// Data centres that hold it.
-    pub holders: usize,
-    /// Data centres that should hold it.
-    #[schemars(range(min = 1))]
-    pub least: usize,
-    /// Number of the zone's certificates and secrets under it.
-    pub keys: usize,
-}
-
-/// Alarms for operators.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Alarms {
-    /// Policies in use that no data centre holds.
-    pub without_holders: usize,
-    /// Policies in use that fewer data centres hold than a zone's minimum.
-    pub below_minimum: usize,
-    /// Policies that lost holders, the worst first; at most [`POLICIES_NAMED_MAX`].
-    pub policies: Vec<WeakPolicy>,
-    /// Number of all policies that lost holders.
-    pub weak: usize,
-    /// Machines that accept requests and do not report.
-    pub silent: usize,
-    /// Does no machine report at all?
-    pub all_silent: bool,
-    /// Machines whose keys have other attributes than the inventory.
-    pub changed: usize,
-    /// Machines that have keys and are not in the inventory.
-    pub unlisted: usize,
-    /// Keys that machines may know but may no longer use.
-    pub lost: LostAccess,
-    /// Customers' certificates that expire soon, and those that have expired.
-    #[serde(flatten)]
-    pub ending: ExpiryCounts,
-}
 
 /// Sets the metrics of policies in use and their holders.
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
@@ -179,54 +133,6 @@ fn out_of_date(directory: &Directory, inventory: &Inventory, alarms: &mut Alarms
     alarms.changed = machines.iter().filter(|machine| machine.is_changed()).count();
     alarms.unlisted = machines.iter().filter(|machine| machine.is_unlisted()).count();
     alarms.lost = lost(directory, &machines);
-}
-
-impl WeakPolicy {
-    fn line(&self) -> String {
-        let Self { canonical, zone, holders, least, .. } = self;
-        let keys = count(self.keys, "key", "keys");
-        match holders {
-            0 => format!("No data centre holds `{canonical}`: {keys} of zone {zone} cannot be used."),
-            _ => {
-                let holding = count(*holders, "data centre holds", "data centres hold");
-                format!("Only {holding} `{canonical}`, with {keys} of zone {zone}; the zone wants {least} holders.")
-            }
-        }
-    }
-}
-
-impl Alarms {
-    /// One sentence for each problem that needs an operator, with the command that solves it.
-    pub fn lines(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.policies.iter().map(WeakPolicy::line).collect();
-        if self.weak > self.policies.len() {
-            lines.push(format!("{} more policies lost holders.", self.weak - self.policies.len()));
-        }
-        lines.extend(self.about_machines());
-        lines.extend(self.ending.line());
-        lines
-    }
-
-    fn about_machines(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        if self.all_silent {
-            lines.push("No machine reports to the authority.".to_owned());
-        }
-        if self.unlisted > 0 {
-            let machines = count(self.unlisted, "machine has keys and is", "machines have keys and are");
-            lines.push(format!("{machines} not in the inventory: list or revoke what `cinnabar machine list` shows."));
-        }
-        let command = self.lost.rotation();
-        if self.changed > 0 {
-            let machines = count(self.changed, "machine has keys that differ", "machines have keys that differ");
-            lines.push(format!("{machines} from the inventory. Run `{command}`."));
-        } else if self.lost.policies > 0 {
-            let policies = count(self.lost.policies, "policy", "policies");
-            lines
-                .push(format!("Machines know the keys of {policies} that they may not use any more. Run `{command}`."));
-        }
-        lines
-    }
 }
 
 /// Result of one evaluation, with the index that it used.
@@ -337,7 +243,7 @@ impl Watch {
         let least = wanted(directory.zones().get(zone)?.limits.data_centers_min, accepted);
         let mut warnings = Vec::new();
         let mut warn = |code, message, regions| {
-            warnings.push(Warning { code, severity: "warning", message, regions });
+            warnings.push(Warning::new(code, "warning", message, regions));
         };
         if holders.is_empty() {
             warn("no-holders", "No data centre can use this key at the moment.".to_owned(), Vec::new());

@@ -1,7 +1,8 @@
 //! The schemas of request bodies. They are written by hand, since handlers take the fields of a body one by one.
 
 use cinnabar_authority::customers::zones::LIMITS_DEFAULT;
-use cinnabar_authority::limits::{BODY_BYTES_MAX, JSON_FIELDS_MAX, TOKEN_LIFE_S_MAX, ZONE_CHANGES_MAX, ZONE_KEYS_MAX};
+use cinnabar_authority::limits::{BODY_BYTES_MAX, JSON_FIELDS_MAX};
+use cinnabar_authority_api::http::{TOKEN_LIFE_S_MAX, ZONE_CHANGES_MAX, ZONE_KEYS_MAX};
 use serde_json::{Map, Value, json};
 
 /// Every schema with its name.

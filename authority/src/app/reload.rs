@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cinnabar_authority_api::Schema;
+use cinnabar_authority_api::http::{Changes, Reloaded};
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{ClusterId, ProcessError, file};
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::app::{App, put_what_is_missing};
@@ -23,7 +23,7 @@ use crate::audit::acts::tell;
 use crate::config::AuthorityConfig;
 use crate::digest::sha256;
 use crate::fleet::inventory::{INVENTORY_BYTES_MAX, Inventory};
-use crate::machines::changes::{Changes, changes, compare, lost};
+use crate::machines::changes::{changes, compare, lost};
 use crate::problem::{Code, Problem, internal};
 use crate::words::count;
 
@@ -131,20 +131,6 @@ impl Texts {
         let bytes = serde_json::to_vec(self)?;
         file::write_synced(&folder.join(TAKEN_FILE), &bytes, file::PRIVATE, true)
     }
-}
-
-/// Result of a reload.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct Reloaded {
-    /// Are these files in use now?
-    pub taken: bool,
-    /// Digest that confirms these files; `None` if they agree with machines' keys.
-    pub confirm: Option<String>,
-    /// The changes that these files cause.
-    #[serde(flatten)]
-    pub changes: Changes,
-    /// The command of the rotation that must follow; `None` if there is nothing to rotate.
-    pub rotation: Option<String>,
 }
 
 /// Reads the files again and applies them, if no confirmation is needed or `confirm` is the right one. A dry run only

@@ -12,14 +12,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_authority_api::http::{StoreTaken, WrittenBack};
 use cinnabar_authority_api::records::{Client as KeylessClient, History, TokenScope};
-use cinnabar_authority_api::{CertId, MachineId, RecordKey};
+use cinnabar_authority_api::{CertId, RecordKey};
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
 use cinnabar_runtime::threads::blocking;
-use schemars::JsonSchema;
-use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
 use crate::app::App;
@@ -34,7 +33,6 @@ use crate::records::directory::Directory;
 use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
 use crate::restore::acts::Acts;
-pub use crate::restore::acts::LostChange;
 use crate::restore::machines::{self, Missing, is_new, is_new_key};
 
 /// Longest wait until the new store is read, or until a voter has signed a checkpoint that covers the new records.
@@ -43,40 +41,6 @@ const READ_MAX: Duration = Duration::from_secs(10);
 const RENEW_EVERY: Duration = Duration::from_secs(60);
 /// Longest time between a record's line in the audit log and its signature, in milliseconds.
 const SIGNED_WITHIN_MS: u64 = 60_000;
-
-/// Result of the call: the records that it wrote, and the changes that are lost.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct StoreTaken {
-    /// Number of the new history.
-    #[schemars(range(min = 1))]
-    pub number: u64,
-    /// The store that was replaced.
-    pub replaced: String,
-    /// The store that is valid now.
-    pub store_id: String,
-    /// Log index at which the history begins.
-    #[schemars(range(min = 1))]
-    pub index: u64,
-    /// Records that the backup lacked and that were written again.
-    pub written_back: WrittenBack,
-    /// Changes after the backup that must be repeated by hand, the oldest first; at most 1,000.
-    pub lost: Vec<LostChange>,
-    /// Number of all lost changes.
-    pub lost_count: usize,
-}
-
-/// Records that the backup lacked and that were written again.
-#[derive(Debug, Default, Serialize, JsonSchema)]
-pub struct WrittenBack {
-    /// Machines that were revoked.
-    pub revoked_machines: Vec<MachineId>,
-    /// Identities with revoked certificates, as `operator/bob`.
-    pub revoked_certificates: Vec<String>,
-    /// Machines that enrolled or got other attributes.
-    pub enrolled_machines: Vec<MachineId>,
-    /// Number of ended tokens: those that were used up or revoked, and all enrolment tokens.
-    pub ended_tokens: usize,
-}
 
 /// Accepts restored stores.
 pub struct Restore {

@@ -1,66 +1,39 @@
 //! The native calls for certificates.
 
+use cinnabar_authority_api::http::{
+    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, Undone, Uploaded,
+};
 use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_authority_api::sealing::Offer;
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
 use crate::customers::expiry;
-use crate::customers::policies::Warning;
-use crate::customers::uploads::certificates::deploy::Deployed;
 use crate::customers::uploads::certificates::key_servers::Registration;
-use crate::customers::uploads::certificates::requests::orders::OrderView;
 use crate::customers::uploads::certificates::sealed::SealedKey;
-use crate::customers::uploads::certificates::undo::Undone;
-use crate::customers::uploads::certificates::{CertView, Uploaded};
-use crate::customers::uploads::{Deleted, Upload, Uploads};
+use crate::customers::uploads::{Upload, Uploads};
 use crate::input::fields::Fields;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
 use crate::records::directory::CertInfo;
-use crate::server::shapes::{Paging, word};
+use crate::server::shapes::word;
 
 /// Seconds of a day.
 const DAY_S: u64 = 24 * 3600;
 
-/// A certificate with warnings about what has become worse since it was stored.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct CertificateAnswer {
-    #[serde(flatten)]
-    certificate: CertView,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warnings: Option<Vec<Warning>>,
-    /// Its standing order at the ACME CA; absent if it is not renewed automatically.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    acme: Option<OrderView>,
-}
-
-impl CertificateAnswer {
-    /// Adds today's warnings, if this process serves machines. Costs milliseconds for each policy.
-    async fn of(api: &Api, certificates: Vec<CertView>) -> Result<Vec<Self>, Problem> {
-        let watch = api.watch.get().cloned();
-        let shown = api.uploads.blocking(move |uploads| {
-            let shown = certificates.into_iter().map(|certificate| {
-                let warnings = watch.as_ref().map(|watch| watch.warnings(&certificate.zone, &certificate.id));
-                Self { acme: uploads.order_of(&certificate.zone, &certificate.id), certificate, warnings }
-            });
-            Ok(shown.collect())
+/// Adds today's warnings, if this process serves machines. Costs milliseconds for each policy.
+async fn with_warnings(api: &Api, certificates: Vec<CertView>) -> Result<Vec<CertificateAnswer>, Problem> {
+    let watch = api.watch.get().cloned();
+    let shown = api.uploads.blocking(move |uploads| {
+        let shown = certificates.into_iter().map(|certificate| {
+            let warnings = watch.as_ref().map(|watch| watch.warnings(&certificate.zone, &certificate.id));
+            CertificateAnswer { acme: uploads.order_of(&certificate.zone, &certificate.id), certificate, warnings }
         });
-        shown.await
-    }
-}
-
-/// One page of a zone's certificates.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct CertificatePage {
-    certificates: Vec<CertificateAnswer>,
-    #[serde(flatten)]
-    paging: Paging,
-    total: usize,
+        Ok(shown.collect())
+    });
+    shown.await
 }
 
 /// Reads an upload; absent fields are `None`. Only a replacement may have fields about the previous key.
@@ -150,7 +123,7 @@ pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {
     request.query.finish()?;
     let mut view = request.api.uploads.get(&zone, &id).await?;
     view.active_on = request.api.machines.as_ref().and_then(|machines| machines.active_on(&zone, &id));
-    Answer::ok(&CertificateAnswer::of(&request.api, vec![view]).await?[0])
+    Answer::ok(&with_warnings(&request.api, vec![view]).await?[0])
 }
 
 pub(super) async fn delete(request: Request) -> Reply<Deleted> {
@@ -175,7 +148,7 @@ async fn answer(mut request: Request, zone: Option<&ZoneId>) -> Reply<Certificat
     request.query.finish()?;
     let expiring_s = days.map(|days| request.api.env.clock.unix_ms() / 1000 + days * DAY_S);
     let (certificates, total) = page(&request.api.uploads, zone, expiring_s, paging).await?;
-    let certificates = CertificateAnswer::of(&request.api, certificates).await?;
+    let certificates = with_warnings(&request.api, certificates).await?;
     Answer::ok(&CertificatePage { certificates, paging, total })
 }
 

@@ -3,31 +3,16 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
+use cinnabar_authority_api::http::{ClientList, ClientRemoved, ClientView};
 use cinnabar_authority_api::limits::{CLIENT_DATA_CENTERS_MAX, CLIENT_ZONES_MAX};
 use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, NameError};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::customers::zones::ClientView;
 use crate::input::certificate::of_client;
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-
-/// All clients of the Keyless door.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct ClientList {
-    clients: Vec<ClientView>,
-}
-
-/// A client that was removed.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct ClientRemoved {
-    id: CertId,
-    deleted: bool,
-}
 
 fn invalid(field: &str, detail: String) -> Problem {
     Problem::new(Code::InvalidField, detail).at(format!("/{field}"))

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use cinnabar_authority_api::http::CaView;
 use cinnabar_authority_api::records::CaStep;
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-use crate::rotation::cluster_ca::{CaView, ClusterCa};
+use crate::rotation::cluster_ca::ClusterCa;
 
 fn cluster_ca(api: &Api) -> Result<&Arc<ClusterCa>, Problem> {
     api.cluster_ca.get().ok_or_else(|| Problem::new(Code::Unavailable, "The cluster's CA is not served here."))

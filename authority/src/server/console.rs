@@ -11,40 +11,15 @@ pub(super) mod views;
 use std::time::Duration;
 
 use axum::http::header;
-use cinnabar_authority_api::ZoneId;
+use cinnabar_authority_api::http::{SessionAnswer, SessionLink, SessionView};
 use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::answers::{Answer, Reply};
 use super::callers::{self, Caller};
 use super::sessions::{Credential, Purpose, Session};
 use super::{Request, browser};
-use crate::input::fields::{Fields, SecretText};
+use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-
-/// The browser's session, if it has one.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SessionAnswer {
-    session: Option<SessionView>,
-}
-
-/// A session of the console.
-#[derive(Serialize, JsonSchema)]
-struct SessionView {
-    /// Its name in the audit log.
-    id: String,
-    /// The credential that began it.
-    #[schemars(extend("enum" = ["zone", "operator_token", "operator_certificate"]))]
-    kind: &'static str,
-    /// The zone, or the operator.
-    name: String,
-    zone: Option<ZoneId>,
-    /// Its latest end, in milliseconds since 1970.
-    expires_ms: u64,
-    /// Its rights over machines: `drain`, `revoke`, `restrict`.
-    may: Vec<&'static str>,
-}
 
 fn view(caller: &Caller, session: &Session) -> SessionView {
     let (kind, name, zone, may) = match caller {
@@ -56,6 +31,7 @@ fn view(caller: &Caller, session: &Session) -> SessionView {
         Caller::Program(name) => ("operator_token", name.split(' ').take(1).collect(), None, vec!["drain"]),
         Caller::Anonymous | Caller::Provisioner(_) => unreachable!("they have no sessions"),
     };
+    let (kind, may) = (kind.to_owned(), may.into_iter().map(str::to_owned).collect());
     SessionView { id: session.id(), kind, name, zone, expires_ms: session.expires_ms, may }
 }
 
@@ -109,19 +85,6 @@ pub(super) async fn sign_out(request: Request) -> Reply<SessionAnswer> {
     request.api.sessions.sign_out(&request.headers);
     let answer = Answer::ok(&SessionAnswer { session: None })?;
     Ok(answer.header(header::SET_COOKIE, browser::set_cookie("", Duration::ZERO)))
-}
-
-/// A sign-in link: `https://HOST:PORT/console/#link=LINK`.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SessionLink {
-    /// The secret; it signs in once.
-    #[serde(serialize_with = "SecretText::reveal")]
-    #[schemars(with = "String")]
-    link: SecretText,
-    /// RFC 3339.
-    expires_on: String,
-    /// The port of `customers.listen`, if there is one.
-    port: Option<u16>,
 }
 
 /// `POST /v1/session_links`

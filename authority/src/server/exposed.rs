@@ -1,5 +1,6 @@
 //! The operators' list of keys that may be known to whoever has a lost machine or the system secret key.
 
+use cinnabar_authority_api::http::ExposedKeys;
 use cinnabar_authority_api::{MachineId, RecordKey};
 
 use super::Request;
@@ -7,7 +8,7 @@ use super::answers::{Answer, Reply};
 use super::machines::machine_ids;
 use crate::limits::EXPOSED_PAGE_NAMES;
 use crate::problem::{Code, Problem};
-use crate::records::exposed::{ExposedKeys, Suspect, exposed};
+use crate::records::exposed::{Suspect, exposed};
 
 /// `GET /v1/exposed_keys`: keys that may be known to the holder of the machines in the query, to a holder of the system
 /// secret keys, or to anyone because of whom keys were replaced.

@@ -6,6 +6,7 @@
 
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::EVERYWHERE;
+use cinnabar_authority_api::http::{CertView, PreviousAccess, Uploaded};
 use cinnabar_authority_api::records::BundleMethod;
 use cinnabar_runtime::timestamp::rfc3339;
 use schemars::JsonSchema;
@@ -16,8 +17,7 @@ use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::certificates::page;
 use crate::customers::tokens::expires_on;
-use crate::customers::uploads::certificates::{CertView, Uploaded};
-use crate::customers::uploads::{PreviousAccess, Upload, Uploads};
+use crate::customers::uploads::{Upload, Uploads};
 use crate::problem::{Code, not_found};
 use crate::server::shapes::{
     CertificateResult, CreateRequest, DeleteResult, EditRequest, Envelope, GeoRestrictions, LABEL_POINTER, Message,

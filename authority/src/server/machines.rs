@@ -3,18 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cinnabar_authority_api::http::{
+    AttributeSchema, DataCenterList, DataCenterView, Drained, Enrolled, LabelView, MachinePage, MachineToken, Network,
+    Revocation, SchemaChecked,
+};
 use cinnabar_authority_api::schema::Label;
-use cinnabar_authority_api::{CertId, DataCenterId, MachineId, Schema};
+use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
 use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::{Api, Request};
-use crate::input::fields::{Fields, SecretText};
+use crate::input::fields::Fields;
 use crate::limits::UPSTREAMS_MAX;
-use crate::machines::{Drained, MachineView, Machines, Revocation, Selection};
+use crate::machines::{Machines, Selection};
 use crate::problem::{Code, Problem, not_found};
 
 /// Machines on one page of their list.
@@ -34,29 +36,6 @@ pub(super) fn machine_ids<'a>(names: impl Iterator<Item = &'a str>) -> Result<BT
     names.enumerate().map(|(n, name)| machine_id(name, format!("/machines/{n}"))).collect()
 }
 
-/// The first certificate of a machine.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct Enrolled {
-    /// PEM.
-    certificate: String,
-    /// PEM.
-    ca: String,
-    #[serde(flatten)]
-    network: Option<Network>,
-}
-
-/// Addresses that a new machine needs, each as host:port.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct Network {
-    /// The authority's port for machines; without a host, that of this request.
-    authority: String,
-    /// Nodes of the store, the preferred one first.
-    upstreams: Vec<String>,
-    /// The machine's address for its peers, from the inventory.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    address: Option<String>,
-}
-
 /// `POST /v1/enrol`: a token and a signing request for a certificate.
 pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
     let mut fields = Fields::parse(&request.body)?;
@@ -74,19 +53,6 @@ pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
     Answer::ok(&Enrolled { certificate: issued.certificate_pem, ca: issued.ca_pem, network })
 }
 
-/// An enrolment token.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct MachineToken {
-    id: CertId,
-    machine: MachineId,
-    /// Shown only once.
-    #[serde(serialize_with = "SecretText::reveal")]
-    #[schemars(with = "String")]
-    token: SecretText,
-    /// RFC 3339.
-    expires_on: String,
-}
-
 /// `POST /v1/machine_tokens`
 pub(super) async fn token(request: Request) -> Reply<MachineToken> {
     let operator = request.operator();
@@ -101,14 +67,6 @@ pub(super) async fn token(request: Request) -> Reply<MachineToken> {
     };
     let expires_on = rfc3339(grant.expires_ms / 1_000);
     Answer::ok(&MachineToken { id: grant.id, machine: grant.machine, token: grant.text, expires_on })
-}
-
-/// One page of machines.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct MachinePage {
-    machines: Vec<MachineView>,
-    /// `after` of the next page.
-    next: Option<MachineId>,
 }
 
 /// `GET /v1/machines`
@@ -143,23 +101,6 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
         (true, None) => return Err(Problem::new(Code::MissingField, "`machines` is missing.").at("/machines")),
     };
     Answer::ok(&machines(&request.api)?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
-}
-
-/// All data centres of the inventory.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct DataCenterList {
-    data_centers: Vec<DataCenterView>,
-}
-
-/// A data centre and the number of its machines.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct DataCenterView {
-    id: DataCenterId,
-    /// ISO 3166-1.
-    country: String,
-    machines: u32,
-    live: u32,
-    silent: bool,
 }
 
 /// `GET /v1/data_centers`
@@ -207,32 +148,6 @@ pub(super) async fn drain(request: Request) -> Reply<Drained> {
 /// `POST /v1/data_centers:undrain`
 pub(super) async fn undrain(request: Request) -> Reply<Drained> {
     set_state(request, false).await
-}
-
-/// The attribute schema in use.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct AttributeSchema {
-    #[schemars(range(min = 1))]
-    version: u32,
-    labels: BTreeMap<String, LabelView>,
-    not_issued_everywhere: Vec<String>,
-}
-
-/// A schema file that would be accepted.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SchemaChecked {
-    labels: BTreeMap<String, LabelView>,
-    changes: bool,
-}
-
-/// A label and its possible values.
-#[derive(Serialize, JsonSchema)]
-#[serde(tag = "kind", rename_all = "snake_case")]
-enum LabelView {
-    Country,
-    DataCenter,
-    Values { values: BTreeSet<String>, default: Option<String> },
-    Set { members: BTreeSet<String> },
 }
 
 fn shown(schema: &Schema) -> BTreeMap<String, LabelView> {

@@ -1,49 +1,13 @@
 //! `POST /v1/policies:check`: the effect of a policy, before anything is stored.
 
-use cinnabar_authority_api::DataCenterId;
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::PolicyCheck;
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
-use crate::customers::policies::Warning;
 use crate::customers::uploads::acknowledged;
-use crate::fleet::losses::Details;
-use crate::fleet::preview::{Holders, Latency, Survives};
 use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
-
-/// The effect of a policy.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct PolicyCheck {
-    /// The text from the request; `everywhere` for none.
-    policy: String,
-    /// Its canonical form.
-    canonical: String,
-    /// The condition that machines' attribute keys must satisfy, with the restriction in force.
-    compiled: String,
-    policy_id: String,
-    /// `accepted`, `accepted_with_warnings`, or `needs_acknowledgement`: an upload that does not acknowledge is
-    /// refused.
-    #[schemars(extend("enum" = ["accepted", "accepted_with_warnings", "needs_acknowledgement"]))]
-    verdict: &'static str,
-    holders: Holders,
-    /// Holders whose machines do not report.
-    silent: Vec<DataCenterId>,
-    /// Recommended minimum number of data centres that hold a key of this zone.
-    advised: u16,
-    warnings: Vec<Warning>,
-    latency: Latency,
-    survives: Survives,
-    /// The data centres that it matches today, as a policy that names them.
-    equivalent_today: String,
-    /// Would a new data centre hold the key if it has the same attributes as a current holder?
-    matches_new_data_centers: bool,
-    /// Only if the request has `"details": true`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    details: Option<Details>,
-}
 
 pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     let least = match &request.caller {
@@ -79,7 +43,7 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
         canonical: decision.compiled.canonical.clone(),
         compiled: decision.effective.policy.to_string(),
         policy_id: decision.id.to_string(),
-        verdict,
+        verdict: verdict.to_owned(),
         silent: silent.unwrap_or_default(),
         advised: least,
         warnings,

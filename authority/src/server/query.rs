@@ -1,9 +1,10 @@
 //! The parameters of a request's query. Handlers take them one by one, and one that nobody takes is an error.
 
+use cinnabar_authority_api::http::Paging;
 use percent_encoding::percent_decode_str;
 
+use super::shapes::paging;
 use crate::problem::{Code, Problem, echo};
-use crate::server::shapes::Paging;
 
 /// Parameters that are not taken yet.
 #[derive(Debug, Default)]
@@ -70,7 +71,7 @@ impl Query {
     /// `invalid-field`.
     pub fn paging(&mut self) -> Result<Paging, Problem> {
         let (page, per_page) = (self.take("page"), self.take("per_page"));
-        Paging::parse(page.as_deref(), per_page.as_deref())
+        paging(page.as_deref(), per_page.as_deref())
     }
 
     /// Checks that no parameter is left.

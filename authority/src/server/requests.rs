@@ -1,38 +1,16 @@
 //! The calls for key pairs that the authority makes.
 
+use cinnabar_authority_api::http::{RequestDeleted, RequestPage, RequestView, Requested};
 use cinnabar_authority_api::limits::CERT_HOSTNAMES_MAX;
 use cinnabar_authority_api::{CertId, Hostname};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use super::shapes::Paging;
-use crate::customers::uploads::certificates::requests::{NewRequest, RequestView, Requested};
+use crate::customers::uploads::certificates::requests::NewRequest;
 use crate::input::fields::Fields;
 use crate::input::hostname::from_user;
 use crate::limits::REQUEST_NAMES_BYTES_MAX;
 use crate::problem::{Code, Problem, echo, not_found};
-
-/// One page of a zone's requests and standing orders.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct RequestPage {
-    requests: Vec<RequestView>,
-    /// Has the operator configured an ACME CA?
-    acme_available: bool,
-    #[serde(flatten)]
-    paging: Paging,
-    total: usize,
-}
-
-/// A request that was deleted.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct RequestDeleted {
-    id: CertId,
-    deleted: bool,
-    /// The log entry.
-    index: u64,
-}
 
 fn hostnames(texts: &[String]) -> Result<Vec<Hostname>, Problem> {
     let mut names: Vec<Hostname> = Vec::new();

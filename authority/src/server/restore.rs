@@ -1,10 +1,10 @@
 //! The operators' call that ends a restore.
 
+use cinnabar_authority_api::http::StoreTaken;
 use cinnabar_kv_api::StoreId;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::app::restore::StoreTaken;
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 

@@ -2,27 +2,18 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::{Restricted, RestrictionStatus};
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
 use crate::customers::uploads::acknowledged;
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-use crate::rotation::RestrictionView;
-use crate::rotation::restriction::{Restricted, Restrictions};
+use crate::rotation::restriction::Restrictions;
 use crate::rotation::wrapping::pending;
 
 fn restrictions(api: &Api) -> Result<&Arc<Restrictions>, Problem> {
     api.restrictions.get().ok_or_else(|| Problem::new(Code::Unavailable, "Restrictions are not served here."))
-}
-
-/// The restriction in force, and the number of keys that are not wrapped accordingly yet.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct RestrictionStatus {
-    restriction: Option<RestrictionView>,
-    customer_keys_left: usize,
 }
 
 /// `GET /v1/restriction`

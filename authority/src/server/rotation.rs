@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cinnabar_authority_api::http::RotationStatus;
 use cinnabar_authority_api::records::Because;
 
 use super::answers::{Answer, Reply};
@@ -9,7 +10,7 @@ use super::machines::{machine_id, machine_ids};
 use super::{Api, Request};
 use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
-use crate::rotation::{Change, RotationStatus, Rotations};
+use crate::rotation::{Change, Rotations};
 
 fn rotations(api: &Api) -> Result<&Arc<Rotations>, Problem> {
     api.rotations.get().ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))

@@ -3,42 +3,17 @@
 use base64ct::{Base64, Encoding};
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
+use cinnabar_authority_api::http::{Deleted, SecretPage, SecretPut, SecretText, SecretView};
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{SecretName, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 use zeroize::Zeroize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::customers::uploads::{Deleted, Placement, Upload};
-use crate::input::fields::{Fields, SecretText};
+use crate::customers::uploads::Upload;
+use crate::input::fields::Fields;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
-use crate::server::shapes::Paging;
-
-/// A secret in a list.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SecretView {
-    name: SecretName,
-    zone: ZoneId,
-    /// The policy in its canonical form.
-    policy: String,
-    policy_id: String,
-    #[schemars(range(min = 1))]
-    version: u64,
-}
-
-/// The result of storing a secret.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SecretPut {
-    name: SecretName,
-    zone: ZoneId,
-    policy: String,
-    #[serde(flatten)]
-    placement: Placement,
-    index: u64,
-}
 
 fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
     let refused = |detail: String| Problem::new(Code::InvalidField, detail).at("/secret");
@@ -78,7 +53,7 @@ pub(super) async fn put(request: Request) -> Reply<SecretPut> {
         request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
     let least = request.api.zones.get(&zone)?.limits.data_centers_min;
     let policy = decision.shown_text().to_owned();
-    Answer::ok(&SecretPut { name, zone, policy, placement: Placement::new(decision, least), index })
+    Answer::ok(&SecretPut { name, zone, policy, placement: decision.placement(least), index })
 }
 
 fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {
@@ -100,15 +75,6 @@ pub(super) async fn get(request: Request) -> Reply<SecretView> {
     let directory = directory.read();
     let policy = directory.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
     Answer::ok(&view(&directory, &zone, &name, policy))
-}
-
-/// One page of a zone's secrets.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct SecretPage {
-    secrets: Vec<SecretView>,
-    #[serde(flatten)]
-    paging: Paging,
-    total: usize,
 }
 
 pub(super) async fn list(mut request: Request) -> Reply<SecretPage> {

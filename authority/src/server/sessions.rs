@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use cinnabar_authority_api::http::SecretText;
 use cinnabar_runtime::{Admission, PeerInfo, Permit};
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -22,7 +23,6 @@ use super::{Api, browser};
 use crate::customers::tokens::{PresentedToken, TokenMaker};
 use crate::customers::zones::TokenOwner;
 use crate::digest::sha256;
-use crate::input::fields::SecretText;
 use crate::limits::{
     CUSTOMER_SESSION_LIFE, EVENT_STREAMS_MAX, EVENT_STREAMS_PER_CLIENT_MAX, EVENT_STREAMS_PER_SESSION_MAX, LINK_LIFE,
     OPERATOR_SESSION_LIFE, SESSIONS_MAX, SESSIONS_PER_CLIENT_MAX, SESSIONS_PER_SWEEP,

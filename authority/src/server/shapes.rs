@@ -16,11 +16,12 @@
 //! - `null` means absent, so an edit cannot remove a policy with it. An edit with `null` for the policy, and with
 //!   neither key nor certificate, is refused: Terraform sends it, and would record a change that did not happen.
 
+use cinnabar_authority_api::http::{PAGE_LEN_MAX, Paging, SecretText};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::input::fields::{Fields, SecretText};
-use crate::limits::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX};
+use crate::input::fields::Fields;
+use crate::limits::PAGE_LEN_DEFAULT;
 use crate::problem::{Code, Problem, echo};
 use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::canary::STANDARD_POLICIES;
@@ -173,43 +174,23 @@ fn geo_label(fields: &mut Fields) -> Result<Option<(&'static str, &'static str)>
     label.map(Some).ok_or_else(|| unknown_word(LABEL_POINTER, "label", &text, words))
 }
 
-/// The requested page of a list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Paging {
-    /// From 1.
-    #[schemars(range(min = 1))]
-    pub page: u32,
-    /// Entries on a page.
-    #[schemars(range(min = 1, max = PAGE_LEN_MAX))]
-    pub per_page: u32,
-}
-
-impl Paging {
-    /// Reads the two parameters of the query.
-    ///
-    /// # Errors
-    /// `invalid-field`.
-    pub fn parse(page: Option<&str>, per_page: Option<&str>) -> Result<Self, Problem> {
-        let number = |name: &str, text: Option<&str>, default: u32, max: u32| match text.map(str::parse::<u32>) {
-            None => Ok(default),
-            Some(Ok(number)) if (1..=max).contains(&number) => Ok(number),
-            Some(_) => {
-                let detail = format!("The parameter `{name}` must be a number from 1 to {max}.");
-                Err(Problem::new(Code::InvalidField, detail))
-            }
-        };
-        Ok(Self {
-            page: number("page", page, 1, u32::MAX)?,
-            per_page: number("per_page", per_page, PAGE_LEN_DEFAULT, PAGE_LEN_MAX)?,
-        })
-    }
-
-    /// The entries of this page, of `total`; empty after the last page.
-    #[must_use]
-    pub fn range(self, total: usize) -> std::ops::Range<usize> {
-        let start = (self.page as usize - 1).saturating_mul(self.per_page as usize).min(total);
-        start..start.saturating_add(self.per_page as usize).min(total)
-    }
+/// Reads the two parameters of the query.
+///
+/// # Errors
+/// `invalid-field`.
+pub fn paging(page: Option<&str>, per_page: Option<&str>) -> Result<Paging, Problem> {
+    let number = |name: &str, text: Option<&str>, default: u32, max: u32| match text.map(str::parse::<u32>) {
+        None => Ok(default),
+        Some(Ok(number)) if (1..=max).contains(&number) => Ok(number),
+        Some(_) => {
+            let detail = format!("The parameter `{name}` must be a number from 1 to {max}.");
+            Err(Problem::new(Code::InvalidField, detail))
+        }
+    };
+    Ok(Paging {
+        page: number("page", page, 1, u32::MAX)?,
+        per_page: number("per_page", per_page, PAGE_LEN_DEFAULT, PAGE_LEN_MAX)?,
+    })
 }
 
 // === Answers ===

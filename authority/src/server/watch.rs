@@ -1,28 +1,13 @@
 //! The operators' calls for alarms and canaries, and to reload the inventory.
 
-use cinnabar_authority_api::MachineId;
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::{AlarmsAnswer, Reloaded, Shares};
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::app::reload::{Reloaded, reload};
-use crate::canaries::shares::Shares;
+use crate::app::reload::reload;
 use crate::input::fields::Fields;
 use crate::machines::changes::unrotated;
 use crate::problem::{Code, Problem};
-use crate::watch::Alarms;
-
-/// Alarms, as sentences and in detail.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct AlarmsAnswer {
-    /// One sentence each.
-    alarms: Vec<String>,
-    /// Revoked machines that need a rotation with `--because-of`; as many as one rotation allows.
-    unrotated: Vec<MachineId>,
-    #[serde(flatten)]
-    found: Alarms,
-}
 
 fn unready() -> Problem {
     Problem::new(Code::Unavailable, "Machines are not served here.")

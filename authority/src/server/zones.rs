@@ -1,38 +1,15 @@
 //! The operators' calls for zones and their tokens.
 
 use cinnabar_authority_api::CertId;
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::{
+    NewToken, Removed, TOKEN_LIFE_S_MAX, TokenList, ZONE_CHANGES_MAX, ZONE_KEYS_MAX, ZonePage, ZoneView,
+};
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::customers::zones::{LimitsChange, NewToken, TokenView, ZoneView};
+use crate::customers::zones::LimitsChange;
 use crate::input::fields::Fields;
-use crate::limits::{TOKEN_LIFE_S_MAX, ZONE_CHANGES_MAX, ZONE_KEYS_MAX};
 use crate::problem::{Code, Problem};
-use crate::server::shapes::Paging;
-
-/// One page of zones.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct ZonePage {
-    zones: Vec<ZoneView>,
-    #[serde(flatten)]
-    paging: Paging,
-    total: usize,
-}
-
-/// Tokens, without their texts.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct TokenList {
-    tokens: Vec<TokenView>,
-}
-
-/// A zone that was removed, or a token that was revoked.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct Removed {
-    id: String,
-    deleted: bool,
-}
 
 fn limits(fields: &mut Fields) -> Result<LimitsChange, Problem> {
     let Some(mut limits) = fields.object("limits")? else { return Ok(LimitsChange::default()) };

@@ -7,91 +7,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use cinnabar_authority_api::canary::{Profile, Windows};
+use cinnabar_authority_api::canary::Profile;
+use cinnabar_authority_api::http::{DataCenterShare, ProbeCounts, ProfileShare, Shares};
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::shown;
 use crate::limits::CANARY_WORST_MAX;
 use crate::records::directory::Directory;
-
-/// Results of the probes of all canaries.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Shares {
-    /// One entry for each canary.
-    pub profiles: Vec<ProfileShare>,
-    /// Machines that have keys and are not revoked.
-    pub machines: usize,
-    /// Those among them that have not reported to this process of the authority for a minute.
-    pub silent: usize,
-    /// The data centres of the silent machines.
-    pub silent_data_centers: BTreeSet<DataCenterId>,
-}
-
-/// Results of the probes of one canary.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ProfileShare {
-    /// Name of its profile.
-    pub profile: &'static str,
-    /// Its policy, without the operators' restriction.
-    pub policy: String,
-    /// The counts of all machines.
-    #[serde(flatten)]
-    pub counts: ProbeCounts,
-    /// Data centres with failed probes, the worst first; at most three.
-    pub worst: Vec<DataCenterShare>,
-}
-
-/// Results of the probes of one canary from one data centre.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct DataCenterShare {
-    /// The data centre whose machines requested the signatures.
-    pub data_center: DataCenterId,
-    /// The counts of its machines.
-    #[serde(flatten)]
-    pub counts: ProbeCounts,
-}
-
-/// Probes of some machines. Each period includes the present hour of the clock.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ProbeCounts {
-    /// Machines that reported counts.
-    pub machines: usize,
-    /// The last 2 hours.
-    pub hours_2: Probes,
-    /// The last 24 hours.
-    pub hours_24: Probes,
-    /// The last 31 days.
-    pub days_31: Probes,
-}
-
-/// Probes in one period.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Probes {
-    /// Signatures that were requested.
-    pub probes: u64,
-    /// Signatures that arrived and were valid.
-    pub signed: u64,
-}
-
-impl ProbeCounts {
-    fn add(&mut self, windows: &Windows) {
-        self.machines += 1;
-        for (sum, count) in [&mut self.hours_2, &mut self.hours_24, &mut self.days_31].into_iter().zip(windows) {
-            sum.probes += u64::from(count.probes);
-            sum.signed += u64::from(count.signed);
-        }
-    }
-
-    /// Failed probes in a billion, for each period. In comparisons, a present failure comes before an old one.
-    fn failures(&self) -> [u64; 3] {
-        let part = |count: Probes| (count.probes - count.signed).saturating_mul(1_000_000_000) / count.probes.max(1);
-        [self.hours_2, self.hours_24, self.days_31].map(part)
-    }
-}
 
 /// Adds up the recent reports of the machines that are not revoked.
 pub fn of(directory: &Directory, reports: &HashMap<MachineId, Arc<Report>>) -> Shares {
@@ -122,7 +46,7 @@ pub fn of(directory: &Directory, reports: &HashMap<MachineId, Arc<Report>>) -> S
         worst.sort_by_key(|center| Reverse(center.counts.failures()));
         worst.truncate(CANARY_WORST_MAX);
         let policy = OwnPolicy::of(directory, &info.policy).map(|own| shown(&own.text).to_owned()).unwrap_or_default();
-        shares.profiles.push(ProfileShare { profile: profile.as_str(), policy, counts, worst });
+        shares.profiles.push(ProfileShare { profile: profile.as_str().to_owned(), policy, counts, worst });
     }
     shares
 }

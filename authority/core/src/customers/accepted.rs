@@ -2,10 +2,10 @@
 //! connections. It is recorded for each zone and policy, so that later warnings can compare.
 
 use cinnabar_authority_api::ZoneId;
+use cinnabar_authority_api::http::RegionWait;
 use cinnabar_authority_api::records::{Accepted, PolicyIdField};
 
 use crate::customers::policies::Decision;
-use crate::fleet::preview::RegionWait;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 
 /// A region counts as much slower if its wait grows by at least this many ms, and by at least this factor. Estimates
@@ -68,8 +68,9 @@ pub async fn accept(publisher: &Publisher, zone: &ZoneId, decision: &Decision) {
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_authority_api::http::Wait;
+
     use super::*;
-    use crate::fleet::preview::Wait;
 
     #[test]
     fn only_a_large_slowdown_of_a_region_counts() {

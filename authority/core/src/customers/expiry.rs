@@ -5,32 +5,10 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::ExpiryCounts;
 
 use crate::limits::{RENEWAL_DUE_PART, RENEWAL_DUE_S_MAX};
 use crate::records::directory::{CertInfo, Directory};
-
-/// Number of certificates that their owners must renew.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ExpiryCounts {
-    /// Certificates that expire soon.
-    #[serde(rename = "certificates_expiring")]
-    pub near: usize,
-    /// Expired certificates.
-    #[serde(rename = "certificates_expired")]
-    pub expired: usize,
-}
-
-impl ExpiryCounts {
-    /// A sentence for operators, if there is anything to report. It names no customer.
-    pub fn line(&self) -> Option<String> {
-        let Self { near, expired } = self;
-        let lists = "`cinnabar cert list --expiring 14` lists them.";
-        (near + expired > 0)
-            .then(|| format!("Customers' certificates: {near} expiring soon, {expired} expired. {lists}"))
-    }
-}
 
 /// Has a certificate expired, or does it expire soon? Soon means the last quarter of its lifetime, at most 14 days:
 /// clients that renew automatically have done so earlier.

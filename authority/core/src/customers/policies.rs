@@ -19,20 +19,19 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_abe::{Attributes, Policy, PolicyId};
 use cinnabar_authority_api::compile::{Compiled, EVERYWHERE};
+use cinnabar_authority_api::http::{Preview, Warning};
 use cinnabar_authority_api::records::{CompiledPolicy, Restriction};
 use cinnabar_authority_api::schema::{DATA_CENTER, Schema};
 use cinnabar_authority_api::{DataCenterId, SchemaVersion};
 use cinnabar_runtime::Rng;
 use cinnabar_runtime::id::ClusterId;
 use parking_lot::{Mutex, RwLock};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use self::effective::{Effective, OwnPolicy, check_restriction};
 use self::fleet::Fleet;
 pub use self::key::{PolicyKey, has_room};
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{Preview, RoundTrips};
+use crate::fleet::preview::RoundTrips;
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 
@@ -41,21 +40,6 @@ const SLOW_REGION_MS: f64 = 100.0;
 
 /// A value that no schema and no data centre has: their words are in lower case or consist of two capitals.
 pub(crate) const OF_NO_POLICY: &str = "OF_NO_POLICY";
-
-/// A warning to the customer about an accepted policy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Warning {
-    /// Stable name: `few-holders`, `restricted`, `single-country`, `slow-region`.
-    pub code: &'static str,
-    /// `warning` or `info`.
-    #[schemars(extend("enum" = ["warning", "info"]))]
-    pub severity: &'static str,
-    /// One sentence.
-    pub message: String,
-    /// The regions concerned.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub regions: Vec<String>,
-}
 
 /// A policy that passed every check, and its present effect.
 #[derive(Debug, Clone)]
@@ -245,24 +229,24 @@ impl Decision {
         let count = self.preview.holders.count;
         if count < usize::from(least) {
             let message = format!("{} {least} or more are advised.", few(count));
-            warnings.push(Warning { code: "few-holders", severity: "warning", message, regions: Vec::new() });
+            warnings.push(Warning::new("few-holders", "warning", message, Vec::new()));
         }
         if let Some(restriction) = self.restriction.as_ref().filter(|_| count < self.own_count) {
             let message = format!(
                 "The operators restrict all keys to `{restriction}` for now: {count} of {} data centres hold this one.",
                 self.own_count
             );
-            warnings.push(Warning { code: "restricted", severity: "info", message, regions: Vec::new() });
+            warnings.push(Warning::new("restricted", "info", message, Vec::new()));
         }
         if let [country] = self.preview.holders.countries.as_slice() {
             let message = format!("All of them are in one country, {country}.");
-            warnings.push(Warning { code: "single-country", severity: "info", message, regions: Vec::new() });
+            warnings.push(Warning::new("single-country", "info", message, Vec::new()));
         }
         let slow = self.preview.latency.regions.iter().filter(|region| region.extra_ms.p95 >= SLOW_REGION_MS);
         let regions: Vec<String> = slow.map(|region| region.region.clone()).collect();
         if !regions.is_empty() {
             let message = format!("New connections in {} wait {SLOW_REGION_MS} ms or more.", regions.join(", "));
-            warnings.push(Warning { code: "slow-region", severity: "info", message, regions });
+            warnings.push(Warning::new("slow-region", "info", message, regions));
         }
         warnings
     }

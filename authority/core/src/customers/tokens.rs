@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_authority_api::http::SecretText;
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{Maker, Token, TokenScope};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey, ZoneId};
@@ -30,7 +31,6 @@ use x509_parser::extensions::GeneralName;
 use zeroize::Zeroizing;
 
 use crate::digest::sha256;
-use crate::input::fields::SecretText;
 use crate::limits::REVOKED_KEPT_MS;
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
@@ -88,7 +88,7 @@ pub fn mint(rng: &dyn Rng, scope: TokenScope, name: &str, expires_ms: u64) -> Re
     text.push_str(&format!("_{checksum:08x}"));
     let id = id.parse().expect("16 bytes are 32 hexadecimal digits");
     let token = Token { id, digest: sha256(text.as_bytes()), scope, name: name.to_owned(), expires_ms };
-    Ok((SecretText(text), token))
+    Ok((SecretText::from(text), token))
 }
 
 /// A certificate that can create tokens: an operator's, or a provisioner's within [`Provisioner`].
@@ -303,9 +303,9 @@ impl Pins {
             machine: machine.clone(),
             ca_sha256: self.ca_sha256,
             record_key: self.record_key,
-            secret: secret.0.clone(),
+            secret: Zeroizing::new(secret.expose().to_owned()),
         };
-        SecretText(token.to_text())
+        SecretText::from(token.to_text())
     }
 }
 

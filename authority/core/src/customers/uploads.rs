@@ -13,21 +13,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, wrap};
+use cinnabar_authority_api::http::{Placement, PreviousAccess, SecretText};
 use cinnabar_authority_api::records::{BundleMethod, PolicyRef, TlsVersion, Zone};
-use cinnabar_authority_api::{DataCenterId, Kind, RecordKey, ZoneId};
+use cinnabar_authority_api::{Kind, RecordKey, ZoneId};
 use cinnabar_custody::start::on_core;
 use cinnabar_kv_api::ClientError;
 use cinnabar_runtime::id::ClusterId;
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{Env, Rng};
-use schemars::JsonSchema;
-use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
-use crate::customers::policies::{Decision, Policies, Warning};
-use crate::fleet::preview::Preview;
-use crate::input::fields::SecretText;
+use crate::customers::policies::{Decision, Policies};
 use crate::limits::ENDED_PER_KEY;
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::directory::Directory;
@@ -72,52 +69,16 @@ pub struct Upload {
     pub dry_run: bool,
 }
 
-/// The effect of a policy on a key.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Placement {
-    /// The policy in canonical form.
-    pub canonical: String,
-    /// The policy's id, hexadecimal.
-    pub policy_id: String,
-    /// The holders, and the consequences for redundancy and latency.
-    #[serde(flatten)]
-    pub preview: Preview,
-    /// Warnings for the customer.
-    pub warnings: Vec<Warning>,
-}
-
-impl Placement {
-    /// The effect of a decision in a zone that wants `least` holders.
-    pub fn new(decision: Decision, least: u16) -> Self {
-        let (policy_id, warnings) = (decision.id.to_string(), decision.warnings(least));
-        Self { canonical: decision.compiled.canonical, policy_id, preview: decision.preview, warnings }
+impl Decision {
+    /// Its effect in a zone that wants `least` holders.
+    pub fn placement(self, least: u16) -> Placement {
+        let (policy_id, warnings) = (self.id.to_string(), self.warnings(least));
+        Placement { canonical: self.compiled.canonical, policy_id, preview: self.preview, warnings }
     }
-}
-
-/// Access to the key before a change.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct PreviousAccess {
-    /// Data centres with a machine that could open the key.
-    pub could_open: Vec<DataCenterId>,
-    /// Explanation for the customer.
-    pub note: &'static str,
 }
 
 const NOTE: &str = "These data centres may have read the key already; this change takes nothing back. Replace the key \
                     at its issuer if one of them must not have it.";
-
-/// Result of a deletion.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Deleted {
-    /// The certificate or secret.
-    pub id: String,
-    /// Always true.
-    pub deleted: bool,
-    /// The log entry.
-    pub index: u64,
-    /// The data centres that could open the key.
-    pub before: PreviousAccess,
-}
 
 /// Stores, replaces and deletes certificates and other secrets.
 pub struct Uploads {
@@ -192,7 +153,7 @@ impl Uploads {
         let info = self.publisher.directory().read().policy(policy).cloned();
         let compiled = info.and_then(|info| info.record.policy().ok());
         let could_open = compiled.map(|compiled| self.policies.could_open(&compiled)).unwrap_or_default();
-        PreviousAccess { could_open, note: NOTE }
+        PreviousAccess { could_open, note: NOTE.to_owned() }
     }
 }
 

@@ -11,19 +11,16 @@ mod tokens;
 
 use std::sync::Arc;
 
+use cinnabar_authority_api::http::ZoneView;
 use cinnabar_authority_api::limits::ZONE_DOMAINS_MAX;
 use cinnabar_authority_api::records::{Content, TokenScope, Zone, ZoneLimits, overlap};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId, canary};
-use cinnabar_runtime::{Env, NodeName};
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_runtime::Env;
 
-pub use self::clients::ClientView;
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::customers::tokens as texts;
 use crate::customers::tokens::PresentedToken;
-use crate::input::fields::SecretText;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
 use crate::problem::{Code, Problem, echo, not_found};
@@ -59,45 +56,6 @@ pub const LIMITS_DEFAULT: ZoneLimits = ZoneLimits {
     keys_max: ZONE_KEYS_DEFAULT,
     changes_per_minute: ZONE_CHANGES_DEFAULT,
 };
-
-/// A zone as operators and its own customers see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ZoneView {
-    /// Its id.
-    pub id: ZoneId,
-    /// Its domains, each with everything below it.
-    pub domains: Vec<Hostname>,
-    /// Its limits.
-    pub limits: ZoneLimits,
-    /// Certificates and secrets that it holds.
-    pub keys: usize,
-}
-
-/// A token as it is listed, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct TokenView {
-    /// Its public id.
-    pub id: CertId,
-    /// The name that its owner gave it.
-    pub name: String,
-    /// Last valid moment, RFC 3339; none if it does not expire.
-    pub expires_on: Option<String>,
-    /// The operator who created it; none for a token of an older version.
-    #[schemars(with = "Option<String>")]
-    pub made_by: Option<NodeName>,
-}
-
-/// A newly created token.
-#[derive(Debug, Serialize, JsonSchema)]
-pub struct NewToken {
-    /// The token as it will be listed.
-    #[serde(flatten)]
-    pub view: TokenView,
-    /// The text to send with requests; shown only this once.
-    #[serde(rename = "token", serialize_with = "SecretText::reveal")]
-    #[schemars(with = "String")]
-    pub text: SecretText,
-}
 
 /// The holder of a zone's token.
 #[derive(Debug, Clone, PartialEq, Eq)]

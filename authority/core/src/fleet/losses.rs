@@ -6,49 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_authority_api::DataCenterId;
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::{Details, Loss, SigningRoute};
 
 use super::inventory::Inventory;
 use super::preview::{RoundTrips, services};
-
-/// Routes and losses under a policy.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct Details {
-    /// One for each data centre that does not hold the key, if its distance to a holder is known.
-    pub routes: Vec<SigningRoute>,
-    /// One for each holder, then one for each country of a holder.
-    pub losses: Vec<Loss>,
-}
-
-/// A data centre and its nearest holder.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct SigningRoute {
-    /// The data centre that asks.
-    pub from: DataCenterId,
-    /// The holder.
-    pub to: DataCenterId,
-    /// The round trip, in ms.
-    pub ms: f64,
-    /// Was it measured, rather than estimated?
-    pub measured: bool,
-}
-
-/// The effect of losing a data centre, or all those of a country.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct Loss {
-    /// `data_center` or `country`.
-    #[schemars(extend("enum" = ["data_center", "country"]))]
-    pub kind: &'static str,
-    /// The data centre's name, or the country's code.
-    pub name: String,
-    /// Number of holders that remain; with 0, the key cannot be used.
-    pub holders_left: usize,
-    /// Number of remaining data centres that asked a lost holder.
-    pub moved: usize,
-    /// The longest additional wait among these afterwards, in ms; none if there is no such wait.
-    pub worst_ms: Option<f64>,
-}
 
 /// A number, rounded to one decimal place.
 pub fn tenths(number: f64) -> f64 {
@@ -70,7 +31,7 @@ pub fn details<'a>(
         let (from, to) = (from.clone(), service.by.clone());
         routes.push(SigningRoute { from, to, ms: tenths(service.ms), measured: service.measured });
     }
-    let loss = |kind, name: &str, lost: &[&'a DataCenterId]| {
+    let loss = |kind: &str, name: &str, lost: &[&'a DataCenterId]| {
         let asked = lost.iter().filter_map(|id| askers.get(id)).flatten().copied();
         let moved: BTreeSet<_> = asked.filter(|id| kind != "country" || country(id) != Some(name)).collect();
         let mut worst_ms = None;
@@ -79,7 +40,8 @@ pub fn details<'a>(
             let waits = services(&moved, &left, inventory, measured);
             worst_ms = waits.values().map(|service| tenths(service.ms)).reduce(f64::max);
         }
-        Loss { kind, name: name.to_owned(), holders_left: holders.len() - lost.len(), moved: moved.len(), worst_ms }
+        let (kind, name) = (kind.to_owned(), name.to_owned());
+        Loss { kind, name, holders_left: holders.len() - lost.len(), moved: moved.len(), worst_ms }
     };
     let mut countries: BTreeMap<&str, Vec<&DataCenterId>> = BTreeMap::new();
     let mut losses = Vec::new();

@@ -9,84 +9,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy};
+use cinnabar_authority_api::http::{Holders, Latency, Preview, RegionWait, Survives, Wait};
 use cinnabar_authority_api::place::{Point, kilometres, round_trip_ms};
 use cinnabar_authority_api::schema::{REGION, compiled_label};
 use cinnabar_authority_api::{DataCenterId, Generation};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::fleet::inventory::Inventory;
 use crate::records::directory::{Directory, MachineInfo};
 use crate::records::holders::Regions;
-
-/// The data centres that hold a key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Holders {
-    /// Number of holders.
-    pub count: usize,
-    /// Number of all data centres with live machines.
-    pub of: usize,
-    /// Their countries.
-    pub countries: Vec<String>,
-    /// Their names.
-    pub data_centers: Vec<DataCenterId>,
-}
-
-/// Failures after which the key is still held somewhere.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Survives {
-    /// The loss of any single data centre.
-    pub any_one_data_center: bool,
-    /// The loss of any single country.
-    pub any_one_country: bool,
-}
-
-/// Additional wait of a new connection.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, JsonSchema)]
-pub struct Wait {
-    /// Half of the data centres wait at most this long, in ms.
-    pub p50: f64,
-    /// 95 % of the data centres wait at most this long, in ms.
-    pub p95: f64,
-}
-
-/// The wait in one region.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct RegionWait {
-    /// The region.
-    pub region: String,
-    /// Number of data centres in it that hold the key.
-    pub local: usize,
-    /// Number of data centres in it.
-    pub of: usize,
-    /// Additional wait.
-    pub extra_ms: Wait,
-}
-
-/// Additional waits. Only first connections have them, resumed ones do not.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct Latency {
-    /// `measured` if there were round trips and all of them were measured, otherwise `estimated`.
-    #[schemars(extend("enum" = ["measured", "estimated"]))]
-    pub basis: &'static str,
-    /// By region.
-    pub regions: Vec<RegionWait>,
-    /// Over all data centres.
-    pub global: Option<Wait>,
-    /// Number of data centres without coordinates and reports, which are not counted.
-    pub unknown: usize,
-}
-
-/// The whole preview.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct Preview {
-    /// The holders.
-    pub holders: Holders,
-    /// The failures that they survive.
-    pub survives: Survives,
-    /// The latency for new connections.
-    pub latency: Latency,
-}
 
 /// Measured round trips in ms, from a data centre to others.
 pub type RoundTrips = HashMap<DataCenterId, HashMap<DataCenterId, f64>>;
@@ -197,7 +127,7 @@ pub fn latency(
     });
     let all_measured = services.values().all(|service| service.measured);
     Latency {
-        basis: if all_measured && services.len() > holders.len() { "measured" } else { "estimated" },
+        basis: if all_measured && services.len() > holders.len() { "measured" } else { "estimated" }.to_owned(),
         regions: regions.collect(),
         global: wait(Quantiles::new(services.values().map(|service| (service.ms, 1)))),
         unknown: all.len() - services.len(),

@@ -7,36 +7,13 @@
 
 use std::fmt;
 
+use cinnabar_authority_api::http::SecretText;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::Value;
-use zeroize::{Zeroize, Zeroizing};
+use zeroize::Zeroize;
 
 use crate::limits::JSON_FIELDS_MAX;
 use crate::problem::{Code, Problem, echo, pointer};
-
-/// A text that must not be shown. It is wiped when it is dropped.
-#[derive(derive_more::Debug)]
-#[debug("SecretText(redacted)")]
-pub struct SecretText(pub(crate) Zeroizing<String>);
-
-impl SecretText {
-    /// Wraps a text.
-    #[must_use]
-    pub fn new(text: String) -> Self {
-        Self(Zeroizing::new(text))
-    }
-
-    /// The text itself. Do not copy it into anything that is not wiped.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-
-    /// Writes the text into the one answer that shows it.
-    pub fn reveal<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.expose())
-    }
-}
 
 /// The fields of a JSON object that have not been taken yet.
 pub struct Fields {

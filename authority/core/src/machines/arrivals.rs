@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_abe::{Attributes, Policy};
+use cinnabar_authority_api::http::ActiveOn;
 use tokio::time::Instant;
 
-use crate::customers::uploads::certificates::ActiveOn;
 use crate::fleet::reports::Reports;
 use crate::records::directory::Directory;
 

@@ -7,20 +7,18 @@
 //! attributes. Only a rotation because of that machine makes the old key useless.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::fmt;
 use std::sync::Arc;
 
 use cinnabar_abe::PolicyId;
+use cinnabar_authority_api::http::{ChangedLabel, ChangedMachine, Changes, Effect, LostAccess, OpenCert};
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, MachineState, Rotation};
 use cinnabar_authority_api::schema::{Facts, Schema};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::Inventory;
-use crate::machines::drain::{Effect, uses};
-use crate::machines::revoke::OpenCert;
+use super::drain::effect;
+use crate::machines::drain::uses;
 use crate::records::directory::{Directory, MachineInfo};
 use crate::records::holders::{AttributeIndex, AttributePairs, HolderIndex};
 
@@ -81,27 +79,6 @@ pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inv
     directory.trusted().filter_map(compared).collect()
 }
 
-/// Keys that machines may know but may no longer use.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct LostAccess {
-    /// Policies in use whose keys they could open with attributes that they no longer have.
-    pub policies: usize,
-    /// Machines, chosen so that at least one of them could open each of these policies.
-    pub because_of: Vec<MachineId>,
-}
-
-impl LostAccess {
-    /// Command for the rotation that gives these policies new keys, and all machines keys with the attributes of the
-    /// inventory.
-    pub fn rotation(&self) -> String {
-        const START: &str = "cinnabar rotate start";
-        if self.because_of.len() > ROTATION_MACHINES_MAX {
-            return format!("{START} --system-compromised");
-        }
-        self.because_of.iter().fold(START.to_owned(), |command, machine| command + " --because-of " + machine.as_str())
-    }
-}
-
 /// Revoked machines that had keys, and that no later rotation excludes; as many as one rotation allows.
 pub fn unrotated(directory: &Directory) -> Vec<MachineId> {
     let rotations: Vec<_> = directory.rotations().all().filter(|rotation| !directory.is_cancelled(rotation)).collect();
@@ -157,47 +134,6 @@ pub fn lost(directory: &Directory, machines: &[AttributeDiff<'_>]) -> LostAccess
     LostAccess { policies, because_of: because_of.into_iter().cloned().collect() }
 }
 
-/// A label whose value changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ChangedLabel {
-    /// The label, compiled.
-    pub label: String,
-    /// Value in the machine's keys.
-    pub keys: String,
-    /// Value in the inventory; none if it no longer has the label.
-    pub inventory: Option<String>,
-}
-
-/// A machine whose keys have attributes that they should not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ChangedMachine {
-    /// Its id.
-    pub id: MachineId,
-    /// Does the inventory list it?
-    pub listed: bool,
-    /// Labels whose values change.
-    pub labels: Vec<ChangedLabel>,
-}
-
-impl fmt::Display for ChangedMachine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let labels = self.labels.iter().map(|changed| changed.label.as_str()).collect::<Vec<_>>().join(", ");
-        let what = if self.listed { labels.as_str() } else { "not in the inventory" };
-        write!(f, "{} ({what})", self.id)
-    }
-}
-
-/// Effects of a new inventory or schema, once machines have the keys that follow from it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Changes {
-    /// Machines whose keys have other attributes then.
-    pub machines: Vec<ChangedMachine>,
-    /// Policies whose holders change.
-    pub effects: Vec<Effect>,
-    /// Certificates under these policies.
-    pub certificates: Vec<OpenCert>,
-}
-
 /// Lists the changes that `new` causes, without those that `current` causes already.
 pub fn changes(directory: &Directory, current: &[AttributeDiff<'_>], new: &[AttributeDiff<'_>]) -> Changes {
     let known: HashMap<&MachineId, &AttributeDiff<'_>> = current.iter().map(|machine| (machine.id, machine)).collect();
@@ -247,7 +183,7 @@ fn effects(directory: &Directory, machines: &[AttributeDiff<'_>]) -> (Vec<Effect
         let Some(circuit) = info.circuit() else { continue };
         let (held, due) = (before.holders(circuit), after.holders(circuit));
         if !before.names(&held).eq(after.names(&due)) {
-            effects.push(Effect::new(directory, &uses, info, held.len(), due.len()));
+            effects.push(effect(directory, &uses, info, held.len(), due.len()));
             changed.insert(*id);
         }
     }

@@ -7,58 +7,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_abe::PolicyId;
+use cinnabar_authority_api::http::Effect;
 use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::fleet::preview::{counted, live_sets};
 use crate::records::directory::{Directory, PolicyInfo};
 
-/// A policy whose holders change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Effect {
-    /// Its id, hexadecimal.
-    pub policy: String,
-    /// Its canonical text.
-    pub canonical: String,
-    /// Data centres that hold it now.
-    pub before: usize,
-    /// Data centres that will hold it.
-    pub after: usize,
-    /// Smallest number of holders that its zones require; the largest of their values.
-    pub least: u16,
-    /// Number of certificates and secrets under it.
-    pub keys: usize,
-    /// Zones of these certificates and secrets.
-    pub zones: BTreeSet<ZoneId>,
-}
-
-impl Effect {
-    /// Describes the effect on a policy.
-    pub fn new(directory: &Directory, uses: &PolicyUses, info: &PolicyInfo, before: usize, after: usize) -> Self {
-        let used = uses.get(&info.record.id.0);
-        let zones = used.map(|used| used.zones.clone()).unwrap_or_default();
-        let wanted = zones.iter().filter_map(|zone| directory.zones().get(zone));
-        Self {
-            policy: info.record.id.0.to_string(),
-            canonical: info.record.canonical.clone(),
-            before,
-            after,
-            least: wanted.map(|zone| zone.limits.data_centers_min).max().unwrap_or(0),
-            keys: used.map_or(0, |used| used.keys),
-            zones,
-        }
-    }
-
-    /// Will a key in use have no holder?
-    pub fn is_fatal(&self) -> bool {
-        self.after == 0 && self.keys > 0
-    }
-
-    /// Will it have fewer holders than a zone requires?
-    pub fn is_below(&self) -> bool {
-        self.keys > 0 && self.after < usize::from(self.least)
+/// Describes the effect on a policy.
+pub(super) fn effect(
+    directory: &Directory,
+    uses: &PolicyUses,
+    info: &PolicyInfo,
+    before: usize,
+    after: usize,
+) -> Effect {
+    let used = uses.get(&info.record.id.0);
+    let zones = used.map(|used| used.zones.clone()).unwrap_or_default();
+    let wanted = zones.iter().filter_map(|zone| directory.zones().get(zone));
+    Effect {
+        policy: info.record.id.0.to_string(),
+        canonical: info.record.canonical.clone(),
+        before,
+        after,
+        least: wanted.map(|zone| zone.limits.data_centers_min).max().unwrap_or(0),
+        keys: used.map_or(0, |used| used.keys),
+        zones,
     }
 }
 
@@ -94,7 +68,7 @@ pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineSta
             holders.remove(data_center)
         };
         if holders.len() != before {
-            let effect = Effect::new(directory, &uses, info, before, holders.len());
+            let effect = effect(directory, &uses, info, before, holders.len());
             found.insert(id, effect);
         }
     }

@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy, PolicyId};
 use cinnabar_authority_api::compile::{Vocabulary, compile};
-use cinnabar_authority_api::{CertId, DataCenterId, Hostname, MachineId, SecretName, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::http::{BlastRadius, OpenCert, OpenPolicy, OpenSecret};
+use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 
 use super::issue::World;
 use crate::problem::{Code, Problem};
@@ -39,53 +38,6 @@ pub enum Selection {
     Ids(Vec<MachineId>),
     /// Machines that satisfy a filter such as `country: RU`.
     Where(String),
-}
-
-/// A policy that the machines could open.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct OpenPolicy {
-    /// Its id, hexadecimal.
-    pub id: String,
-    /// Its canonical text.
-    pub canonical: String,
-    /// The versions of its key.
-    pub versions: Vec<u32>,
-    /// Number of the machines that could open it.
-    pub machines: usize,
-}
-
-/// A certificate whose key they could read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct OpenCert {
-    /// Its zone.
-    pub zone: ZoneId,
-    /// Its id.
-    pub id: CertId,
-    /// Its names.
-    pub hostnames: Vec<Hostname>,
-}
-
-/// A secret that they could read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct OpenSecret {
-    /// Its zone.
-    pub zone: ZoneId,
-    /// Its name.
-    pub name: SecretName,
-}
-
-/// Keys and secrets that machines could open. If the machines are not trusted, the customers must get new ones from
-/// their issuers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct BlastRadius {
-    /// Policies that the machines could open.
-    pub policies: Vec<OpenPolicy>,
-    /// Certificates under them.
-    pub certificates: Vec<OpenCert>,
-    /// Certificates under them that were replaced, and can be restored.
-    pub replaced_certificates: Vec<OpenCert>,
-    /// Other secrets under them.
-    pub secrets: Vec<OpenSecret>,
 }
 
 /// Machines of a selection, including revoked ones.

@@ -597,7 +597,7 @@ fn a_list_has_every_machine_once_and_in_order() {
         }
         seen.extend(page);
     }
-    let states: BTreeMap<&str, &str> = seen.iter().map(|view| (view.id.as_str(), view.state)).collect();
+    let states: BTreeMap<&str, &str> = seen.iter().map(|view| (view.id.as_str(), view.state.as_str())).collect();
     assert_eq!((seen.len(), states.len()), (13, 13));
     assert!(seen.windows(2).all(|pair| pair[0].id < pair[1].id));
     assert_eq!((states["led-1"], states["new-1"], states["fra-1"]), ("revoked", "not-enrolled", "live"));

@@ -1,10 +1,9 @@
 //! Machines as operators see them.
 
+use cinnabar_authority_api::http::{MachineView, ReportView, RevokedView};
 use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_kv_api::StoreId;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::Machines;
 use super::issue::World;
@@ -12,54 +11,6 @@ use crate::fleet::reports::Reports;
 
 /// Largest number of machines on one page of a list.
 pub const PAGE_LEN_MAX: usize = 1_000;
-
-/// A machine's last report.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ReportView {
-    /// Log index that it has applied.
-    pub applied_index: u64,
-    /// Id of the store that it copies, hexadecimal; empty if it does not report one.
-    pub store_id: String,
-    /// Newest generation for which it has a key; 0 for none.
-    pub generation: u32,
-    /// Newest version of the schema that it has seen; 0 for none.
-    pub schema: u32,
-    /// Version of its program.
-    pub version: String,
-    /// Time of the report, in milliseconds since 1970.
-    pub at_ms: u64,
-}
-
-/// Time and reason of a machine's revocation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct RevokedView {
-    /// Time, in milliseconds since 1970.
-    pub at_ms: u64,
-    /// Reason that the operator gave.
-    pub reason: String,
-}
-
-/// A machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct MachineView {
-    /// Its id.
-    pub id: MachineId,
-    /// Its data centre: from its record, otherwise from the inventory.
-    pub data_center: Option<DataCenterId>,
-    /// `revoked`, `not-enrolled`, `live` or `draining`.
-    #[schemars(extend("enum" = ["revoked", "not-enrolled", "live", "draining"]))]
-    pub state: &'static str,
-    /// Its revocation; none if it is not revoked.
-    pub revoked: Option<RevokedView>,
-    /// Generations for which keys were issued to it.
-    pub issued: Vec<u32>,
-    /// Would a request for keys now give it other keys than it has?
-    pub reissue: bool,
-    /// `host:port` of its signer; empty when none is known.
-    pub address: String,
-    /// Its last report to this process.
-    pub report: Option<ReportView>,
-}
 
 /// View of one machine; none if neither the records nor the inventory contain it.
 pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<MachineView> {
@@ -86,7 +37,7 @@ pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<Machi
     Some(MachineView {
         id: id.clone(),
         data_center: data_center.cloned(),
-        state,
+        state: state.to_owned(),
         revoked: revoked.map(|revoked| RevokedView { at_ms: revoked.at_ms, reason: revoked.reason.clone() }),
         issued: record.iter().flat_map(|record| &record.words).map(|(generation, _)| generation.get()).collect(),
         reissue: record.is_some() && revoked.is_none() && world.issue(id).map_or(true, |issue| issue.changed),

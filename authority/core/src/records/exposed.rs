@@ -9,10 +9,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use cinnabar_abe::Attributes;
+use cinnabar_authority_api::http::{ExposedCertificate, ExposedKey, ExposedKeys};
 use cinnabar_authority_api::records::{Because, PolicyRef, Rotation};
-use cinnabar_authority_api::{Generation, Hostname, MachineId, RecordKey, SecretName, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::{Generation, MachineId, RecordKey, SecretName, ZoneId};
 
 use crate::records::directory::{CertInfo, Directory, PolicyInfo};
 
@@ -25,50 +24,6 @@ pub enum Suspect {
     System,
     /// Every party because of whom a rotation replaced keys, with what it had until then.
     Rotations,
-}
-
-/// A key that may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ExposedKey {
-    /// `certificate`, `secret`, or `replaced-certificate`: one that was replaced and can be brought back.
-    #[schemars(extend("enum" = ["certificate", "secret", "replaced-certificate"]))]
-    pub kind: &'static str,
-    /// Its zone.
-    pub zone: ZoneId,
-    /// Its id, or a secret's name.
-    pub id: String,
-    /// The data by which the issuer knows the certificate; none for a secret.
-    #[serde(flatten)]
-    pub certificate: Option<ExposedCertificate>,
-}
-
-/// A certificate whose key may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ExposedCertificate {
-    /// Its issuer.
-    pub issuer: String,
-    /// Its serial number, hexadecimal.
-    pub serial: String,
-    /// SHA-256 of the certificate, hexadecimal.
-    pub fingerprint: String,
-    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
-    pub key_fingerprint: String,
-    /// Last second of its validity, since 1970.
-    pub not_after: u64,
-    /// Its names.
-    pub hostnames: Vec<Hostname>,
-}
-
-/// One page of the exposed keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ExposedKeys {
-    /// The keys of this page: certificates by zone and id, secrets by zone and name, replaced certificates by zone and
-    /// id.
-    pub keys: Vec<ExposedKey>,
-    /// Number of keys on all pages.
-    pub total: usize,
-    /// The record after which the next page starts; none on the last page.
-    pub next: Option<String>,
 }
 
 /// The keys that a suspect can open.
@@ -228,7 +183,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
     for ((zone, id), info) in directory.certs() {
         if opened.has_cert(info) {
             page.add(RecordKey::Cert(zone.clone(), id.clone()), || ExposedKey {
-                kind: "certificate",
+                kind: "certificate".to_owned(),
                 zone: zone.clone(),
                 id: id.to_string(),
                 certificate: Some(info.into()),
@@ -238,7 +193,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
     for ((zone, name), policy) in directory.secrets() {
         if opened.has_secret(zone, name, policy) {
             page.add(RecordKey::Secret(zone.clone(), name.clone()), || ExposedKey {
-                kind: "secret",
+                kind: "secret".to_owned(),
                 zone: zone.clone(),
                 id: name.to_string(),
                 certificate: None,
@@ -248,7 +203,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
     for ((zone, id), replaced) in directory.rotations().replaced() {
         if opened.has_cert(&replaced.cert) {
             page.add(RecordKey::Undo(zone.clone(), id.clone()), || ExposedKey {
-                kind: "replaced-certificate",
+                kind: "replaced-certificate".to_owned(),
                 zone: zone.clone(),
                 id: id.to_string(),
                 certificate: Some((&replaced.cert).into()),

@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::RecordKey;
+use cinnabar_authority_api::http::RecordKeyView;
 use cinnabar_authority_api::limits::SIGNERS_MAX;
 use cinnabar_authority_api::records::{End, Signers as Record};
 use cinnabar_custody::directory::KeyDirectory;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::audit::Audit;
 use crate::audit::acts::tell;
@@ -30,27 +29,15 @@ use crate::records::publisher::{Plan, Publisher};
 /// Interval between two checks.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// The record-signing key as operators see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct RecordKeyView {
-    /// The key that verifies new records, 64 hexadecimal digits.
-    pub key: String,
-    /// Time since which it signs, RFC 3339; none for the first key.
-    pub since: Option<String>,
-    /// Time at which the previous key ends, RFC 3339; none if it has ended or there was none.
-    pub last_ends_on: Option<String>,
-}
-
-impl From<&Record> for RecordKeyView {
-    fn from(signers: &Record) -> Self {
-        let newest = signers.newest();
-        let last = signers.outgoing().filter(|last| last.end == End::Open);
-        let last_ends_ms = last.map(|_| newest.since_ms + overlap_ms());
-        Self {
-            key: hex::encode(newest.key),
-            since: (newest.since_ms > 0).then(|| rfc3339(newest.since_ms / 1_000)),
-            last_ends_on: last_ends_ms.map(|ms| rfc3339(ms / 1_000)),
-        }
+/// The state of the record-signing key.
+pub fn record_key_view(signers: &Record) -> RecordKeyView {
+    let newest = signers.newest();
+    let last = signers.outgoing().filter(|last| last.end == End::Open);
+    let last_ends_ms = last.map(|_| newest.since_ms + overlap_ms());
+    RecordKeyView {
+        key: hex::encode(newest.key),
+        since: (newest.since_ms > 0).then(|| rfc3339(newest.since_ms / 1_000)),
+        last_ends_on: last_ends_ms.map(|ms| rfc3339(ms / 1_000)),
     }
 }
 
@@ -147,7 +134,7 @@ impl Signers {
             self.introduce(at_once).await?
         }
         self.look().await?;
-        Ok(self.publisher.directory().read().verifier().signers().into())
+        Ok(record_key_view(self.publisher.directory().read().verifier().signers()))
     }
 
     async fn introduce(&self, at_once: bool) -> Result<(), Problem> {
@@ -211,7 +198,7 @@ fn overlap_ms() -> u64 {
 }
 
 fn under_way(signers: &Record) -> Problem {
-    let ends = RecordKeyView::from(signers).last_ends_on.unwrap_or_default();
+    let ends = record_key_view(signers).last_ends_on.unwrap_or_default();
     let detail = format!("The record-signing key was replaced already; the one before it ends on {ends}.");
     let hint = "`cinnabar rotate record-key --at-once` ends that one now.";
     Problem::new(Code::RotationUnderWay, detail).hint(hint)

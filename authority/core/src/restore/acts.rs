@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
+use cinnabar_authority_api::http::LostChange;
 use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_custody::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::audit::{Act, AuditError, read_acts};
 use crate::machines::issue::read_issued;
@@ -63,21 +62,6 @@ pub struct Acts {
     made: HashMap<ZoneId, Vec<CertId>>,
     /// The last change of each subject after the backup.
     changes: BTreeMap<String, Act>,
-}
-
-/// A change that the backup does not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct LostChange {
-    /// Time of the change, RFC 3339.
-    pub time: String,
-    /// The actor, as in the audit log.
-    pub actor: String,
-    /// The action.
-    pub act: String,
-    /// The object that was changed.
-    pub subject: String,
-    /// Names of hosts or domains, the token's name, or the condition of a restriction.
-    pub names: String,
 }
 
 impl Acts {

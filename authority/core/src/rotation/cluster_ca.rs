@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use cinnabar_authority_api::http::{CaView, CaWait};
 use cinnabar_authority_api::records::{CaChange, CaStep, End};
 use cinnabar_authority_api::trust::{CHANGE_AHEAD_MS_MAX, CaFollower, pem};
 use cinnabar_authority_api::{MachineId, RecordKey};
@@ -34,7 +35,6 @@ use tokio::time::Instant;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use self::hearing::{Report, TrustReports, lacks_certificate, name};
-pub use self::view::{CaView, CaWait};
 use crate::audit::Audit;
 use crate::audit::acts::tell;
 use crate::digest::sha256;

@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cinnabar_authority_api::http::{Blocker, Share, Step};
 use cinnabar_authority_api::records::{PolicyRef, Rotation, State};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::others::Tally;
 use crate::customers::policies::exposure::Exposure;
@@ -20,29 +19,6 @@ use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
 use crate::metrics::RotationLeft;
 use crate::records::directory::Directory;
 use crate::rotation::wrapping::Pending;
-
-/// Step of a rotation. The steps follow in this order; a rotation goes back to an earlier step when there is new work
-/// for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Step {
-    /// Policy keys are encrypted for the new generation.
-    Encrypt,
-    /// Machines fetch their attribute keys of the new generation.
-    Issue,
-    /// The new generation becomes the active one.
-    Switch,
-    /// Policies that a lost machine could open get new keys.
-    Renew,
-    /// Customers' keys are wrapped to them.
-    Wrap,
-    /// Machines prove that they work without the old generation.
-    Prove,
-    /// The old generation is destroyed.
-    Destroy,
-    /// The rotation has ended.
-    Done,
-}
 
 /// Next piece of work.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,33 +35,6 @@ pub enum Next {
     Finish,
     /// Nothing, until something else changes.
     Wait,
-}
-
-/// Part of a total.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, JsonSchema)]
-pub struct Share {
-    /// Number of those that are done.
-    pub done: usize,
-    /// Total.
-    pub of: usize,
-}
-
-impl Share {
-    /// Number of those that are not done.
-    pub fn left(self) -> usize {
-        self.of.saturating_sub(self.done)
-    }
-}
-
-/// Something that a rotation waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Blocker {
-    /// The machine; none if the rotation waits for something else.
-    pub machine: Option<MachineId>,
-    /// Reason for the wait.
-    pub reason: String,
-    /// A command that helps; empty when there is none.
-    pub advice: String,
 }
 
 /// Input of a decision.

@@ -13,52 +13,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy, PolicyError, PolicyId};
+use cinnabar_authority_api::http::{Effect, Preview, Restricted, RestrictionView, SlowerRegion, Wait};
 use cinnabar_authority_api::records::{Content, PolicyRef, Restriction};
 use cinnabar_authority_api::{DataCenterId, RecordKey, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use crate::audit::acts::tell;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::{FEW_HOLDERS, Uploads};
-use crate::fleet::preview::{Preview, Wait};
-use crate::machines::drain::Effect;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
-use crate::rotation::RestrictionView;
-
-/// A region in which new connections wait longer.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct SlowerRegion {
-    /// The region.
-    pub region: String,
-    /// Certificates and secrets whose connections there wait longer.
-    pub keys: usize,
-    /// Additional wait: at most `p50` for half of these keys, at most `p95` for 95 % of them.
-    pub extra_ms: Wait,
-}
-
-/// Effects of a restriction, or of its end.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
-pub struct Restricted {
-    /// The restriction that is in force afterwards, if any.
-    pub restriction: Option<RestrictionView>,
-    /// Certificates and secrets under all policies in use: all of them are wrapped again.
-    pub keys: usize,
-    /// Policies in use.
-    pub policies: usize,
-    /// Policies with fewer holders afterwards than their zones require, the worst first.
-    pub few_holders: Vec<Effect>,
-    /// Regions in which new connections wait longer, the slowest first.
-    pub slower: Vec<SlowerRegion>,
-    /// Machines that lose their keys, by data centre.
-    pub loses_keys: BTreeMap<DataCenterId, usize>,
-    /// Machines that get their keys back, by data centre.
-    pub regains_keys: BTreeMap<DataCenterId, usize>,
-    /// Log index of the change; 0 for a dry run, and when nothing changed.
-    pub index: u64,
-}
 
 /// A customer's own policy in use.
 struct OwnPolicyUse {

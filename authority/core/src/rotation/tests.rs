@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{Policy, PublicKey, setup};
+use cinnabar_authority_api::http::Share;
 use cinnabar_authority_api::records::{
     CompiledPolicy, Content, Issued, Machine, MachineState, Mode, PolicyCiphertext, PolicyIdField, PolicyRecord,
     PolicyRef, Revoked, Signer,

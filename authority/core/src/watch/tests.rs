@@ -1,6 +1,7 @@
 //! Policies in use and their holders, evaluated from records only.
 
 use cinnabar_abe::envelope::PolicySecretKey;
+use cinnabar_authority_api::http::LostAccess;
 use cinnabar_authority_api::records::{PolicyCiphertext, PolicyIdField, Revoked, State};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
 use cinnabar_runtime::env::SystemRng;

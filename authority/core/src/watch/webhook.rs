@@ -11,6 +11,7 @@ mod tests;
 use std::path::Path;
 
 use bytes::Bytes;
+use cinnabar_authority_api::http::Alarms;
 use cinnabar_runtime::http::{Client, Limits, SetupError};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
@@ -22,7 +23,6 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::Alarms;
 use crate::config::WebhookConfig;
 use crate::limits::{
     WEBHOOK_ANSWER_BYTES_MAX, WEBHOOK_ATTEMPT_MAX, WEBHOOK_ATTEMPTS_MAX, WEBHOOK_BYTES_MAX, WEBHOOK_FILE_BYTES_MAX,

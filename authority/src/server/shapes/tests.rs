@@ -144,7 +144,7 @@ fn an_answer_has_the_original_shape() {
 
 #[test]
 fn a_list_is_cut_into_pages_and_ends_with_an_empty_one() {
-    let paging = Paging::parse(Some("2"), Some("5")).unwrap();
+    let paging = super::paging(Some("2"), Some("5")).unwrap();
     assert_eq!(paging.range(12), 5..10);
     let page = serde_json::to_value(Envelope::page(vec![1, 2, 3, 4, 5], paging, 12)).unwrap();
     let info = json!({"page": 2, "per_page": 5, "count": 5, "total_count": 12, "total_pages": 3});
@@ -153,11 +153,11 @@ fn a_list_is_cut_into_pages_and_ends_with_an_empty_one() {
     for page in [4, u32::MAX] {
         assert_eq!(Paging { page, ..paging }.range(12), 12..12);
     }
-    assert_eq!(Paging::parse(None, None).unwrap(), Paging { page: 1, per_page: PAGE_LEN_DEFAULT });
+    assert_eq!(super::paging(None, None).unwrap(), Paging { page: 1, per_page: PAGE_LEN_DEFAULT });
     for (page, per_page) in
         [(Some("0"), None), (Some("-1"), None), (None, Some("0")), (None, Some("51")), (Some("x"), None)]
     {
-        assert_eq!(Paging::parse(page, per_page).unwrap_err().code(), Code::InvalidField);
+        assert_eq!(super::paging(page, per_page).unwrap_err().code(), Code::InvalidField);
     }
 }
 

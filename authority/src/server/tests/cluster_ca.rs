@@ -144,7 +144,7 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     assert_eq!(refused.code(), Code::RotationUnderWay);
     let change = process.change(&world);
     let (old, both) = ([change.last.to_vec()], [change.last.to_vec(), change.next.to_vec()]);
-    assert_eq!((view.change.unwrap().step, process.tls.authorities().len()), ("trust", 2));
+    assert_eq!((view.change.unwrap().step.as_str(), process.tls.authorities().len()), ("trust", 2));
     process.settle();
     // A voter that has not reported, and then one that does not trust the new CA.
     let told = process.cluster_ca.finish("eve", None).await.unwrap_err();
@@ -231,7 +231,7 @@ async fn a_stolen_key_gets_nobody_a_certificate_of_the_new_ca() {
     // A process without a new certificate keeps the old one, and still accepts others' certificates of the old CA.
     let ended = process.cluster_ca.finish("eve", Some(CaStep::Issue)).await.unwrap().change.unwrap();
     let left: Vec<&str> = ended.waits_for.iter().filter_map(|wait| wait.process.as_deref()).collect();
-    assert_eq!((ended.step, left), ("ended", vec!["authority/us", "voter/v1"]));
+    assert_eq!((ended.step.as_str(), left), ("ended", vec!["authority/us", "voter/v1"]));
 }
 
 #[tokio::test]

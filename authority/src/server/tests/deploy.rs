@@ -3,11 +3,12 @@
 
 use std::sync::atomic::Ordering;
 
+use cinnabar_authority_api::http::ExpiryCounts;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
 use super::world::{DAY_S, NOW_S, Who, World, at, certificate, certificate_for, upload, upload_until};
-use crate::customers::expiry::{ExpiryCounts, count};
+use crate::customers::expiry::count;
 
 const RSA_KEY: &str = include_str!("../../../testdata/rsa2048-pkcs8.key");
 

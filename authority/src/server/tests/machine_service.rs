@@ -75,7 +75,7 @@ async fn a_machine_calls_for_itself_and_others_call_nothing() {
     let is_limited = |answer: &_| matches!(answer, Err(ClientError::Refused { code, .. }) if code == "rate-limited");
     assert!(answers.iter().any(is_limited));
     let view = machines.status(&id).unwrap();
-    assert_eq!((view.report.unwrap().applied_index, view.state, view.issued), (9, "live", vec![1]));
+    assert_eq!((view.report.unwrap().applied_index, view.state.as_str(), view.issued), (9, "live", vec![1]));
 
     for (name, identity) in [
         ("operator", Some("spiffe://acme/operator/fra-2")),

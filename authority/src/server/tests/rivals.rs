@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_authority_api::http::ZoneView;
 use cinnabar_authority_api::records::{Cert, Zone};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 use cinnabar_kv_api::{ClientId, Condition, Key, Op, Write};
 
 use super::world::{World, upload};
-use crate::customers::zones::{LimitsChange, ZoneView, Zones};
+use crate::customers::zones::{LimitsChange, Zones};
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 use crate::records::follow::apply;

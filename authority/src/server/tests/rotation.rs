@@ -11,6 +11,7 @@ use std::task::Poll;
 use arc_swap::ArcSwap;
 use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, danger};
+use cinnabar_authority_api::http::{RotationView, Step};
 use cinnabar_authority_api::records::{Because, Cert, Content, PolicyCiphertext, Revoked, State};
 use cinnabar_authority_api::{Generation, Hostname, MachineId, RecordKey, proto};
 use cinnabar_issuer::testing::TestIssuer;
@@ -26,7 +27,7 @@ use crate::problem::Code;
 use crate::records::exposed::{Suspect, exposed};
 use crate::records::publisher::Plan;
 use crate::rotation::wrapping::Wrapping;
-use crate::rotation::{Change, RotationView, Rotations, Step};
+use crate::rotation::{Change, Rotations};
 
 const SECOND: Generation = Generation(std::num::NonZeroU32::new(2).unwrap());
 
@@ -438,7 +439,7 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
     let process = Process::over(&world, &other_folder).await;
     assert_eq!(process.issuer.missing(), [SECOND]);
     let cancelled = process.rotations.change("eve", Change::Cancel).await.unwrap();
-    assert_eq!((cancelled.generation, cancelled.rotation.unwrap().state), (1, "cancelled"));
+    assert_eq!((cancelled.generation, cancelled.rotation.unwrap().state.as_str()), (1, "cancelled"));
     while process.rotations.look().await.unwrap() {}
     assert_eq!(process.state(SECOND), Some(State::Destroyed));
     assert!(records::<PolicyCiphertext>(&world, &process).iter().all(|one| one.generation == Generation::FIRST));

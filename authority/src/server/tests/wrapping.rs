@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, danger};
+use cinnabar_authority_api::http::{SecretText, Uploaded};
 use cinnabar_authority_api::records::{
     Because, Cert, CertRequest, Content, Issued, Minted, Mode, PolicyCiphertext, PolicyRef, Rotation, Secret, State,
     System, Undo,
@@ -21,8 +22,6 @@ use super::world::{NOW_S, Who, World, upload};
 use crate::customers::policies::PolicyKey;
 use crate::customers::policies::retirement::Retirement;
 use crate::customers::uploads::Upload;
-use crate::customers::uploads::certificates::Uploaded;
-use crate::input::fields::SecretText;
 use crate::limits::{POLICY_REPLACED_MS, POLICY_UNUSED_MS};
 use crate::machines::revoke::blast_radius;
 use crate::problem::{Code, Problem};

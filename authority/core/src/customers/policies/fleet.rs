@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::compile::{Compiled, PolicyProblem, Vocabulary, compile};
+use cinnabar_authority_api::http::Preview;
 use cinnabar_authority_api::records::Restriction;
 use cinnabar_authority_api::schema::{CLUSTER, Schema, SchemaError};
 use cinnabar_authority_api::{DataCenterId, SchemaVersion};
@@ -16,7 +17,7 @@ use cinnabar_runtime::ClusterId;
 use super::Decision;
 use super::effective::{Effective, OwnPolicy};
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{Preview, RoundTrips, live_sets, preview_in, regions};
+use crate::fleet::preview::{RoundTrips, live_sets, preview_in, regions};
 use crate::problem::{Code, Problem};
 use crate::records::directory::Directory;
 use crate::records::holders::Regions;

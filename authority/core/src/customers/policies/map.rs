@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cinnabar_authority_api::DataCenterId;
+use cinnabar_authority_api::http::Details;
 
 use super::{Decision, Policies};
-use crate::fleet::losses::{Details, details};
+use crate::fleet::losses::details;
 use crate::fleet::preview::RoundTrips;
 use crate::problem::Problem;
 

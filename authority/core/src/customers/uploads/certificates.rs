@@ -17,106 +17,28 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
+use cinnabar_authority_api::http::{CertView, Deleted, Outlook, SecretText, Uploaded};
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
 use cinnabar_authority_api::records::{
     Cert, CompiledPolicy, Content, EchoedOptions, KeyServer, PolicyIdField, PolicyRef, TlsOptions, Zone,
 };
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use self::sealed::ProvenKey;
-use self::undo::Outlook;
 use super::again::{Unwritten, contended, pause};
-use super::{Deleted, Placement, PreviousAccess, Upload, Uploads, check_ended, check_quota, wrapped};
+use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::{Decision, PolicyKey, shown};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
-use crate::input::fields::SecretText;
 use crate::input::hostname::first_outside;
 use crate::limits::NAME_CERTS_MAX;
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::directory::{CertInfo, Directory};
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::serving;
-
-/// A certificate as its owner sees it.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct CertView {
-    /// Its id.
-    pub id: CertId,
-    /// Its zone.
-    pub zone: ZoneId,
-    /// Its names.
-    pub hostnames: Vec<Hostname>,
-    /// Kind of its key.
-    pub key_type: String,
-    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
-    pub key_fingerprint: String,
-    /// Its issuer.
-    pub issuer: String,
-    /// Its signature algorithm.
-    pub signature: String,
-    /// First second of its validity, since 1970.
-    pub not_before: u64,
-    /// Last second of its validity, since 1970.
-    pub not_after: u64,
-    /// Time of the first upload, in milliseconds since 1970.
-    pub created_ms: u64,
-    /// Time of the last change, in milliseconds since 1970.
-    pub modified_ms: u64,
-    /// Version of its record.
-    #[schemars(range(min = 1))]
-    pub version: u64,
-    /// The policy as the customer wrote it; `everywhere` if there is none.
-    pub policy: String,
-    /// Fields that are returned as they were sent.
-    #[serde(skip)]
-    pub sent: EchoedOptions,
-    /// The compiled policy of the machines that may request signatures; none for all machines.
-    pub served_by: Option<String>,
-    /// Its TLS settings.
-    #[serde(flatten)]
-    pub tls: TlsOptions,
-    /// The addresses of the key server that has its private key; absent if the key is stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_servers: Option<Vec<String>>,
-    /// Actions that its owner should or can take.
-    #[serde(flatten)]
-    pub outlook: Outlook,
-    /// The machines on which it is active; only for a request for a single certificate, on a server that machines
-    /// report to.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub active_on: Option<ActiveOn>,
-}
-
-/// Number of machines that have applied a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ActiveOn {
-    /// Live machines that hold the key and have reported that they applied the record.
-    pub machines: usize,
-    /// Live machines that hold the key.
-    pub of: usize,
-}
-
-/// Result of an upload.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Uploaded {
-    /// The certificate.
-    #[serde(flatten)]
-    pub certificate: CertView,
-    /// The effect of its policy.
-    #[serde(flatten)]
-    pub placement: Placement,
-    /// The log entry; 0 for a dry run.
-    pub index: u64,
-    /// The data centres that could open the key under the previous policy.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub before: Option<PreviousAccess>,
-}
 
 /// An upload that passed every check and can be stored.
 struct CheckedUpload {
@@ -326,7 +248,7 @@ impl Uploads {
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
         }
-        let placement = Placement::new(decision, zone.limits.data_centers_min);
+        let placement = decision.placement(zone.limits.data_centers_min);
         Ok(Uploaded { certificate: view, placement, index, before })
     }
 

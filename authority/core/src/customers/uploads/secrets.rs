@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
+use cinnabar_authority_api::http::Deleted;
 use cinnabar_authority_api::records::{Content, PolicyIdField, PolicyRef, Secret, Zone};
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
 use super::again::{Unwritten, contended, pause};
-use super::{Deleted, Upload, Uploads, check_ended, check_quota, wrapped};
+use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::acts::tell;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_bounded;

@@ -6,11 +6,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use cinnabar_authority_api::http::ClientView;
 use cinnabar_authority_api::records::{Client, Content};
-use cinnabar_authority_api::{CertId, ClientName, DataCenterId, RecordKey, ZoneId};
-use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
+use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::Zones;
 use crate::audit::acts::tell;
@@ -18,28 +16,6 @@ use crate::limits::CLIENTS_MAX;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
-
-/// A client of the Keyless door.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct ClientView {
-    /// The first half of its certificate's SHA-256 fingerprint.
-    pub id: CertId,
-    /// Its name.
-    pub name: ClientName,
-    /// The zones whose keys it may use.
-    pub zones: BTreeSet<ZoneId>,
-    /// The data centres whose doors it may use.
-    pub data_centers: BTreeSet<DataCenterId>,
-    /// Last valid moment of its certificate, RFC 3339.
-    pub expires_on: String,
-}
-
-impl From<&Client> for ClientView {
-    fn from(client: &Client) -> Self {
-        let Client { name, zones, data_centers, not_after_s, .. } = client.clone();
-        Self { id: client.id(), name, zones, data_centers, expires_on: rfc3339(not_after_s) }
-    }
-}
 
 impl Zones {
     /// Adds a client.

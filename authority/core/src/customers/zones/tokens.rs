@@ -8,15 +8,16 @@
 
 use std::collections::BTreeSet;
 
+use cinnabar_authority_api::http::{NewToken, TOKEN_LIFE_S_MAX, TokenView};
 use cinnabar_authority_api::limits::ID_BYTES_MAX;
 use cinnabar_authority_api::records::{Content, Token, TokenScope};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 use cinnabar_runtime::timestamp::rfc3339;
 
-use super::{NewToken, TokenView, Zones};
+use super::Zones;
 use crate::audit::acts::tell;
 use crate::customers::tokens::{self, TokenMaker};
-use crate::limits::{OPERATOR_TOKENS_MAX, TOKEN_LIFE_S_MAX, ZONE_TOKENS_MAX};
+use crate::limits::{OPERATOR_TOKENS_MAX, ZONE_TOKENS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;

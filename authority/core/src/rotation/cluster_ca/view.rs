@@ -1,71 +1,15 @@
 //! A change of the cluster's CA as operators see it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
+use cinnabar_authority_api::http::{CaChangeView, CaView, CaWait, Share};
 use cinnabar_authority_api::records::{CaChange, CaStep};
 use cinnabar_authority_api::trust::pem;
 use cinnabar_runtime::Role;
 use cinnabar_runtime::timestamp::rfc3339;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::ClusterCa;
 use crate::digest::sha256;
-use crate::rotation::Share;
-
-/// Something that a change waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct CaWait {
-    /// The process, as `ROLE/NAME`; none if the change waits for something else.
-    pub process: Option<String>,
-    /// Reason for the wait.
-    pub reason: String,
-}
-
-impl fmt::Display for CaWait {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.process {
-            Some(process) => write!(f, "{process} {}", self.reason),
-            None => f.write_str(&self.reason),
-        }
-    }
-}
-
-/// The newest change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct CaChangeView {
-    /// `trust`, `cancelled`, `issue` or `ended`.
-    #[schemars(extend("enum" = ["trust", "cancelled", "issue", "ended"]))]
-    pub step: &'static str,
-    /// SHA-256 of the new CA's certificate, in hexadecimal.
-    pub sha256: String,
-    /// The new CA's certificate, PEM.
-    pub certificate: String,
-    /// Start, RFC 3339.
-    pub started_on: String,
-    /// Time from which the new CA issues, RFC 3339.
-    pub issues_since: Option<String>,
-    /// Time from which only the new CA is trusted, RFC 3339.
-    pub ended_on: Option<String>,
-    /// Do all processes renew their certificates immediately?
-    pub hurried: bool,
-    /// May the old CA's key be stolen?
-    pub stolen: bool,
-    /// Progress of the step.
-    pub processes: Share,
-    /// Waits of the next step.
-    pub waits_for: Vec<CaWait>,
-}
-
-/// The cluster's CA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct CaView {
-    /// SHA-256 of the certificate of the CA that issues, in hexadecimal.
-    pub sha256: String,
-    /// The newest change; none before the first.
-    pub change: Option<CaChangeView>,
-}
 
 impl ClusterCa {
     /// The CA that issues, and the progress of a change.
@@ -91,7 +35,8 @@ impl ClusterCa {
                 CaStep::Cancelled => "cancelled",
                 CaStep::Issue => "issue",
                 CaStep::Ended => "ended",
-            },
+            }
+            .to_owned(),
             sha256: hex::encode(sha256(&change.next)),
             certificate: pem(&change.next),
             started_on: rfc3339(change.started_ms / 1_000),

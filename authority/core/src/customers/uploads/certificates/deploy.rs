@@ -8,50 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cinnabar_authority_api::http::{Deployed, Outcome};
 use cinnabar_authority_api::{CertId, Hostname, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
-use super::{CertView, Uploaded};
-use crate::customers::policies::Warning;
 use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
 use crate::problem::{Code, Problem};
 use crate::records::directory::{CertInfo, Directory};
-
-/// Outcome of a deployment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Outcome {
-    /// The certificate was already stored.
-    Unchanged,
-    /// It replaced another one.
-    Replaced,
-    /// It is the first for its names, or was stored in addition to others.
-    Stored,
-}
-
-/// Result of a deployment.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Deployed {
-    /// Its outcome.
-    pub outcome: Outcome,
-    /// The certificate.
-    #[serde(flatten)]
-    pub certificate: CertView,
-    /// Warnings for the customer.
-    pub warnings: Vec<Warning>,
-    /// The log entry; 0 if nothing was written.
-    pub index: u64,
-}
-
-impl Deployed {
-    fn new(outcome: Outcome, uploaded: Uploaded) -> Self {
-        let Uploaded { certificate, placement, index, .. } = uploaded;
-        Self { outcome, certificate, warnings: placement.warnings, index }
-    }
-}
 
 /// The zone's certificates for the names of a new one.
 enum ExistingCert {

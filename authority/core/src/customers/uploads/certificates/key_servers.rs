@@ -7,13 +7,14 @@
 //! a zone that names another customer's key server gets no more from it than it could get alone.
 
 use bytes::Bytes;
+use cinnabar_authority_api::http::SecretText;
 use cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
 use cinnabar_authority_api::records::KeyServer;
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use crate::customers::uploads::{Upload, Uploads};
 use crate::input::certificate::{self, CertificateError, Checked, Field};
-use crate::input::fields::{Fields, SecretText};
+use crate::input::fields::Fields;
 use crate::problem::{Code, Problem, echo};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;

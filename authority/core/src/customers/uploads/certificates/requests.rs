@@ -15,14 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_authority_api::http::{RequestView, Requested, WaitingKey};
 use cinnabar_authority_api::records::{
     CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
 };
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
-use self::orders::OrderView;
 use super::standing;
 use super::undo::may_be_known;
 use crate::audit::acts::tell;
@@ -30,7 +28,7 @@ use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::{Decision, shown};
 use crate::customers::uploads::again::{Unwritten, contended, pause};
-use crate::customers::uploads::{Placement, Uploads, acknowledged, check_ended, wrapped};
+use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
 use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::directory::Directory;
@@ -54,52 +52,6 @@ pub struct NewRequest {
     pub acme: Option<bool>,
     /// The certificate that gets the new key pair.
     pub replaces: Option<CertId>,
-}
-
-/// A request or a standing order, as its owner sees it.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct RequestView {
-    /// Its id, which is also the certificate's.
-    pub id: CertId,
-    /// Its zone.
-    pub zone: ZoneId,
-    /// Its names.
-    pub hostnames: Vec<Hostname>,
-    /// The policy as the customer wrote it; `everywhere` if there is none.
-    pub policy: String,
-    /// The key pair that waits for its certificate, if there is one.
-    #[serde(flatten)]
-    pub key: Option<WaitingKey>,
-    /// Its standing order at the ACME CA; absent if the owner gets the certificate.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub acme: Option<OrderView>,
-}
-
-/// A P-256 key pair that waits for its certificate.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct WaitingKey {
-    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
-    pub key_fingerprint: String,
-    /// Time at which it is deleted, in milliseconds since 1970.
-    pub expires_ms: u64,
-    /// Could a lost machine open the private key? Then the request cannot be completed.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub exposed: bool,
-    /// The certificate signing request, PEM.
-    pub csr: String,
-}
-
-/// Result of a request.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Requested {
-    /// The request.
-    #[serde(flatten)]
-    pub request: RequestView,
-    /// The effect of its policy.
-    #[serde(flatten)]
-    pub placement: Placement,
-    /// The log entry.
-    pub index: u64,
 }
 
 /// The content of a request, before it has a key pair.
@@ -151,7 +103,7 @@ impl Uploads {
         };
         let (request, decision, index) = self.put_request(actor, &zone, draft, &addition).await?;
         accept(&self.publisher, &zone.id, &decision).await;
-        let placement = Placement::new(decision, zone.limits.data_centers_min);
+        let placement = decision.placement(zone.limits.data_centers_min);
         Ok(Requested { request: self.view_of_request(request), placement, index })
     }
 

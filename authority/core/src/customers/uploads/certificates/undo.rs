@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_abe::{Attributes, Policy};
+use cinnabar_authority_api::http::{Outlook, Undone};
 use cinnabar_authority_api::records::{Cert, Content, PolicyRef, Undo, Zone};
 use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
-use super::{CertView, CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
+use super::{CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
 use crate::audit::acts::tell;
 use crate::customers::expiry;
 use crate::customers::policies::effective::OwnPolicy;
@@ -33,27 +32,6 @@ use crate::words::count;
 
 /// Interval between two searches for copies that can no longer be used.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-
-/// Actions that the owner of a certificate should or can take.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Outlook {
-    /// Has it expired or does it expire soon, and has one of its names no other certificate that is valid longer?
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub renewal_due: bool,
-    /// Last moment to bring back the previous certificate, in milliseconds since 1970.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub undo_until_ms: Option<u64>,
-}
-
-/// A certificate that was brought back.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Undone {
-    /// The certificate as it is now.
-    #[serde(flatten)]
-    pub certificate: CertView,
-    /// The log entry.
-    pub index: u64,
-}
 
 // === Replacing ===
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
+use cinnabar_authority_api::http::Uploaded;
 use cinnabar_authority_api::records::{Cert, CertRequest, Content};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
@@ -17,10 +18,8 @@ use crate::audit::acts::tell;
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::certificates::standing::{fresh, same};
-use crate::customers::uploads::certificates::{
-    CheckedUpload, StoredCert, Uploaded, check_room, key_servers, tls, undo, view_of,
-};
-use crate::customers::uploads::{FEW_HOLDERS, Placement, Upload, Uploads, check_ended, check_quota};
+use crate::customers::uploads::certificates::{CheckedUpload, StoredCert, check_room, key_servers, tls, undo, view_of};
+use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads, check_ended, check_quota};
 use crate::input::certificate;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
@@ -140,7 +139,7 @@ impl Uploads {
                     }
                 }
             };
-            let placement = Placement::new(ready.decision, zone.limits.data_centers_min);
+            let placement = ready.decision.placement(zone.limits.data_centers_min);
             return Ok(Uploaded { certificate, placement, index, before });
         }
         Err(contended())

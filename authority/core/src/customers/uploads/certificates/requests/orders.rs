@@ -7,11 +7,10 @@
 
 use std::sync::Arc;
 
+use cinnabar_authority_api::http::OrderView;
 use cinnabar_authority_api::limits::REASON_BYTES_MAX;
 use cinnabar_authority_api::records::{CertRequest, Challenge, Content, Order, Zone};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::{Draft, is_unusable, joined, rest_on_cert};
 use crate::audit::acts::tell;
@@ -24,22 +23,6 @@ use crate::limits::{ACME_LEASE_MS, ACME_RETRY_MS_MAX};
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
-
-/// A standing order, as its owner sees it.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct OrderView {
-    /// `waiting`: an attempt is due. `ordering`: one is running. `failed`: the last one failed. `issued`: the
-    /// certificate needs no renewal yet.
-    #[schemars(extend("enum" = ["waiting", "ordering", "failed", "issued"]))]
-    pub state: &'static str,
-    /// Earliest start of the next attempt, in milliseconds since 1970.
-    pub next_order_ms: u64,
-    /// Attempts that failed in a row.
-    pub failures: u32,
-    /// The reason of the last failure.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
-}
 
 /// A running attempt to get a certificate.
 #[derive(Debug)]
@@ -125,6 +108,7 @@ impl Uploads {
             _ => "failed",
         };
         let problem = Some(order.problem.clone()).filter(|problem| !problem.is_empty());
+        let state = state.to_owned();
         Some(OrderView { state, next_order_ms: needed_ms.max(order.next_ms), failures: order.failures, problem })
     }
 

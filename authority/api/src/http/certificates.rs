@@ -1,0 +1,317 @@
+//! Certificates, requests for key pairs, and secrets.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Paging, Placement, Warning};
+use crate::records::{EchoedOptions, TlsOptions};
+use crate::{CertId, DataCenterId, Hostname, SecretName, ZoneId};
+
+/// A certificate as its owner sees it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct CertView {
+    /// Its id.
+    pub id: CertId,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// Its names.
+    pub hostnames: Vec<Hostname>,
+    /// Kind of its key.
+    pub key_type: String,
+    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    pub key_fingerprint: String,
+    /// Its issuer.
+    pub issuer: String,
+    /// Its signature algorithm.
+    pub signature: String,
+    /// First second of its validity, since 1970.
+    pub not_before: u64,
+    /// Last second of its validity, since 1970.
+    pub not_after: u64,
+    /// Time of the first upload, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// Time of the last change, in milliseconds since 1970.
+    pub modified_ms: u64,
+    /// Version of its record.
+    #[schemars(range(min = 1))]
+    pub version: u64,
+    /// The policy as the customer wrote it; `everywhere` if there is none.
+    pub policy: String,
+    /// Fields that are returned as they were sent.
+    #[serde(skip)]
+    pub sent: EchoedOptions,
+    /// The compiled policy of the machines that may request signatures; none for all machines.
+    pub served_by: Option<String>,
+    /// Its TLS settings.
+    #[serde(flatten)]
+    pub tls: TlsOptions,
+    /// The addresses of the key server that has its private key; absent if the key is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_servers: Option<Vec<String>>,
+    /// Actions that its owner should or can take.
+    #[serde(flatten)]
+    pub outlook: Outlook,
+    /// The machines on which it is active; only for a request for a single certificate, on a server that machines
+    /// report to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active_on: Option<ActiveOn>,
+}
+
+/// Number of machines that have applied a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ActiveOn {
+    /// Live machines that hold the key and have reported that they applied the record.
+    pub machines: usize,
+    /// Live machines that hold the key.
+    pub of: usize,
+}
+
+/// Actions that the owner of a certificate should or can take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Outlook {
+    /// Has it expired or does it expire soon, and has one of its names no other certificate that is valid longer?
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub renewal_due: bool,
+    /// Last moment to bring back the previous certificate, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo_until_ms: Option<u64>,
+}
+
+/// A certificate with warnings about what has become worse since it was stored.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CertificateAnswer {
+    /// The certificate.
+    #[serde(flatten)]
+    pub certificate: CertView,
+    /// Current warnings; absent if the authority serves no machines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<Vec<Warning>>,
+    /// Its standing order at the ACME CA; absent if it is not renewed automatically.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme: Option<OrderView>,
+}
+
+/// One page of a zone's certificates.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CertificatePage {
+    /// The certificates.
+    pub certificates: Vec<CertificateAnswer>,
+    /// The requested page.
+    #[serde(flatten)]
+    pub paging: Paging,
+    /// Entries on all pages.
+    pub total: usize,
+}
+
+/// Result of an upload.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Uploaded {
+    /// The certificate.
+    #[serde(flatten)]
+    pub certificate: CertView,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// The log entry; 0 for a dry run.
+    pub index: u64,
+    /// The data centres that could open the key under the previous policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<PreviousAccess>,
+}
+
+/// Access to the key before a change.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct PreviousAccess {
+    /// Data centres with a machine that could open the key.
+    pub could_open: Vec<DataCenterId>,
+    /// Explanation for the customer.
+    pub note: String,
+}
+
+/// Outcome of a deployment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    /// The certificate was already stored.
+    Unchanged,
+    /// It replaced another one.
+    Replaced,
+    /// It is the first for its names, or was stored in addition to others.
+    Stored,
+}
+
+/// Result of a deployment.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Deployed {
+    /// Its outcome.
+    pub outcome: Outcome,
+    /// The certificate.
+    #[serde(flatten)]
+    pub certificate: CertView,
+    /// Warnings for the customer.
+    pub warnings: Vec<Warning>,
+    /// The log entry; 0 if nothing was written.
+    pub index: u64,
+}
+
+impl Deployed {
+    /// The result of a deployment that stored or replaced a certificate.
+    pub fn new(outcome: Outcome, uploaded: Uploaded) -> Self {
+        let Uploaded { certificate, placement, index, .. } = uploaded;
+        Self { outcome, certificate, warnings: placement.warnings, index }
+    }
+}
+
+/// A certificate that was brought back.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Undone {
+    /// The certificate as it is now.
+    #[serde(flatten)]
+    pub certificate: CertView,
+    /// The log entry.
+    pub index: u64,
+}
+
+/// Result of a deletion.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Deleted {
+    /// The certificate or secret.
+    pub id: String,
+    /// Always true.
+    pub deleted: bool,
+    /// The log entry.
+    pub index: u64,
+    /// The data centres that could open the key.
+    pub before: PreviousAccess,
+}
+
+/// A request or a standing order, as its owner sees it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct RequestView {
+    /// Its id, which is also the certificate's.
+    pub id: CertId,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// Its names.
+    pub hostnames: Vec<Hostname>,
+    /// The policy as the customer wrote it; `everywhere` if there is none.
+    pub policy: String,
+    /// The key pair that waits for its certificate, if there is one.
+    #[serde(flatten)]
+    pub key: Option<WaitingKey>,
+    /// Its standing order at the ACME CA; absent if the owner gets the certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme: Option<OrderView>,
+}
+
+/// A P-256 key pair that waits for its certificate.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingKey {
+    /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    pub key_fingerprint: String,
+    /// Time at which it is deleted, in milliseconds since 1970.
+    pub expires_ms: u64,
+    /// Could a lost machine open the private key? Then the request cannot be completed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exposed: bool,
+    /// The certificate signing request, PEM.
+    pub csr: String,
+}
+
+/// A standing order, as its owner sees it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct OrderView {
+    /// `waiting`: an attempt is due. `ordering`: one is running. `failed`: the last one failed. `issued`: the
+    /// certificate needs no renewal yet.
+    #[schemars(extend("enum" = ["waiting", "ordering", "failed", "issued"]))]
+    pub state: String,
+    /// Earliest start of the next attempt, in milliseconds since 1970.
+    pub next_order_ms: u64,
+    /// Attempts that failed in a row.
+    pub failures: u32,
+    /// The reason of the last failure.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// Result of a request.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Requested {
+    /// The request.
+    #[serde(flatten)]
+    pub request: RequestView,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// The log entry.
+    pub index: u64,
+}
+
+/// One page of a zone's requests and standing orders.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RequestPage {
+    /// The requests.
+    pub requests: Vec<RequestView>,
+    /// Has the operator configured an ACME CA?
+    pub acme_available: bool,
+    /// The requested page.
+    #[serde(flatten)]
+    pub paging: Paging,
+    /// Entries on all pages.
+    pub total: usize,
+}
+
+/// A request that was deleted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RequestDeleted {
+    /// Its id.
+    pub id: CertId,
+    /// Always true.
+    pub deleted: bool,
+    /// The log entry.
+    pub index: u64,
+}
+
+/// A secret in a list.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SecretView {
+    /// Its name.
+    pub name: SecretName,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// The policy in its canonical form.
+    pub policy: String,
+    /// The policy's id, hexadecimal.
+    pub policy_id: String,
+    /// Its version.
+    #[schemars(range(min = 1))]
+    pub version: u64,
+}
+
+/// The result of storing a secret.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SecretPut {
+    /// Its name.
+    pub name: SecretName,
+    /// Its zone.
+    pub zone: ZoneId,
+    /// The text of its policy.
+    pub policy: String,
+    /// The effect of its policy.
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// The log entry.
+    pub index: u64,
+}
+
+/// One page of a zone's secrets.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SecretPage {
+    /// The secrets.
+    pub secrets: Vec<SecretView>,
+    /// The requested page.
+    #[serde(flatten)]
+    pub paging: Paging,
+    /// Entries on all pages.
+    pub total: usize,
+}
