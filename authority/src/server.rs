@@ -49,6 +49,7 @@ use axum::response::Response;
 use axum::{Router, extract};
 use cinnabar_authority_api::ZoneId;
 use cinnabar_runtime::{Admission, Env, PeerInfo, Shutdown};
+use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tracing::{Instrument, Span, field};
 use zeroize::Zeroizing;
@@ -69,6 +70,7 @@ use crate::customers::policies::Policies;
 use crate::customers::tokens::TokenMaker;
 use crate::customers::uploads::Uploads;
 use crate::customers::zones::Zones;
+use crate::input::fields::JsonBody;
 use crate::limits::{TARGET_BYTES_MAX, UNREAD_BYTES_MAX, UNREAD_PER_CLIENT_BYTES_MAX, UNREAD_PIECE_BYTES};
 use crate::machines::Machines;
 use crate::problem::{Code, Problem, internal, not_found};
@@ -376,6 +378,11 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
 }
 
 impl Request {
+    /// The body as the type that its route names.
+    fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        JsonBody::parse(&self.body)?.decode()
+    }
+
     /// The zone of the path. An invalid name gets the same answer as a zone that does not exist.
     fn zone(&self) -> Result<ZoneId, Problem> {
         let zone = self.named.zone.as_deref().unwrap_or_default();

@@ -7,6 +7,7 @@ mod certificates;
 mod health;
 mod machines;
 mod policies;
+mod requests;
 mod rotation;
 mod zones;
 
@@ -18,6 +19,7 @@ pub use certificates::*;
 pub use health::*;
 pub use machines::*;
 pub use policies::*;
+pub use requests::*;
 pub use rotation::*;
 pub use zones::*;
 

@@ -1,7 +1,8 @@
 //! The native calls for certificates.
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, Undone, Uploaded,
+    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, SealingRequest, Undone, UploadRequest,
+    Uploaded,
 };
 use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_authority_api::sealing::Offer;
@@ -14,7 +15,7 @@ use crate::customers::expiry;
 use crate::customers::uploads::certificates::key_servers::Registration;
 use crate::customers::uploads::certificates::sealed::SealedKey;
 use crate::customers::uploads::{Upload, Uploads};
-use crate::input::fields::Fields;
+use crate::input::fields::unknown;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
 use crate::records::directory::CertInfo;
@@ -37,37 +38,33 @@ async fn with_warnings(api: &Api, certificates: Vec<CertView>) -> Result<Vec<Cer
 }
 
 /// Reads an upload; absent fields are `None`. Only a replacement may have fields about the previous key.
-fn parse(body: &[u8], replaces: bool) -> Result<Upload, Problem> {
-    let mut fields = Fields::parse(body)?;
-    // The key first: from here on it is wiped in every case.
-    let private_key = fields.secret("private_key")?;
-    let upload = Upload {
-        private_key,
-        sealed_key: SealedKey::parse(&mut fields)?,
-        key_server: Registration::parse(&mut fields)?,
-        certificate: fields.text("certificate")?,
-        policy: fields.text("policy")?,
+fn parse(request: &Request, replaces: bool) -> Result<Upload, Problem> {
+    let mut sent: UploadRequest = request.json()?;
+    if sent.compromised.is_some() && !replaces {
+        return Err(unknown("compromised"));
+    }
+    let versions = [("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)];
+    Ok(Upload {
+        sealed_key: sent.sealed_key.take().map(SealedKey::parse).transpose()?,
+        key_server: Registration::take(&mut sent)?,
+        private_key: sent.private_key,
+        certificate: sent.certificate,
+        policy: sent.policy,
         policy_pointer: "/policy",
-        served_by: fields.text("served_by")?,
-        http2: fields.optional_flag("http2")?,
-        min_tls_version: word(
-            &mut fields,
-            "min_tls_version",
-            &[("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)],
-        )?,
-        acknowledge: fields.texts("acknowledge")?,
-        compromised: replaces && fields.flag("compromised")?,
+        served_by: sent.served_by,
+        http2: sent.http2,
+        min_tls_version: word(sent.min_tls_version, "min_tls_version", &versions)?,
+        acknowledge: sent.acknowledge,
+        compromised: sent.compromised.unwrap_or(false),
         ..Upload::default()
-    };
-    fields.finish()?;
-    Ok(upload)
+    })
 }
 
 pub(super) async fn create(mut request: Request) -> Reply<Uploaded> {
     let zone = request.zone()?;
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&request.body, false)? };
+    let upload = Upload { dry_run, ..parse(&request, false)? };
     let uploaded = request.api.uploads.create_or_complete(&request.actor(), &zone, upload).await?;
     if dry_run {
         return Answer::ok(&uploaded);
@@ -80,7 +77,7 @@ pub(super) async fn replace(mut request: Request) -> Reply<Uploaded> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&request.body, true)? };
+    let upload = Upload { dry_run, ..parse(&request, true)? };
     Answer::ok(&request.api.uploads.replace_or_complete(&request.actor(), &zone, &id, upload).await?)
 }
 
@@ -88,7 +85,7 @@ pub(super) async fn deploy(mut request: Request) -> Reply<Deployed> {
     let zone = request.zone()?;
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
-    let upload = Upload { dry_run, ..parse(&request.body, false)? };
+    let upload = Upload { dry_run, ..parse(&request, false)? };
     Answer::ok(&request.api.uploads.deploy(&request.actor(), &zone, upload).await?)
 }
 
@@ -96,10 +93,7 @@ pub(super) async fn offer(mut request: Request) -> Reply<Offer> {
     let (zone, uploads) = (request.zone()?, request.api.uploads.clone());
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
-    let mut fields = Fields::parse(&request.body)?;
-    let (certificate, policy) = (fields.text("certificate")?, fields.text("policy")?);
-    let (id, is_deployment) = (fields.text("id")?, fields.flag("deploy")?);
-    fields.finish()?;
+    let SealingRequest { certificate, policy, id, deploy: is_deployment } = request.json()?;
     let upload = Upload { certificate, policy, dry_run, ..Upload::default() };
     let replaces = match id {
         Some(_) if is_deployment => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use cinnabar_authority_api::http::{ClientList, ClientRemoved, ClientView};
+use cinnabar_authority_api::http::{ClientList, ClientRemoved, ClientView, NewClient};
 use cinnabar_authority_api::limits::{CLIENT_DATA_CENTERS_MAX, CLIENT_ZONES_MAX};
 use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, NameError};
@@ -11,7 +11,6 @@ use cinnabar_authority_api::{CertId, NameError};
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::input::certificate::of_client;
-use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 
 fn invalid(field: &str, detail: String) -> Problem {
@@ -19,11 +18,10 @@ fn invalid(field: &str, detail: String) -> Problem {
 }
 
 /// A list of 1 to `most` names.
-fn names<T>(fields: &mut Fields, field: &str, most: usize) -> Result<BTreeSet<T>, Problem>
+fn names<T>(texts: &[String], field: &str, most: usize) -> Result<BTreeSet<T>, Problem>
 where
     T: FromStr<Err = NameError> + Ord,
 {
-    let texts = fields.texts(field)?;
     if !(1..=most).contains(&texts.len()) {
         return Err(invalid(field, format!("`{field}` has 1 to {most} entries.")));
     }
@@ -31,12 +29,10 @@ where
 }
 
 pub(super) async fn add(request: Request) -> Reply<ClientView> {
-    let mut fields = Fields::parse(&request.body)?;
-    let name = fields.required_text("name")?.parse().map_err(|error| invalid("name", format!("{error}.")))?;
-    let certificate = fields.required_text("certificate")?;
-    let zones = names(&mut fields, "zones", CLIENT_ZONES_MAX)?;
-    let data_centers = names(&mut fields, "data_centers", CLIENT_DATA_CENTERS_MAX)?;
-    fields.finish()?;
+    let NewClient { name, certificate, zones, data_centers } = request.json()?;
+    let name = name.parse().map_err(|error| invalid("name", format!("{error}.")))?;
+    let zones = names(&zones, "zones", CLIENT_ZONES_MAX)?;
+    let data_centers = names(&data_centers, "data_centers", CLIENT_DATA_CENTERS_MAX)?;
     request.query.finish()?;
     let (fingerprint, not_after_s) = of_client(&certificate, request.api.zones.env.clock.unix_ms() / 1_000)?;
     let client = Client { fingerprint, name, zones, data_centers, not_after_s };

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::http::CaView;
+use cinnabar_authority_api::http::{CaEnd, CaRequest, CaView};
 use cinnabar_authority_api::records::CaStep;
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
-use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 use crate::rotation::cluster_ca::ClusterCa;
 
@@ -23,9 +22,7 @@ pub(super) async fn status(request: Request) -> Reply<CaView> {
 
 /// `POST /v1/ca:start`
 pub(super) async fn start(request: Request) -> Reply<CaView> {
-    let mut fields = Fields::parse(&request.body)?;
-    let (hurried, stolen) = (fields.flag("hurried")?, fields.flag("stolen")?);
-    fields.finish()?;
+    let CaRequest { hurried, stolen } = request.json()?;
     request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.start(&request.actor(), hurried, stolen).await?)
 }
@@ -38,8 +35,7 @@ pub(super) async fn cancel(request: Request) -> Reply<CaView> {
 
 /// `POST /v1/ca:finish`
 pub(super) async fn finish(request: Request) -> Reply<CaView> {
-    let mut fields = Fields::parse(&request.body)?;
-    let forced = match fields.text("force")?.as_deref() {
+    let forced = match request.json::<CaEnd>()?.force.as_deref() {
         None => None,
         Some("trust") => Some(CaStep::Trust),
         Some("issue") => Some(CaStep::Issue),
@@ -48,7 +44,6 @@ pub(super) async fn finish(request: Request) -> Reply<CaView> {
             return Err(Problem::new(Code::InvalidField, detail).at("/force"));
         }
     };
-    fields.finish()?;
     request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.finish(&request.actor(), forced).await?)
 }

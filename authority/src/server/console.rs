@@ -11,14 +11,14 @@ pub(super) mod views;
 use std::time::Duration;
 
 use axum::http::header;
-use cinnabar_authority_api::http::{SessionAnswer, SessionLink, SessionView};
+use cinnabar_authority_api::http::{SessionAnswer, SessionLink, SessionView, SignIn};
 use cinnabar_runtime::timestamp::rfc3339;
 
 use super::answers::{Answer, Reply};
 use super::callers::{self, Caller};
 use super::sessions::{Credential, Purpose, Session};
 use super::{Request, browser};
-use crate::input::fields::Fields;
+use crate::input::fields::missing;
 use crate::problem::{Code, Problem};
 
 fn view(caller: &Caller, session: &Session) -> SessionView {
@@ -44,9 +44,7 @@ pub(super) async fn current(request: Request) -> Reply<SessionAnswer> {
 
 /// `POST /v1/session`: with a token, a link, or the certificate of the connection.
 pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
-    let mut fields = Fields::parse(&request.body)?;
-    let (token, link, missing) = (fields.secret("token")?, fields.secret("link")?, fields.missing("token"));
-    fields.finish()?;
+    let SignIn { token, link } = request.json()?;
     request.query.finish()?;
     let (credential, refused) = match (token, link) {
         (Some(_), Some(_)) => {
@@ -61,7 +59,7 @@ pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
         ),
         (None, None) => {
             let missing =
-                missing.hint("This connection has no operator's certificate: sign in with a token or a link.");
+                missing("token").hint("This connection has no operator's certificate: sign in with a token or a link.");
             let certificate = request.peer.as_ref().and_then(Credential::certificate).ok_or(missing)?;
             (Some(certificate), "The certificate was revoked or has expired.")
         }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_authority_api::http::{
-    AttributeSchema, DataCenterList, DataCenterView, Drained, Enrolled, LabelView, MachinePage, MachineToken, Network,
-    Revocation, SchemaChecked,
+    AttributeSchema, DataCenterList, DataCenterView, DrainRequest, Drained, EnrolRequest, Enrolled, LabelView,
+    MachinePage, MachineToken, MachineTokenRequest, Network, Revocation, RevocationRequest, SchemaChecked, SchemaFile,
 };
 use cinnabar_authority_api::schema::Label;
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
@@ -14,7 +14,7 @@ use cinnabar_runtime::timestamp::rfc3339;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use super::{Api, Request};
-use crate::input::fields::Fields;
+use crate::input::fields::{missing, unknown};
 use crate::limits::UPSTREAMS_MAX;
 use crate::machines::{Machines, Selection};
 use crate::problem::{Code, Problem, not_found};
@@ -38,10 +38,7 @@ pub(super) fn machine_ids<'a>(names: impl Iterator<Item = &'a str>) -> Result<BT
 
 /// `POST /v1/enrol`: a token and a signing request for a certificate.
 pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
-    let mut fields = Fields::parse(&request.body)?;
-    let token = fields.secret("token")?.ok_or_else(|| fields.missing("token"))?;
-    let csr = fields.required_text("csr")?;
-    fields.finish()?;
+    let EnrolRequest { token, csr } = request.json()?;
     request.query.finish()?;
     let (machine, issued) = machines(&request.api)?.enrol(token.expose(), csr.as_bytes()).await?;
     let network = request.api.app.get().map(|app| {
@@ -56,9 +53,7 @@ pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
 /// `POST /v1/machine_tokens`
 pub(super) async fn token(request: Request) -> Reply<MachineToken> {
     let operator = request.operator();
-    let mut fields = Fields::parse(&request.body)?;
-    let machine = machine_id(&fields.required_text("machine")?, "/machine")?;
-    fields.finish()?;
+    let machine = machine_id(&request.json::<MachineTokenRequest>()?.machine, "/machine")?;
     request.query.finish()?;
     let machines = machines(&request.api)?;
     let grant = match &request.caller {
@@ -81,12 +76,7 @@ pub(super) async fn list(mut request: Request) -> Reply<MachinePage> {
 
 /// `POST /v1/machines:revoke`
 pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
-    let mut fields = Fields::parse(&request.body)?;
-    let ids = fields.texts("machines")?;
-    let filter = fields.text("policy")?;
-    let reason = fields.required_text("reason")?;
-    let dry_run = fields.flag("dry_run")?;
-    fields.finish()?;
+    let RevocationRequest { machines: ids, policy: filter, reason, dry_run } = request.json()?;
     request.query.finish()?;
     let selection = match (ids.is_empty(), filter) {
         (false, None) => {
@@ -98,7 +88,7 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
             let detail = "Name machines, or describe them by a policy; not both.";
             return Err(Problem::new(Code::ExclusiveFields, detail).at("/policy"));
         }
-        (true, None) => return Err(Problem::new(Code::MissingField, "`machines` is missing.").at("/machines")),
+        (true, None) => return Err(missing("machines")),
     };
     Answer::ok(&machines(&request.api)?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
 }
@@ -125,16 +115,15 @@ pub(super) async fn data_centers(request: Request) -> Reply<DataCenterList> {
 }
 
 async fn set_state(request: Request, drains: bool) -> Reply<Drained> {
-    let mut fields = Fields::parse(&request.body)?;
-    let name = fields.required_text("data_center")?;
-    let force = drains && fields.flag("force")?;
-    let dry_run = fields.flag("dry_run")?;
-    fields.finish()?;
+    let DrainRequest { data_center: name, force, dry_run } = request.json()?;
+    if force.is_some() && !drains {
+        return Err(unknown("force"));
+    }
     request.query.finish()?;
     let id: DataCenterId = name.parse().map_err(|_| not_found("data centre"))?;
     let machines = machines(&request.api)?;
     let done = match drains {
-        true => machines.drain(&request.actor(), &id, force, dry_run).await?,
+        true => machines.drain(&request.actor(), &id, force.unwrap_or(false), dry_run).await?,
         false => machines.undrain(&request.actor(), &id, dry_run).await?,
     };
     Answer::ok(&done)
@@ -169,9 +158,7 @@ pub(super) async fn schema(request: Request) -> Reply<AttributeSchema> {
 
 /// `POST /v1/schema:check`: would this schema file be accepted?
 pub(super) async fn check_schema(request: Request) -> Reply<SchemaChecked> {
-    let mut fields = Fields::parse(&request.body)?;
-    let text = fields.required_text("schema")?;
-    fields.finish()?;
+    let SchemaFile { schema: text } = request.json()?;
     request.query.finish()?;
     let refused = |error: &dyn std::fmt::Display| Problem::new(Code::InvalidField, format!("{error}.")).at("/schema");
     let fresh = Schema::from_toml(&text).map_err(|error| refused(&error))?;

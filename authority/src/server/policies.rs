@@ -1,12 +1,11 @@
 //! `POST /v1/policies:check`: the effect of a policy, before anything is stored.
 
-use cinnabar_authority_api::http::PolicyCheck;
+use cinnabar_authority_api::http::{PolicyCheck, PolicyRequest};
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
 use crate::customers::uploads::acknowledged;
-use crate::input::fields::Fields;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
 
 pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
@@ -14,11 +13,8 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
         Caller::Zone(holder) => request.api.zones.get(&holder.zone)?.limits.data_centers_min,
         _ => DATA_CENTERS_MIN_DEFAULT,
     };
-    let mut fields = Fields::parse(&request.body)?;
-    let text = fields.text("policy")?.unwrap_or_default();
-    let acknowledge = fields.texts("acknowledge")?;
-    let wants_details = fields.flag("details")?;
-    fields.finish()?;
+    let PolicyRequest { policy, acknowledge, details: wants_details } = request.json()?;
+    let text = policy.unwrap_or_default();
     request.query.finish()?;
     let acknowledged = acknowledged(&acknowledge)?;
     let policies = request.api.policies().clone();

@@ -1,13 +1,12 @@
 //! The calls for key pairs that the authority makes.
 
-use cinnabar_authority_api::http::{RequestDeleted, RequestPage, RequestView, Requested};
+use cinnabar_authority_api::http::{KeyPairRequest, RequestDeleted, RequestPage, RequestView, Requested};
 use cinnabar_authority_api::limits::CERT_HOSTNAMES_MAX;
 use cinnabar_authority_api::{CertId, Hostname};
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::certificates::requests::NewRequest;
-use crate::input::fields::Fields;
 use crate::input::hostname::from_user;
 use crate::limits::REQUEST_NAMES_BYTES_MAX;
 use crate::problem::{Code, Problem, echo, not_found};
@@ -34,17 +33,10 @@ fn hostnames(texts: &[String]) -> Result<Vec<Hostname>, Problem> {
 pub(super) async fn create(request: Request) -> Reply<Requested> {
     let zone = request.zone()?;
     request.query.finish()?;
-    let mut fields = Fields::parse(&request.body)?;
-    let replaces = fields.text("replaces")?.map(|id| id.parse::<CertId>()).transpose();
-    let new = NewRequest {
-        hostnames: hostnames(&fields.texts("hostnames")?)?,
-        policy: fields.text("policy")?,
-        served_by: fields.text("served_by")?,
-        acknowledge: fields.texts("acknowledge")?,
-        acme: fields.optional_flag("acme")?,
-        replaces: replaces.map_err(|_| not_found("certificate").at("/replaces"))?,
-    };
-    fields.finish()?;
+    let KeyPairRequest { hostnames: names, policy, served_by, acknowledge, acme, replaces } = request.json()?;
+    let hostnames = hostnames(&names)?;
+    let replaces = replaces.map(|id| id.parse().map_err(|_| not_found("certificate").at("/replaces"))).transpose()?;
+    let new = NewRequest { hostnames, policy, served_by, acknowledge, acme, replaces };
     let made = request.api.uploads.request(&request.actor(), &zone, new, request.api.acme.get().is_some()).await?;
     Answer::created(&made, format!("/v1/zones/{zone}/requests/{}", made.request.id))
 }

@@ -1,18 +1,15 @@
 //! The operators' call that ends a restore.
 
-use cinnabar_authority_api::http::StoreTaken;
+use cinnabar_authority_api::http::{StoreRequest, StoreTaken};
 use cinnabar_kv_api::StoreId;
 
 use super::Request;
 use super::answers::{Answer, Reply};
-use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 
 /// `POST /v1/history`
 pub(super) async fn take(request: Request) -> Reply<StoreTaken> {
-    let mut fields = Fields::parse(&request.body)?;
-    let store_id = fields.required_text("store_id")?;
-    fields.finish()?;
+    let StoreRequest { store_id } = request.json()?;
     request.query.finish()?;
     let store_id: StoreId = store_id
         .parse()

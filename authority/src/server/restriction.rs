@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::http::{Restricted, RestrictionStatus};
+use cinnabar_authority_api::http::{Restricted, RestrictionRequest, RestrictionStatus};
 
 use super::answers::{Answer, Reply};
 use super::{Api, Request};
 use crate::customers::uploads::acknowledged;
-use crate::input::fields::Fields;
 use crate::problem::{Code, Problem};
 use crate::rotation::restriction::Restrictions;
 use crate::rotation::wrapping::pending;
@@ -26,11 +25,7 @@ pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
 
 /// `PUT /v1/restriction`
 pub(super) async fn restrict(request: Request) -> Reply<Restricted> {
-    let mut fields = Fields::parse(&request.body)?;
-    let text = fields.required_text("policy")?;
-    let acknowledge = fields.texts("acknowledge")?;
-    let dry_run = fields.flag("dry_run")?;
-    fields.finish()?;
+    let RestrictionRequest { policy: text, acknowledge, dry_run } = request.json()?;
     request.query.finish()?;
     let acknowledged = acknowledged(&acknowledge)?;
     Answer::ok(&restrictions(&request.api)?.set(&request.actor(), &text, acknowledged, dry_run).await?)

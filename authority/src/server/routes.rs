@@ -9,9 +9,10 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 use bytes::Bytes;
+use cinnabar_authority_api::http;
 use futures::future::BoxFuture;
 use percent_encoding::percent_decode_str;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -36,27 +37,12 @@ pub enum Cost {
 
 type Handler = Box<dyn Fn(Request) -> BoxFuture<'static, Result<Answer, Problem>> + Send + Sync>;
 
-/// Returns the schema of the type that a handler returns.
-pub type AnswerSchema = fn(&mut SchemaGenerator) -> Schema;
-
-/// Information that a row keeps about the type of its answer. The server keeps none, so that the linker can leave the
-/// code of all schemas out of the program.
-trait AnswerInfo {
-    fn of<T: JsonSchema>() -> Self;
-}
-
-impl AnswerInfo for () {
-    fn of<T: JsonSchema>() {}
-}
-
-impl AnswerInfo for AnswerSchema {
-    fn of<T: JsonSchema>() -> Self {
-        SchemaGenerator::subschema_for::<T>
-    }
-}
+/// Returns the schema of a request or response type.
+#[cfg(test)]
+pub(super) type SchemaOf = fn(&mut schemars::SchemaGenerator) -> schemars::Schema;
 
 /// A row of the table.
-pub struct Route<A = ()> {
+pub struct Route {
     /// The method, in capitals.
     pub method: &'static str,
     /// The address; `{zone}`, and after it `{id}` or `{name}`, stand for one segment each.
@@ -71,8 +57,11 @@ pub struct Route<A = ()> {
     pub query: &'static [&'static str],
     /// Does it answer 201?
     pub creates: bool,
-    /// The schema of its answer, in the rows of [`described`].
-    pub answer: A,
+    /// Schemas exist only in tests, which generate `openapi.json`.
+    #[cfg(test)]
+    pub(super) request_schema: Option<SchemaOf>,
+    #[cfg(test)]
+    pub(super) response_schema: SchemaOf,
     pub(super) handler: Handler,
     pub(super) cost: Cost,
     /// Is it refused while the store is a backup that no operator has accepted?
@@ -83,14 +72,8 @@ pub struct Route<A = ()> {
 }
 
 /// A row without body and query. Every method except `GET` costs one change.
-fn route<A, T, F>(
-    method: &'static str,
-    path: &'static str,
-    callers: &'static [Kind],
-    handler: fn(Request) -> F,
-) -> Route<A>
+fn route<T, F>(method: &'static str, path: &'static str, callers: &'static [Kind], handler: fn(Request) -> F) -> Route
 where
-    A: AnswerInfo,
     T: Serialize + JsonSchema + 'static,
     F: Future<Output = Reply<T>> + Send + 'static,
 {
@@ -102,8 +85,11 @@ where
         body: None,
         query: &[],
         creates: false,
-        answer: A::of::<T>(),
-        handler: boxed(handler),
+        #[cfg(test)]
+        request_schema: None,
+        #[cfg(test)]
+        response_schema: schemars::SchemaGenerator::subschema_for::<T>,
+        handler: Box::new(move |request| Box::pin(async move { Ok(handler(request).await?.untyped()) })),
         cost: if method == "GET" { Cost::Read } else { Cost::Change },
         is_guarded: true,
         is_upload: false,
@@ -111,16 +97,7 @@ where
     }
 }
 
-/// Not a part of `route`, so that both kinds of rows share the code of a handler.
-fn boxed<T, F>(handler: fn(Request) -> F) -> Handler
-where
-    T: Serialize + 'static,
-    F: Future<Output = Reply<T>> + Send + 'static,
-{
-    Box::new(move |request| Box::pin(async move { Ok(handler(request).await?.untyped()) }))
-}
-
-impl<A> Route<A> {
+impl Route {
     /// Is this kind of caller allowed?
     pub fn allows(&self, kind: Kind) -> bool {
         self.callers.contains(&kind)
@@ -138,8 +115,15 @@ impl<A> Route<A> {
         Self { id, summary, ..self }
     }
 
-    fn reads(self, schema: &'static str) -> Self {
-        Self { body: Some(schema), ..self }
+    /// Its body is a `B`, whose schema has this name in `openapi.json`.
+    #[cfg_attr(not(test), allow(clippy::extra_unused_type_parameters))]
+    fn reads<B: JsonSchema>(self, schema: &'static str) -> Self {
+        Self {
+            body: Some(schema),
+            #[cfg(test)]
+            request_schema: Some(B::json_schema),
+            ..self
+        }
     }
 
     fn query(self, query: &'static [&'static str]) -> Self {
@@ -197,39 +181,37 @@ const FACADE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
 /// The table.
 pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(table);
 
-/// The table with the schemas of its answers, for `examples/openapi`.
-pub fn described() -> Vec<Route<AnswerSchema>> {
-    table()
-}
-
-fn table<A: AnswerInfo>() -> Vec<Route<A>> {
+fn table() -> Vec<Route> {
     [zone_rows(), key_rows(), machine_rows(), console_rows()].into_iter().flatten().collect()
 }
 
 /// The description, policies, zones and credentials.
-fn zone_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+fn zone_rows() -> Vec<Route> {
     vec![
         route("GET", "/v1/openapi.json", EVERYBODY, description).doc("openApi", "This description").unguarded(),
         route("POST", "/v1/policies:check", CALLERS, policies::check)
             .doc("checkPolicy", "What a policy would mean; stores nothing")
-            .reads("PolicyQuestion")
+            .reads::<http::PolicyRequest>("PolicyQuestion")
             .costs(Cost::Check),
-        route("POST", ZONES, OPERATORS, zones::add).doc("addZone", "Adds a zone").reads("NewZone").creates(),
+        route("POST", ZONES, OPERATORS, zones::add)
+            .doc("addZone", "Adds a zone")
+            .reads::<http::NewZone>("NewZone")
+            .creates(),
         route("GET", ZONES, OPERATORS, zones::list).doc("listZones", "Lists zones").query(PAGE),
         route("GET", ZONE, CALLERS, zones::get).doc("getZone", "Shows a zone"),
         route("PATCH", ZONE, OPERATORS, zones::change)
             .doc("changeZone", "Changes a zone's domains or limits")
-            .reads("ZoneChange"),
+            .reads::<http::ZoneChange>("ZoneChange"),
         route("DELETE", ZONE, OPERATORS, zones::remove).doc("removeZone", "Removes an empty zone and its tokens"),
         route("POST", TOKENS, CERTIFIED, zones::create_token)
             .doc("createToken", "Makes a token; its text is shown once")
-            .reads("TokenRequest")
+            .reads::<http::TokenRequest>("TokenRequest")
             .creates(),
         route("GET", TOKENS, OPERATORS, zones::list_tokens).doc("listTokens", "Lists a zone's tokens"),
         route("DELETE", TOKEN, OPERATORS, zones::revoke_token).doc("revokeToken", "Revokes a token"),
         route("POST", OPERATOR_TOKENS, CERTIFIED, zones::create_operator_token)
             .doc("createOperatorToken", "Makes an operator's token; its text is shown once")
-            .reads("OperatorTokenRequest")
+            .reads::<http::TokenRequest>("OperatorTokenRequest")
             .creates(),
         route("GET", OPERATOR_TOKENS, OPERATORS, zones::list_operator_tokens)
             .doc("listOperatorTokens", "Lists operators' tokens"),
@@ -237,7 +219,7 @@ fn zone_rows<A: AnswerInfo>() -> Vec<Route<A>> {
             .doc("revokeOperatorToken", "Revokes an operator's token"),
         route("POST", "/v1/clients", CERTIFIED, clients::add)
             .doc("addClient", "Adds a client of the Keyless door")
-            .reads("NewClient")
+            .reads::<http::NewClient>("NewClient")
             .creates(),
         route("GET", "/v1/clients", OPERATORS, clients::list).doc("listClients", "Lists clients of the Keyless door"),
         route("DELETE", "/v1/clients/{id}", OPERATORS, clients::remove)
@@ -246,11 +228,11 @@ fn zone_rows<A: AnswerInfo>() -> Vec<Route<A>> {
 }
 
 /// Certificates, requests and secrets.
-fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+fn key_rows() -> Vec<Route> {
     vec![
         route("POST", CERTIFICATES, CALLERS, certificates::create)
             .doc("createCertificate", "Stores a certificate")
-            .reads("Upload")
+            .reads::<http::UploadRequest>("Upload")
             .creates()
             .query(DRY_RUN)
             .upload(),
@@ -260,18 +242,18 @@ fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
         route("GET", CERTIFICATE, CALLERS, certificates::get).doc("getCertificate", "Shows a certificate"),
         route("PUT", CERTIFICATE, CALLERS, certificates::replace)
             .doc("replaceCertificate", "Replaces a certificate under its id; what is absent stays")
-            .reads("Change")
+            .reads::<http::UploadRequest>("Change")
             .query(DRY_RUN)
             .upload(),
         route("DELETE", CERTIFICATE, CALLERS, certificates::delete).doc("deleteCertificate", "Deletes a certificate"),
         route("POST", DEPLOY, CALLERS, certificates::deploy)
             .doc("deployCertificate", "Replaces the certificate that this one renews, or stores it")
-            .reads("Deployment")
+            .reads::<http::UploadRequest>("Deployment")
             .query(DRY_RUN)
             .upload(),
         route("POST", "/v1/zones/{zone}/certificates:seal", CALLERS, certificates::offer)
             .doc("offerSealing", "Names the policy's public key, for an upload with `sealed_key`")
-            .reads("SealingQuestion")
+            .reads::<http::SealingRequest>("SealingQuestion")
             .query(DRY_RUN),
         route("POST", UNDO, CALLERS, certificates::undo)
             .doc("undoReplacement", "Brings back the certificate before the last replacement"),
@@ -280,7 +262,7 @@ fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
             .query(EXPIRING),
         route("POST", REQUESTS, CALLERS, requests::create)
             .doc("createRequest", "Makes a key pair under a policy, and returns its certificate signing request")
-            .reads("NewRequest")
+            .reads::<http::KeyPairRequest>("NewRequest")
             .creates(),
         route("GET", REQUESTS, CALLERS, requests::list)
             .doc("listRequests", "Lists key pairs that wait for certificates, and automatic renewals")
@@ -293,18 +275,18 @@ fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
             .query(PAGE),
         route("PUT", SECRET, CALLERS, secrets::put)
             .doc("putSecret", "Stores or replaces a secret")
-            .reads("SecretUpload"),
+            .reads::<http::SecretUpload>("SecretUpload"),
         route("GET", SECRET, CALLERS, secrets::get).doc("getSecret", "Shows a secret, without what it holds"),
         route("DELETE", SECRET, CALLERS, secrets::delete).doc("deleteSecret", "Deletes a secret"),
         route("POST", FACADE, CUSTOMERS, facade::create)
             .doc("facadeCreate", "Stores a certificate and its key")
-            .reads("FacadeUpload")
+            .reads::<http::CompatibleUpload>("FacadeUpload")
             .upload(),
         route("GET", FACADE, CUSTOMERS, facade::list).doc("facadeList", "Lists certificates").query(PAGE),
         route("GET", FACADE_ONE, CUSTOMERS, facade::get).doc("facadeGet", "Shows a certificate"),
         route("PATCH", FACADE_ONE, CUSTOMERS, facade::edit)
             .doc("facadeEdit", "Changes a certificate; its id stays")
-            .reads("FacadeChange")
+            .reads::<http::CompatibleUpload>("FacadeChange")
             .upload(),
         route("DELETE", FACADE_ONE, CUSTOMERS, facade::delete).doc("facadeDelete", "Deletes a certificate"),
         route("GET", "/client/v4/user/tokens/verify", CUSTOMERS, facade::verify_token)
@@ -313,54 +295,54 @@ fn key_rows<A: AnswerInfo>() -> Vec<Route<A>> {
 }
 
 /// Machines, and the system's keys.
-fn machine_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+fn machine_rows() -> Vec<Route> {
     vec![
         route("POST", "/v1/enrol", EVERYBODY, machines::enrol)
             .doc("enrol", "Gives a machine its first certificate, for its token")
-            .reads("Enrolment"),
+            .reads::<http::EnrolRequest>("Enrolment"),
         route("POST", "/v1/machine_tokens", PROVISIONERS, machines::token)
             .doc("machineToken", "Makes a machine's enrolment token; its text is shown once")
-            .reads("MachineTokenRequest"),
+            .reads::<http::MachineTokenRequest>("MachineTokenRequest"),
         route("GET", "/v1/machines", OPERATORS, machines::list).doc("listMachines", "Lists machines").query(&["after"]),
         route("POST", "/v1/machines:revoke", CERTIFIED, machines::revoke)
             .doc("revokeMachines", "Revokes machines, and says which keys they could open")
-            .reads("RevocationRequest"),
+            .reads::<http::RevocationRequest>("RevocationRequest"),
         route("GET", "/v1/data_centers", OPERATORS, machines::data_centers)
             .doc("listDataCenters", "Lists data centres"),
         route("POST", "/v1/data_centers:drain", OPERATORS, machines::drain)
             .doc("drain", "Asks a data centre for nothing new")
-            .reads("DrainRequest"),
+            .reads::<http::DrainRequest>("DrainRequest"),
         route("POST", "/v1/data_centers:undrain", OPERATORS, machines::undrain)
             .doc("undrain", "Takes a data centre back")
-            .reads("UndrainRequest"),
+            .reads::<http::DrainRequest>("UndrainRequest"),
         route("GET", "/v1/schema", CALLERS, machines::schema).doc("getSchema", "Shows the attribute schema"),
         route("POST", "/v1/schema:check", OPERATORS, machines::check_schema)
             .doc("checkSchema", "Checks a schema file, without a change")
-            .reads("SchemaFile"),
+            .reads::<http::SchemaFile>("SchemaFile"),
         route("GET", "/v1/rotation", OPERATORS, rotation::status).doc("rotationStatus", "Shows how a rotation stands"),
         route("POST", "/v1/rotation:start", CERTIFIED, rotation::start)
             .doc("startRotation", "Begins a rotation")
-            .reads("RotationRequest"),
+            .reads::<http::RotationRequest>("RotationRequest"),
         route("POST", "/v1/rotation:change", CERTIFIED, rotation::change)
             .doc("changeRotation", "Changes the rotation under way")
-            .reads("RotationChange"),
+            .reads::<http::RotationChange>("RotationChange"),
         route("POST", "/v1/rotation:record_key", CERTIFIED, rotation::replace_record_key)
             .doc("replaceRecordKey", "Replaces the record-signing key")
-            .reads("RecordKeyRequest"),
+            .reads::<http::RecordKeyRequest>("RecordKeyRequest"),
         route("GET", "/v1/ca", OPERATORS, cluster_ca::status)
             .doc("caStatus", "Shows the cluster's CA, and how far its replacement is"),
         route("POST", "/v1/ca:start", CERTIFIED, cluster_ca::start)
             .doc("replaceCa", "Begins to replace the cluster's CA")
-            .reads("CaRequest"),
+            .reads::<http::CaRequest>("CaRequest"),
         route("POST", "/v1/ca:cancel", CERTIFIED, cluster_ca::cancel)
             .doc("cancelCa", "Gives up the new CA before it issues"),
         route("POST", "/v1/ca:finish", CERTIFIED, cluster_ca::finish)
             .doc("endCa", "Ends the CA that was replaced")
-            .reads("CaEnd"),
+            .reads::<http::CaEnd>("CaEnd"),
         route("GET", RESTRICTION, OPERATORS, restriction::status).doc("getRestriction", "Shows where keys may be used"),
         route("PUT", RESTRICTION, CERTIFIED, restriction::restrict)
             .doc("restrict", "Restricts where keys may be used")
-            .reads("RestrictionRequest"),
+            .reads::<http::RestrictionRequest>("RestrictionRequest"),
         route("DELETE", RESTRICTION, CERTIFIED, restriction::lift)
             .doc("liftRestriction", "Lifts the restriction")
             .query(DRY_RUN),
@@ -369,18 +351,18 @@ fn machine_rows<A: AnswerInfo>() -> Vec<Route<A>> {
             .query(&["machines", "all", "after"]),
         route("POST", "/v1/history", CERTIFIED, restore::take)
             .doc("takeStore", "Takes a store that was restored from a backup, and says what is lost")
-            .reads("StoreRequest")
+            .reads::<http::StoreRequest>("StoreRequest")
             .unguarded(),
     ]
 }
 
 /// Sessions, views of the cluster, and the inventory.
-fn console_rows<A: AnswerInfo>() -> Vec<Route<A>> {
+fn console_rows() -> Vec<Route> {
     vec![
         route("GET", SESSION, EVERYBODY, console::current).doc("getSession", "Shows the session of the cookie"),
         route("POST", SESSION, EVERYBODY, console::sign_in)
             .doc("signIn", "Begins a session of the console, and sets its cookie")
-            .reads("SignIn"),
+            .reads::<http::SignIn>("SignIn"),
         route("DELETE", SESSION, EVERYBODY, console::sign_out).doc("signOut", "Ends the session of the cookie"),
         route("POST", SESSION_LINKS, CALLERS, console::link)
             .doc("createSessionLink", "Makes a secret that begins one session of the caller")
@@ -403,7 +385,7 @@ fn console_rows<A: AnswerInfo>() -> Vec<Route<A>> {
             .doc("getCanaries", "The share of successful probes for each profile, and the worst data centres"),
         route("POST", "/v1/inventory:reload", CERTIFIED, watch::reload_inventory)
             .doc("reloadInventory", "Reads inventory and schema again, and lists what they change")
-            .reads("ReloadRequest"),
+            .reads::<http::ReloadRequest>("ReloadRequest"),
     ]
 }
 
@@ -412,7 +394,7 @@ pub fn labels() -> impl Iterator<Item = (&'static str, &'static str)> {
     ROUTES.iter().map(|route| (route.path, route.method))
 }
 
-/// `GET /v1/openapi.json`: the file that `examples/openapi` generates from the table, without its white space.
+/// `GET /v1/openapi.json`: the file that `tests/openapi.rs` generates from the table, without its white space.
 async fn description(request: Request) -> Reply<Map<String, Value>> {
     request.query.finish()?;
     // Anyone may request it at any rate: it is built once, and all answers share its bytes.

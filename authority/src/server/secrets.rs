@@ -3,7 +3,7 @@
 use base64ct::{Base64, Encoding};
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
-use cinnabar_authority_api::http::{Deleted, SecretPage, SecretPut, SecretText, SecretView};
+use cinnabar_authority_api::http::{Deleted, SecretPage, SecretPut, SecretText, SecretUpload, SecretView};
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{SecretName, ZoneId};
 use zeroize::Zeroize;
@@ -11,7 +11,6 @@ use zeroize::Zeroize;
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::Upload;
-use crate::input::fields::Fields;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::directory::Directory;
 
@@ -39,16 +38,8 @@ fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
 pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
     request.query.finish()?;
-    let mut fields = Fields::parse(&request.body)?;
-    let secret = fields.secret("secret")?.ok_or_else(|| fields.missing("secret"))?;
-    let upload = Upload {
-        policy: fields.text("policy")?,
-        policy_pointer: "/policy",
-        acknowledge: fields.texts("acknowledge")?,
-        compromised: fields.flag("compromised")?,
-        ..Upload::default()
-    };
-    fields.finish()?;
+    let SecretUpload { secret, policy, acknowledge, compromised } = request.json()?;
+    let upload = Upload { policy, policy_pointer: "/policy", acknowledge, compromised, ..Upload::default() };
     let (decision, index) =
         request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
     let least = request.api.zones.get(&zone)?.limits.data_centers_min;

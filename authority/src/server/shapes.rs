@@ -16,11 +16,11 @@
 //! - `null` means absent, so an edit cannot remove a policy with it. An edit with `null` for the policy, and with
 //!   neither key nor certificate, is refused: Terraform sends it, and would record a change that did not happen.
 
-use cinnabar_authority_api::http::{PAGE_LEN_MAX, Paging, SecretText};
+use cinnabar_authority_api::http::{CompatibleUpload, GeoLabel, PAGE_LEN_MAX, Paging, SecretText};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::input::fields::Fields;
+use crate::input::fields::{JsonBody, missing};
 use crate::limits::PAGE_LEN_DEFAULT;
 use crate::problem::{Code, Problem, echo};
 use cinnabar_authority_api::Hostname;
@@ -64,11 +64,9 @@ impl CreateRequest {
     /// # Errors
     /// `malformed-json`, `missing-field`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
-        let mut fields = Fields::parse(body)?;
-        let shared = EditRequest::take(&mut fields)?;
-        let certificate = shared.certificate.ok_or_else(|| fields.missing("certificate"))?;
-        let private_key = shared.private_key.ok_or_else(|| fields.missing("private_key"))?;
-        fields.finish()?;
+        let shared = EditRequest::check(JsonBody::parse(body)?.decode()?)?;
+        let certificate = shared.certificate.ok_or_else(|| missing("certificate"))?;
+        let private_key = shared.private_key.ok_or_else(|| missing("private_key"))?;
         let bundle_method = shared.bundle_method.unwrap_or_default();
         Ok(Self { certificate, private_key, policy: shared.policy, bundle_method })
     }
@@ -93,31 +91,28 @@ impl EditRequest {
     /// # Errors
     /// `malformed-json`, `invalid-field`, `unknown-field`, `exclusive-fields`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
-        let mut fields = Fields::parse(body)?;
-        let removed = ["/policy", "/geo_restrictions"].into_iter().find(|pointer| fields.is_null(&pointer[1..]));
-        let mut request = Self::take(&mut fields)?;
-        fields.finish()?;
+        let body = JsonBody::parse(body)?;
+        let removed = ["/policy", "/geo_restrictions"].into_iter().find(|pointer| body.is_null(&pointer[1..]));
+        let mut request = Self::check(body.decode()?)?;
         if request.policy.is_none() && request.private_key.is_none() && request.certificate.is_none() {
             request.policy = removed.map(|pointer| PolicyText { text: String::new(), pointer });
         }
         Ok(request)
     }
 
-    /// Takes the fields of both requests.
-    fn take(fields: &mut Fields) -> Result<Self, Problem> {
-        // The key first: from here on it is wiped in every case.
-        let private_key = fields.secret("private_key")?;
-        let certificate = fields.text("certificate")?;
-        let policy = policy(fields)?;
+    /// Checks the fields of both requests.
+    fn check(sent: CompatibleUpload) -> Result<Self, Problem> {
+        let CompatibleUpload { certificate, private_key, .. } = sent;
+        let policy = policy(sent.policy, sent.policy_restrictions, sent.geo_restrictions)?;
         let methods = [
             ("ubiquitous", BundleMethod::Ubiquitous),
             ("optimal", BundleMethod::Optimal),
             ("force", BundleMethod::Force),
         ];
-        let bundle_method = word(fields, "bundle_method", &methods)?;
-        word(fields, "type", &[("sni_custom", ()), ("legacy_custom", ())])?;
-        word(fields, "deploy", &[("production", ())])?;
-        if fields.ignore("custom_csr_id") {
+        let bundle_method = word(sent.bundle_method, "bundle_method", &methods)?;
+        word(sent.kind, "type", &[("sni_custom", ()), ("legacy_custom", ())])?;
+        word(sent.deploy, "deploy", &[("production", ())])?;
+        if sent.custom_csr_id.is_some() {
             let detail = "`custom_csr_id` names a key that this service does not have.";
             return Err(Problem::new(Code::InvalidField, detail).at("/custom_csr_id").hint("send `private_key`"));
         }
@@ -125,13 +120,13 @@ impl EditRequest {
     }
 }
 
-/// Takes a field whose value is one of `words`.
-pub(super) fn word<T: Copy>(fields: &mut Fields, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
-    let Some(text) = fields.text(name)? else { return Ok(None) };
+/// Reads a field whose value is one of `words`.
+pub(super) fn word<T: Copy>(text: Option<String>, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
+    let Some(text) = text else { return Ok(None) };
     if let Some((_, meaning)) = words.iter().find(|(word, _)| *word == text) {
         return Ok(Some(*meaning));
     }
-    Err(unknown_word(&fields.pointer_to(name), name, &text, words.iter().map(|(word, _)| *word)))
+    Err(unknown_word(&format!("/{name}"), name, &text, words.iter().map(|(word, _)| *word)))
 }
 
 fn unknown_word<'a>(pointer: &str, name: &str, text: &str, words: impl Iterator<Item = &'a str>) -> Problem {
@@ -146,9 +141,9 @@ fn unknown_word<'a>(pointer: &str, name: &str, text: &str, words: impl Iterator<
 }
 
 /// Takes the policy from the three fields that can contain one.
-fn policy(fields: &mut Fields) -> Result<Option<PolicyText>, Problem> {
-    let new = fields.text("policy")?.map(|text| PolicyText { text, pointer: "/policy" });
-    let old = fields.text("policy_restrictions")?.map(|text| PolicyText { text, pointer: "/policy_restrictions" });
+fn policy(new: Option<String>, old: Option<String>, geo: Option<GeoLabel>) -> Result<Option<PolicyText>, Problem> {
+    let new = new.map(|text| PolicyText { text, pointer: "/policy" });
+    let old = old.map(|text| PolicyText { text, pointer: "/policy_restrictions" });
     if let (Some(new), Some(old)) = (&new, &old)
         && new.text != old.text
     {
@@ -156,22 +151,16 @@ fn policy(fields: &mut Fields) -> Result<Option<PolicyText>, Problem> {
         return Err(Problem::new(Code::ExclusiveFields, detail).at(old.pointer).hint("send only `policy`"));
     }
     let policy = new.or(old);
-    let Some((label, text)) = geo_label(fields)? else { return Ok(policy) };
+    let Some(GeoLabel { label }) = geo else { return Ok(policy) };
+    let Some((_, text)) = GEO_LABELS.into_iter().find(|(known, _)| *known == label) else {
+        return Err(unknown_word(LABEL_POINTER, "label", &label, GEO_LABELS.into_iter().map(|(known, _)| known)));
+    };
     if let Some(policy) = policy {
         let detail = format!("`{}` and `geo_restrictions` exclude each other.", &policy.pointer[1..]);
         let hint = format!("send only `policy`; the label `{label}` is the policy `{text}`");
         return Err(Problem::new(Code::ExclusiveFields, detail).at("/geo_restrictions").hint(hint));
     }
     Ok(Some(PolicyText { text: text.to_owned(), pointer: LABEL_POINTER }))
-}
-
-fn geo_label(fields: &mut Fields) -> Result<Option<(&'static str, &'static str)>, Problem> {
-    let Some(mut geo) = fields.object("geo_restrictions")? else { return Ok(None) };
-    let text = geo.required_text("label")?;
-    geo.finish()?;
-    let label = GEO_LABELS.into_iter().find(|(label, _)| *label == text);
-    let words = GEO_LABELS.map(|(label, _)| label).into_iter();
-    label.map(Some).ok_or_else(|| unknown_word(LABEL_POINTER, "label", &text, words))
 }
 
 /// Reads the two parameters of the query.

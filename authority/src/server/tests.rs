@@ -16,6 +16,7 @@ mod issuer;
 mod key_servers;
 mod lifecycle;
 mod machine_service;
+mod openapi;
 mod policies;
 mod properties;
 mod refusals;

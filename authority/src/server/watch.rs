@@ -1,11 +1,10 @@
 //! The operators' calls for alarms and canaries, and to reload the inventory.
 
-use cinnabar_authority_api::http::{AlarmsAnswer, Reloaded, Shares};
+use cinnabar_authority_api::http::{AlarmsAnswer, ReloadRequest, Reloaded, Shares};
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::app::reload::reload;
-use crate::input::fields::Fields;
 use crate::machines::changes::unrotated;
 use crate::problem::{Code, Problem};
 
@@ -30,10 +29,7 @@ pub(super) async fn canaries(request: Request) -> Reply<Shares> {
 
 /// `POST /v1/inventory:reload`
 pub(super) async fn reload_inventory(request: Request) -> Reply<Reloaded> {
-    let mut fields = Fields::parse(&request.body)?;
-    let confirm = fields.text("confirm")?;
-    let dry_run = fields.flag("dry_run")?;
-    fields.finish()?;
+    let ReloadRequest { confirm, dry_run } = request.json()?;
     request.query.finish()?;
     let app = request.api.app.get().ok_or_else(unready)?;
     Answer::ok(&reload(app, &request.actor(), confirm.as_deref(), dry_run).await?)

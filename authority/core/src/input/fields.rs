@@ -1,187 +1,140 @@
-//! The fields of a JSON request, taken one by one, so that none is overlooked.
+//! Decodes the JSON body of a request into its type of [`cinnabar_authority_api::http`].
 //!
-//! Invariant: a field that the code did not take is an error, and so is a duplicate field. Otherwise, a mistyped
-//! `policy` would store a key without any policy. `null` means the same as absence. Every error points at its field.
-//! Texts that were not taken are wiped. Copies that the JSON parser made while it removed escapes are not, because it
+//! Invariant: an unknown field is an error, and so is a duplicate field. Otherwise, a mistyped `policy` would store a
+//! key without any policy. `null` means the same as absence. Every error points at its field and repeats no value.
+//! The parsed texts are wiped. Copies that the JSON parser made, to remove escapes or for an error, are not, because it
 //! gives no access to them.
 
 use std::fmt;
 
-use cinnabar_authority_api::http::SecretText;
-use serde::de::{Deserializer as _, MapAccess, Visitor};
-use serde_json::Value;
-use zeroize::Zeroize;
+use serde::de::{DeserializeOwned, Deserializer as _, MapAccess, Visitor};
+use serde_json::{Map, Value};
+use serde_path_to_error::Segment;
+use zeroize::{Zeroize, Zeroizing};
 
 use crate::limits::JSON_FIELDS_MAX;
 use crate::problem::{Code, Problem, echo, pointer};
 
-/// The fields of a JSON object that have not been taken yet.
-pub struct Fields {
-    /// The JSON pointer of the object; empty for the body itself.
-    pointer: String,
-    left: Vec<(String, Value)>,
-}
+/// A JSON object whose texts are wiped when it is dropped.
+pub struct JsonBody(Value);
 
-impl Fields {
+impl JsonBody {
     /// Parses a body, which must be one JSON object.
     ///
     /// # Errors
     /// `malformed-json`.
     pub fn parse(body: &[u8]) -> Result<Self, Problem> {
-        let refused = |detail: String| Problem::new(Code::MalformedJson, detail);
+        let refused = |error| Problem::new(Code::MalformedJson, said(&error));
         let mut deserializer = serde_json::Deserializer::from_slice(body);
-        let left = deserializer.deserialize_map(ObjectVisitor).map_err(|error| refused(said(&error)))?;
-        let fields = Self { pointer: String::new(), left };
-        deserializer.end().map_err(|error| refused(said(&error)))?;
-        Ok(fields)
+        let body = deserializer.deserialize_map(ObjectVisitor).map_err(refused)?;
+        deserializer.end().map_err(refused)?;
+        Ok(body)
     }
 
-    /// Takes a text.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn text(&mut self, name: &str) -> Result<Option<String>, Problem> {
-        match self.take(name) {
-            None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(self.wrong(name, "a text")),
-        }
-    }
-
-    /// Takes a required text.
-    ///
-    /// # Errors
-    /// `missing-field`, `invalid-field`.
-    pub fn required_text(&mut self, name: &str) -> Result<String, Problem> {
-        self.text(name)?.ok_or_else(|| self.missing(name))
-    }
-
-    /// Takes a secret text.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn secret(&mut self, name: &str) -> Result<Option<SecretText>, Problem> {
-        Ok(self.text(name)?.map(SecretText::new))
-    }
-
-    /// Takes a list of texts; empty if the field is absent.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn texts(&mut self, name: &str) -> Result<Vec<String>, Problem> {
-        let Some(value) = self.take(name) else { return Ok(Vec::new()) };
-        let texts: Option<Vec<String>> = match value {
-            Value::Array(values) => values.into_iter().map(into_text).collect(),
-            _ => None,
-        };
-        texts.ok_or_else(|| self.wrong(name, "a list of strings"))
-    }
-
-    /// Takes an integer within these limits.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type or is outside the limits.
-    pub fn number(&mut self, name: &str, least: u64, most: u64) -> Result<Option<u64>, Problem> {
-        let Some(value) = self.take(name) else { return Ok(None) };
-        let number = value.as_u64().filter(|number| (least..=most).contains(number));
-        number.map(Some).ok_or_else(|| self.wrong(name, &format!("a whole number from {least} to {most}")))
-    }
-
-    /// Takes a boolean; false if the field is absent.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
-        Ok(self.optional_flag(name)?.unwrap_or(false))
-    }
-
-    /// Takes a boolean that may be absent.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn optional_flag(&mut self, name: &str) -> Result<Option<bool>, Problem> {
-        match self.take(name) {
-            None => Ok(None),
-            Some(Value::Bool(flag)) => Ok(Some(flag)),
-            Some(_) => Err(self.wrong(name, "true or false")),
-        }
-    }
-
-    /// Takes an object.
-    ///
-    /// # Errors
-    /// `invalid-field` if it has another type.
-    pub fn object(&mut self, name: &str) -> Result<Option<Self>, Problem> {
-        match self.take(name) {
-            None => Ok(None),
-            Some(Value::Object(map)) => {
-                Ok(Some(Self { pointer: self.pointer_to(name), left: map.into_iter().collect() }))
-            }
-            Some(_) => Err(self.wrong(name, "an object")),
-        }
-    }
-
-    /// Takes a field of any type; returns whether it was present and not `null`.
-    pub fn ignore(&mut self, name: &str) -> bool {
-        self.take(name).is_some()
-    }
-
-    /// Was a field that is not taken yet sent as `null`?
+    /// Was this field sent as `null`?
     #[must_use]
     pub fn is_null(&self, name: &str) -> bool {
-        self.left.iter().any(|(field, value)| field == name && value.is_null())
+        self.0.get(name).is_some_and(Value::is_null)
     }
 
-    /// Checks that no other field is left.
+    /// Converts it to a request type.
     ///
     /// # Errors
-    /// `unknown-field`, for the first field that was not taken.
-    pub fn finish(self) -> Result<(), Problem> {
-        match self.left.first() {
-            None => Ok(()),
-            Some((name, _)) => {
-                Err(Problem::new(Code::UnknownField, format!("There is no field `{}` here.", echo(name)))
-                    .at(self.pointer_to(name)))
+    /// `unknown-field`, `missing-field`, `invalid-field`.
+    pub fn decode<T: DeserializeOwned>(mut self) -> Result<T, Problem> {
+        loop {
+            let error = match serde_path_to_error::deserialize(&self.0) {
+                Ok(request) => return Ok(request),
+                Err(error) => error,
+            };
+            // A wrong element is an error of its list.
+            let keys = error.path().iter().map_while(|segment| match segment {
+                Segment::Map { key } => Some(key.as_str()),
+                _ => None,
+            });
+            let path: Vec<&str> = keys.collect();
+            let message = Zeroizing::new(error.inner().to_string());
+            // serde accepts `null` only for an `Option`. Each repetition has one known field fewer.
+            if !(message.starts_with("invalid type: null") && self.remove_null(&path)) {
+                return Err(refusal(&path, &message, path.len() < error.path().iter().len()));
             }
         }
     }
 
-    /// The problem for a missing field.
-    #[must_use]
-    pub fn missing(&self, name: &str) -> Problem {
-        Problem::new(Code::MissingField, format!("`{name}` is missing.")).at(self.pointer_to(name))
-    }
-
-    /// The JSON pointer of a field of this object.
-    #[must_use]
-    pub fn pointer_to(&self, name: &str) -> String {
-        format!("{}{}", self.pointer, pointer(name))
-    }
-
-    fn take(&mut self, name: &str) -> Option<Value> {
-        let at = self.left.iter().position(|(field, _)| field == name)?;
-        Some(self.left.remove(at).1).filter(|value| !value.is_null())
-    }
-
-    fn wrong(&self, name: &str, expected: &str) -> Problem {
-        Problem::new(Code::InvalidField, format!("`{name}` must be {expected}.")).at(self.pointer_to(name))
+    fn remove_null(&mut self, path: &[&str]) -> bool {
+        let Some((name, parents)) = path.split_last() else { return false };
+        let object = parents.iter().try_fold(&mut self.0, |value, parent| value.get_mut(parent));
+        let Some(Value::Object(fields)) = object else { return false };
+        fields.get(*name).is_some_and(Value::is_null) && fields.shift_remove(*name).is_some()
     }
 }
 
-impl Drop for Fields {
+impl Drop for JsonBody {
     fn drop(&mut self) {
-        for (_, value) in &mut self.left {
-            if let Value::String(text) = value {
-                text.zeroize();
-            }
-        }
+        wipe(&mut self.0);
     }
 }
 
-fn into_text(value: Value) -> Option<String> {
+/// The problem for a missing field of the body.
+#[must_use]
+pub fn missing(name: &str) -> Problem {
+    Problem::new(Code::MissingField, format!("`{name}` is missing.")).at(pointer(name))
+}
+
+/// The problem for a field of the body that this request must not have.
+#[must_use]
+pub fn unknown(name: &str) -> Problem {
+    Problem::new(Code::UnknownField, format!("There is no field `{}` here.", echo(name))).at(pointer(name))
+}
+
+/// Checks the range of the optional number at this path, and converts it.
+///
+/// # Errors
+/// `invalid-field`.
+pub fn within<N>(number: Option<u64>, path: &[&str], least: N, most: N) -> Result<Option<N>, Problem>
+where
+    N: TryFrom<u64> + PartialOrd + fmt::Display,
+{
+    let checked = number.map(|number| N::try_from(number).ok().filter(|number| (&least..=&most).contains(&number)));
+    checked
+        .map(|number| number.ok_or_else(|| wrong(path, &format!("a whole number from {least} to {most}"))))
+        .transpose()
+}
+
+fn pointer_to(path: &[&str]) -> String {
+    path.iter().map(|name| pointer(name)).collect()
+}
+
+fn wrong(path: &[&str], expected: &str) -> Problem {
+    let name = path.last().unwrap_or(&"");
+    Problem::new(Code::InvalidField, format!("`{name}` must be {expected}.")).at(pointer_to(path))
+}
+
+/// The problem for a message of serde. The message itself is never shown: it quotes the value.
+fn refusal(path: &[&str], message: &str, in_list: bool) -> Problem {
+    if let Some(name) = message.strip_prefix("missing field `").and_then(|rest| rest.strip_suffix('`')) {
+        return missing(name).at(pointer_to(path) + &pointer(name));
+    }
+    if message.starts_with("unknown field `") {
+        return unknown(path.last().unwrap_or(&"")).at(pointer_to(path));
+    }
+    let expected = match message.rsplit(", expected ").next().filter(|_| !in_list) {
+        Some("a string") => "a text",
+        Some("a boolean") => "true or false",
+        Some("u64") => "a whole number that is not negative",
+        Some("a sequence") | None => "a list of strings",
+        Some(_) => "an object",
+    };
+    wrong(path, expected)
+}
+
+/// The parser limits the depth of this recursion.
+fn wipe(value: &mut Value) {
     match value {
-        Value::String(text) => Some(text),
-        _ => None,
+        Value::String(text) => text.zeroize(),
+        Value::Array(values) => values.iter_mut().for_each(wipe),
+        Value::Object(fields) => fields.values_mut().for_each(wipe),
+        _ => {}
     }
 }
 
@@ -200,33 +153,35 @@ fn said(error: &serde_json::Error) -> String {
 struct ObjectVisitor;
 
 impl<'de> Visitor<'de> for ObjectVisitor {
-    type Value = Vec<(String, Value)>;
+    type Value = JsonBody;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonBody, A::Error> {
         // Wrapped from the start, so that an error wipes the fields that were already read.
-        let mut fields = Fields { pointer: String::new(), left: Vec::new() };
+        let (mut body, mut count) = (JsonBody(Map::new().into()), 0);
         while let Some(name) = map.next_key::<String>()? {
-            if fields.left.len() == JSON_FIELDS_MAX || fields.left.iter().any(|(earlier, _)| *earlier == name) {
+            if count == JSON_FIELDS_MAX || body.0.get(&name).is_some() {
                 return Err(serde::de::Error::custom("duplicate field, or too many fields"));
             }
-            fields.left.push((name, map.next_value()?));
+            body.0[name] = map.next_value()?;
+            count += 1;
         }
-        Ok(std::mem::take(&mut fields.left))
+        Ok(body)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_authority_api::http::{NewZone, SecretText, SecretUpload, UploadRequest};
     use proptest::prelude::*;
 
     use super::*;
 
-    fn fields(body: &str) -> Fields {
-        Fields::parse(body.as_bytes()).unwrap_or_else(|problem| panic!("{problem:?}"))
+    fn decode<T: DeserializeOwned>(body: &str) -> Result<T, Problem> {
+        JsonBody::parse(body.as_bytes())?.decode()
     }
 
     fn code<T>(result: Result<T, Problem>) -> (Code, Option<String>) {
@@ -235,44 +190,45 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_taken_by_name_and_kind() {
-        let mut body = fields(r#"{"a":"x","b":["y","z"],"c":{"d":"w"},"e":null,"k":"secret","n":1}"#);
-        assert_eq!(body.text("a").unwrap().unwrap(), "x");
-        assert_eq!(body.texts("b").unwrap(), ["y", "z"]);
-        assert_eq!(body.object("c").unwrap().unwrap().required_text("d").unwrap(), "w");
-        assert!(body.text("e").unwrap().is_none());
-        assert_eq!(body.secret("k").unwrap().unwrap().expose(), "secret");
-        assert!(body.ignore("n") && !body.ignore("absent"));
-        body.finish().unwrap();
+    fn null_means_the_same_as_absence() {
+        let body = r#"{"secret":"s","policy":null,"acknowledge":null,"compromised":null}"#;
+        let upload: SecretUpload = decode(body).unwrap();
+        assert_eq!((upload.secret.expose(), upload.policy, upload.compromised), ("s", None, false));
+        assert!(upload.acknowledge.is_empty());
+        assert!(decode::<NewZone>(r#"{"id":"a","limits":null}"#).unwrap().limits.is_none());
+        assert_eq!(code(decode::<NewZone>(r#"{"id":null}"#)), (Code::MissingField, Some("/id".to_owned())));
     }
 
     #[test]
     fn a_number_is_whole_and_within_its_bounds() {
-        let mut body = fields(r#"{"a":3,"b":11,"c":-1,"d":1.5,"e":"3"}"#);
-        assert_eq!(body.number("a", 1, 10).unwrap(), Some(3));
-        assert_eq!(body.number("z", 1, 10).unwrap(), None);
-        for name in ["b", "c", "d", "e"] {
-            assert_eq!(code(body.number(name, 1, 10)), (Code::InvalidField, Some(format!("/{name}"))));
+        let number = |text: &str| {
+            let zone: NewZone = decode(&format!(r#"{{"id":"a","limits":{{"keys_max":{text}}}}}"#))?;
+            within(zone.limits.unwrap().keys_max, &["limits", "keys_max"], 1_u8, 10)
+        };
+        assert_eq!((number("3").unwrap(), number("null").unwrap()), (Some(3), None));
+        for text in ["0", "11", "259", "-1", "1.5", "\"3\""] {
+            assert_eq!(code(number(text)), (Code::InvalidField, Some("/limits/keys_max".to_owned())), "{text}");
         }
     }
 
     #[test]
-    fn an_unknown_field_is_named_in_the_error() {
-        let body = fields(r#"{"polciy":"region: EU"}"#);
-        assert_eq!(code(body.finish()), (Code::UnknownField, Some("/polciy".to_owned())));
-        let mut body = fields(r#"{"geo":{"a/b":1}}"#);
-        let inner = body.object("geo").unwrap().unwrap();
-        assert_eq!(code(inner.finish()), (Code::UnknownField, Some("/geo/a~1b".to_owned())));
-    }
-
-    #[test]
-    fn wrong_kinds_and_missing_fields_are_named() {
-        let mut body = fields(r#"{"a":1,"b":"x","c":["x",1],"d":[]}"#);
-        assert_eq!(code(body.text("a")), (Code::InvalidField, Some("/a".to_owned())));
-        assert_eq!(code(body.object("b")), (Code::InvalidField, Some("/b".to_owned())));
-        assert_eq!(code(body.texts("c")), (Code::InvalidField, Some("/c".to_owned())));
-        assert_eq!(code(body.required_text("d")), (Code::InvalidField, Some("/d".to_owned())));
-        assert_eq!(code(body.required_text("e")), (Code::MissingField, Some("/e".to_owned())));
+    fn an_error_names_its_field() {
+        for (body, expected, pointer, detail) in [
+            (r#"{"polciy":"region: EU"}"#, Code::UnknownField, "/polciy", "There is no field `polciy` here."),
+            (r#"{"polciy":null}"#, Code::UnknownField, "/polciy", "There is no field `polciy` here."),
+            (r#"{"sealed_key":{"a/b":1}}"#, Code::UnknownField, "/sealed_key/a~1b", "There is no field `a/b` here."),
+            (r#"{"sealed_key":{"ticket":null}}"#, Code::MissingField, "/sealed_key/ticket", "`ticket` is missing."),
+            (r#"{"sealed_key":["a","b","c","d"]}"#, Code::InvalidField, "/sealed_key", "must be an object."),
+            (r#"{"policy":1}"#, Code::InvalidField, "/policy", "`policy` must be a text."),
+            (r#"{"private_key":[]}"#, Code::InvalidField, "/private_key", "must be a text."),
+            (r#"{"http2":"x"}"#, Code::InvalidField, "/http2", "must be true or false."),
+            (r#"{"acknowledge":"x"}"#, Code::InvalidField, "/acknowledge", "must be a list of strings."),
+            (r#"{"acknowledge":["x",null]}"#, Code::InvalidField, "/acknowledge", "must be a list of strings."),
+        ] {
+            let problem = decode::<UploadRequest>(body).unwrap_err();
+            assert_eq!((problem.code(), problem.pointer()), (expected, Some(pointer)), "{body}");
+            assert!(problem.detail().ends_with(detail), "{body}: {problem:?}");
+        }
     }
 
     #[test]
@@ -282,15 +238,23 @@ mod tests {
         let deep = format!("{{\"a\":{}", "[".repeat(100_000));
         for body in ["", "{", "[]", "1", "null", "{}{}", "{} x", r#"{"a":1,"a":2}"#, r#"{"a":"\ud800"}"#, &many, &deep]
         {
-            assert_eq!(code(Fields::parse(body.as_bytes())).0, Code::MalformedJson, "{:.40}", body);
+            assert_eq!(code(JsonBody::parse(body.as_bytes())).0, Code::MalformedJson, "{:.40}", body);
         }
-        assert_eq!(code(Fields::parse(b"{\"a\":\"\xff\"}")).0, Code::MalformedJson);
+        assert_eq!(code(JsonBody::parse(b"{\"a\":\"\xff\"}")).0, Code::MalformedJson);
     }
 
     #[test]
     fn no_error_repeats_the_input() {
-        for body in [r#"{"private_key":"c4nary"#, r#"{"private_key":"c4nary" x}"#, r#""c4nary""#, r#"{"k":c4nary}"#] {
-            let problem = Fields::parse(body.as_bytes()).err().unwrap();
+        for body in [
+            r#"{"private_key":"c4nary"#,
+            r#"{"private_key":"c4nary" x}"#,
+            r#""c4nary""#,
+            r#"{"k":c4nary}"#,
+            r#"{"k":"c4nary"}"#,
+            r#"{"sealed_key":"c4nary"}"#,
+            r#"{"http2":"x, expected c4nary"}"#,
+        ] {
+            let problem = decode::<UploadRequest>(body).unwrap_err();
             assert!(!format!("{problem:?}").contains("c4nary"), "{problem:?}");
         }
         assert!(!format!("{:?}", SecretText::new("c4nary".to_owned())).contains("c4nary"));
@@ -299,7 +263,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_body_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Fields::parse(&body);
+            let _ = JsonBody::parse(&body).and_then(JsonBody::decode::<UploadRequest>);
         }
     }
 }

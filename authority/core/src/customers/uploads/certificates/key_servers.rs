@@ -7,14 +7,14 @@
 //! a zone that names another customer's key server gets no more from it than it could get alone.
 
 use bytes::Bytes;
-use cinnabar_authority_api::http::SecretText;
+use cinnabar_authority_api::http::{SecretText, UploadRequest};
 use cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
 use cinnabar_authority_api::records::KeyServer;
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use crate::customers::uploads::{Upload, Uploads};
 use crate::input::certificate::{self, CertificateError, Checked, Field};
-use crate::input::fields::Fields;
+use crate::input::fields::missing;
 use crate::problem::{Code, Problem, echo};
 use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
@@ -32,17 +32,15 @@ impl Registration {
     /// Takes all four fields, or none.
     ///
     /// # Errors
-    /// `missing-field`, `invalid-field`.
-    pub fn parse(fields: &mut Fields) -> Result<Option<Self>, Problem> {
-        let (key, addresses) = (fields.secret("client_key")?, fields.texts("key_servers")?);
-        let (ca, client) = (fields.text("key_server_ca")?, fields.text("client_certificate")?);
+    /// `missing-field`.
+    pub fn take(upload: &mut UploadRequest) -> Result<Option<Self>, Problem> {
+        let (key, addresses) = (upload.client_key.take(), std::mem::take(&mut upload.key_servers));
+        let (ca, client) = (upload.key_server_ca.take(), upload.client_certificate.take());
         if key.is_none() && addresses.is_empty() && ca.is_none() && client.is_none() {
             return Ok(None);
         }
         let missing = |name: &str| {
-            fields
-                .missing(name)
-                .hint("`key_servers`, `key_server_ca`, `client_certificate` and `client_key` go together.")
+            missing(name).hint("`key_servers`, `key_server_ca`, `client_certificate` and `client_key` go together.")
         };
         Ok(Some(Self {
             addresses: Some(addresses).filter(|found| !found.is_empty()).ok_or_else(|| missing("key_servers"))?,

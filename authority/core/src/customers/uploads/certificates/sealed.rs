@@ -11,6 +11,7 @@ use std::sync::Arc;
 use base64ct::{Base64, Encoding};
 use bytes::Bytes;
 use cinnabar_abe::envelope::WrappedSecret;
+use cinnabar_authority_api::http::SealedKeyUpload;
 use cinnabar_authority_api::records::{Content, PolicyRecord, PolicyRef};
 use cinnabar_authority_api::sealing::Offer;
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
@@ -23,7 +24,6 @@ use crate::customers::uploads::again::contended;
 use crate::customers::uploads::{Upload, Uploads, check_quota};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
-use crate::input::fields::Fields;
 use crate::limits::PRIVATE_KEY_BYTES_MAX;
 use crate::problem::{Code, Problem, internal};
 use crate::records::directory::Directory;
@@ -48,26 +48,24 @@ pub(super) struct ProvenKey {
 }
 
 impl SealedKey {
-    /// Takes the field, if it is there.
+    /// Decodes the field.
     ///
     /// # Errors
-    /// `missing-field`, `invalid-field`, `unknown-field`.
-    pub fn parse(fields: &mut Fields) -> Result<Option<Self>, Problem> {
-        let Some(mut fields) = fields.object("sealed_key")? else { return Ok(None) };
-        let (ticket, policy_key) = (fields.required_text("ticket")?, fields.required_text("policy_key")?);
-        let mut bytes = |name: &str| {
-            let found = Base64::decode_vec(&fields.required_text(name)?).ok();
+    /// `invalid-field`.
+    pub fn parse(sent: SealedKeyUpload) -> Result<Self, Problem> {
+        let SealedKeyUpload { ticket, policy_key, wrapped, proof } = sent;
+        let bytes = |name: &str, text: &str| {
+            let found = Base64::decode_vec(text).ok();
             found.filter(|bytes| bytes.len() <= PRIVATE_KEY_BYTES_MAX).ok_or_else(|| {
                 let detail = format!("`{name}` must be Base64 of at most {PRIVATE_KEY_BYTES_MAX} bytes.");
-                Problem::new(Code::InvalidField, detail).at(fields.pointer_to(name))
+                Problem::new(Code::InvalidField, detail).at(format!("/sealed_key/{name}"))
             })
         };
-        let (wrapped, proof) = (bytes("wrapped")?, bytes("proof")?);
+        let (wrapped, proof) = (bytes("wrapped", &wrapped)?, bytes("proof", &proof)?);
         let wrapped = WrappedSecret::from_bytes(&wrapped).map_err(|error| {
             Problem::new(Code::InvalidField, format!("`wrapped` cannot be read: {error}.")).at("/sealed_key/wrapped")
         })?;
-        fields.finish()?;
-        Ok(Some(Self { ticket, policy_key, wrapped, proof }))
+        Ok(Self { ticket, policy_key, wrapped, proof })
     }
 
     /// The id of a new certificate. It is a hash, so that a customer cannot choose the id of another record.

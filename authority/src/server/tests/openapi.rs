@@ -1,28 +1,34 @@
-//! Writes `authority/openapi.json`, the description of the HTTP interface in OpenAPI 3.1:
-//! `cargo run -p cinnabar-authority --example openapi`.
+//! Generates `authority/openapi.json`, the description of the HTTP API in OpenAPI 3.1, and compares the file with it.
+//! With `UPDATE_OPENAPI=1`, [`the_openapi_file_matches_the_route_table`] rewrites the file.
 //!
-//! Calls come from the table of routes. Schemas of answers are derived from the types that the handlers return.
+//! Operations come from the table of routes, schemas from the types of their requests and responses.
 //!
-//! Invariant: the description has exactly the calls of the table and every problem code; a test compares the file with
-//! it.
+//! Invariant: the description has exactly the operations of the table and every problem code.
 
-mod requests;
+use std::collections::BTreeSet;
 
-use cinnabar_authority::limits::EXPIRING_DAYS_MAX;
-use cinnabar_authority::problem::{CONTENT_TYPE, ProblemDetails};
-use cinnabar_authority::server::answers::Style;
-use cinnabar_authority::server::callers::Kind;
-use cinnabar_authority::server::routes::{AnswerSchema, Route, described};
-use cinnabar_authority::server::shapes::Envelope;
 use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
+use crate::customers::zones::LIMITS_DEFAULT;
+use crate::limits::{BODY_BYTES_MAX, EXPIRING_DAYS_MAX, JSON_FIELDS_MAX};
+use crate::problem::{CONTENT_TYPE, Code, ProblemDetails};
+use crate::server::answers::Style;
+use crate::server::callers::Kind;
+use crate::server::routes::{ROUTES, Route, SchemaOf};
+use crate::server::shapes::Envelope;
+
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
 
-fn main() -> std::io::Result<()> {
-    std::fs::write(FILE, text())
-}
+/// Schemas whose type serves several operations: name, fields that the handler requires, and fields that it refuses.
+const VARIANTS: [(&str, &[&str], &[&str]); 5] = [
+    ("Upload", &["certificate"], &["compromised"]),
+    ("Deployment", &["certificate"], &["compromised"]),
+    ("FacadeUpload", &["certificate", "private_key"], &[]),
+    ("OperatorTokenRequest", &["name"], &[]),
+    ("UndrainRequest", &[], &["force"]),
+];
 
 /// The whole description, as it is in the file.
 fn text() -> String {
@@ -35,14 +41,15 @@ fn document() -> Value {
     let mut generator =
         settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator();
     let mut paths = Map::new();
-    for route in &described() {
+    for route in ROUTES.iter() {
         let entry = paths.entry(route.path).or_insert_with(|| json!({}));
         entry[route.method.to_lowercase()] = operation(route, &mut generator);
     }
     let native = refusal(CONTENT_TYPE, generator.subschema_for::<ProblemDetails>());
     let facade = refusal("application/json", generator.subschema_for::<Envelope<()>>());
     let mut schemas = generator.take_definitions(true);
-    for (name, schema) in requests::all() {
+    for (name, of) in ROUTES.iter().filter_map(|route| route.body.zip(route.request_schema)) {
+        let schema = request_schema(name, of);
         assert!(schemas.insert(name.to_owned(), schema).is_none(), "two schemas are named {name}");
     }
     schemas.sort_keys();
@@ -71,8 +78,8 @@ fn document() -> Value {
     })
 }
 
-fn operation(route: &Route<AnswerSchema>, generator: &mut SchemaGenerator) -> Value {
-    let Route { id, summary, body, answer, creates, query, .. } = *route;
+fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
+    let Route { id, summary, body, response_schema, creates, query, .. } = *route;
     let style = Style::of(route.path);
     let mut parameters: Vec<Value> = ["zone", "id", "name"]
         .iter()
@@ -83,8 +90,8 @@ fn operation(route: &Route<AnswerSchema>, generator: &mut SchemaGenerator) -> Va
         let schema = match *name {
             "dry_run" | "all" => json!({ "type": "boolean" }),
             "after" | "machines" => json!({ "type": "string" }),
-            "expiring_days" => requests::number(0, Some(EXPIRING_DAYS_MAX)),
-            _ => requests::number(1, None),
+            "expiring_days" => number(0, Some(EXPIRING_DAYS_MAX)),
+            _ => number(1, None),
         };
         json!({ "name": name, "in": "query", "required": false, "schema": schema })
     }));
@@ -92,7 +99,7 @@ fn operation(route: &Route<AnswerSchema>, generator: &mut SchemaGenerator) -> Va
     let answered = json!({
         "description": summary,
         "headers": { "x-request-id": { "schema": { "type": "string" } } },
-        "content": { media_type: { "schema": answer(generator) } },
+        "content": { media_type: { "schema": response_schema(generator) } },
     });
     let mut responses = Map::new();
     if creates {
@@ -121,7 +128,7 @@ fn operation(route: &Route<AnswerSchema>, generator: &mut SchemaGenerator) -> Va
 }
 
 /// The statuses of refusals that a call may give, ascending.
-fn statuses<A>(route: &Route<A>) -> Vec<u16> {
+fn statuses(route: &Route) -> Vec<u16> {
     let mut statuses = vec![400, 404, 405, 413, 500, 503];
     // An enrolling machine has its credentials in the body.
     if !route.allows(Kind::Anonymous) || route.body.is_some() {
@@ -137,7 +144,7 @@ fn statuses<A>(route: &Route<A>) -> Vec<u16> {
     statuses
 }
 
-fn security(route: &Route<AnswerSchema>) -> Value {
+fn security(route: &Route) -> Value {
     let mut security = Vec::new();
     if route.allows(Kind::Anonymous) {
         security.push(json!({}));
@@ -170,45 +177,84 @@ fn refusal(media_type: &str, schema: Schema) -> Value {
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use cinnabar_authority::problem::Code;
-    use cinnabar_authority::server::routes::ROUTES;
-
-    use super::*;
-
-    #[test]
-    fn the_openapi_file_matches_the_route_table() {
-        let kept = std::fs::read_to_string(FILE).unwrap();
-        assert!(kept == text(), "cargo run -p cinnabar-authority --example openapi regenerates it");
-    }
-
-    #[test]
-    fn every_route_and_every_code_is_described() {
-        let document = document();
-        let paths = document["paths"].as_object().unwrap();
-        let described: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(described, ROUTES.len());
-        for route in ROUTES.iter() {
-            let operation = &paths[route.path][route.method.to_lowercase()];
-            assert_eq!(operation["requestBody"].is_object(), route.body.is_some(), "{}", route.id);
-            assert!(operation["responses"].as_object().unwrap().len() > 5, "{}", route.id);
+/// The schema of a request body, inlined. Optional fields are described without `null` and without defaults.
+fn request_schema(name: &str, of: SchemaOf) -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+    let mut schema = of(&mut settings.into_generator()).to_value();
+    simplify(&mut schema);
+    if let Some((_, required, refused)) = VARIANTS.into_iter().find(|(variant, ..)| *variant == name) {
+        let fields = schema["properties"].as_object_mut().unwrap();
+        assert!(required.iter().all(|field| fields.contains_key(*field)), "{name}");
+        assert!(refused.iter().all(|field| fields.shift_remove(*field).is_some()), "{name}");
+        if !required.is_empty() {
+            schema["required"] = json!(required);
         }
-        let types = document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"].as_array().unwrap();
-        assert_eq!(types.len(), Code::ALL.len());
-        let statuses: BTreeSet<u16> = ROUTES.iter().flat_map(statuses).collect();
-        assert!(Code::ALL.iter().all(|code| statuses.contains(&code.status())));
     }
-
-    #[test]
-    fn every_reference_leads_somewhere() {
-        let document = document();
-        let text = text();
-        for part in text.split("\"$ref\": \"#").skip(1) {
-            let pointer = part.split('"').next().unwrap();
-            assert!(document.pointer(pointer).is_some(), "{pointer}");
+    if let Some(chain) = schema.pointer_mut("/properties/certificate").filter(|_| name != "NewClient") {
+        chain["maxLength"] = BODY_BYTES_MAX.into();
+    }
+    if let Some(limits) = schema.pointer_mut("/properties/limits/properties") {
+        for (limit, default) in json!(LIMITS_DEFAULT).as_object().unwrap() {
+            limits.get_mut(limit).unwrap()["default"] = default.clone();
         }
+    }
+    schema
+}
+
+fn simplify(schema: &mut Value) {
+    let schema = schema.as_object_mut().unwrap();
+    schema.retain(|keyword, _| !["default", "format"].contains(&keyword.as_str()));
+    if let Some(Value::Array(types)) = schema.get("type") {
+        let not_null = types.iter().find(|name| *name != "null").unwrap().clone();
+        schema.insert("type".to_owned(), not_null);
+    }
+    if let Some(Value::Object(fields)) = schema.get_mut("properties") {
+        fields.values_mut().for_each(simplify);
+        schema.insert("maxProperties".to_owned(), JSON_FIELDS_MAX.into());
+    }
+}
+
+/// A whole number within bounds.
+fn number(least: u64, most: Option<u64>) -> Value {
+    let mut schema = json!({ "type": "integer", "minimum": least });
+    if let Some(most) = most {
+        schema["maximum"] = most.into();
+    }
+    schema
+}
+
+#[test]
+fn the_openapi_file_matches_the_route_table() {
+    if std::env::var_os("UPDATE_OPENAPI").is_some_and(|value| value == "1") {
+        std::fs::write(FILE, text()).unwrap();
+    }
+    let kept = std::fs::read_to_string(FILE).unwrap();
+    assert!(kept == text(), "run this test with UPDATE_OPENAPI=1 to regenerate {FILE}");
+}
+
+#[test]
+fn every_route_and_every_code_is_described() {
+    let document = document();
+    let paths = document["paths"].as_object().unwrap();
+    let described: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
+    assert_eq!(described, ROUTES.len());
+    for route in ROUTES.iter() {
+        let operation = &paths[route.path][route.method.to_lowercase()];
+        assert_eq!(operation["requestBody"].is_object(), route.body.is_some(), "{}", route.id);
+        assert!(operation["responses"].as_object().unwrap().len() > 5, "{}", route.id);
+    }
+    let types = document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"].as_array().unwrap();
+    assert_eq!(types.len(), Code::ALL.len());
+    let statuses: BTreeSet<u16> = ROUTES.iter().flat_map(statuses).collect();
+    assert!(Code::ALL.iter().all(|code| statuses.contains(&code.status())));
+}
+
+#[test]
+fn every_reference_leads_somewhere() {
+    let document = document();
+    let text = text();
+    for part in text.split("\"$ref\": \"#").skip(1) {
+        let pointer = part.split('"').next().unwrap();
+        assert!(document.pointer(pointer).is_some(), "{pointer}");
     }
 }
