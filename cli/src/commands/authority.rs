@@ -19,11 +19,15 @@ mod seal;
 pub mod zone;
 
 pub use history::take_restored_store;
+pub use inventory::machines;
 pub use rest::{AuthorityArgs, Refusal};
 
+use std::fmt::Display;
 use std::time::Duration;
 
-use serde_json::Value;
+use cinnabar_authority_api::http::{AlarmsAnswer, EnrolRequest, Enrolled};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use super::error::CliError;
 use super::people;
@@ -34,15 +38,34 @@ const ENROL_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two of them: half a minute in all.
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
 
+/// A response of the authority.
+pub struct Reply<T> {
+    /// As it was received, for `-o json`: it may have fields that this version does not know.
+    pub json: Value,
+    /// The fields that this version knows.
+    pub body: T,
+}
+
+impl<T: DeserializeOwned> Reply<T> {
+    fn decode(json: Value) -> Result<Self, CliError> {
+        let unreadable = |error| CliError::Failed(format!("the authority's response cannot be read: {error}"));
+        Ok(Self { body: T::deserialize(&json).map_err(unreadable)?, json })
+    }
+}
+
 /// The authority's alarms for operators, one sentence each.
 pub async fn alarms(at: &AuthorityArgs, within: Duration) -> Result<Vec<String>, CliError> {
-    let answer = at.ask(&rest::Call::get("/v1/alarms"), within).await?;
-    Ok(answer["alarms"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect())
+    Ok(at.ask::<AlarmsAnswer>(&rest::Call::get("/v1/alarms"), within).await?.body.alarms)
 }
 
 /// Sends a machine's token and request for a certificate, and returns the answer. Repeats the call while the authority
 /// is busy, and prints a notice.
-pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: Format) -> Result<Value, CliError> {
+pub fn enrol(
+    url: String,
+    ca: Option<std::path::PathBuf>,
+    body: &EnrolRequest,
+    format: Format,
+) -> Result<Enrolled, CliError> {
     let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::post("/v1/enrol", body));
     let again = |refusal: &Refusal, attempt| {
         // Programs read one object from standard error.
@@ -51,15 +74,15 @@ pub fn enrol(url: String, ca: Option<std::path::PathBuf>, body: Value, format: F
         }
         std::thread::sleep(ENROL_PAUSE);
     };
-    while_busy(|| at.answer(&call), again)
+    Ok(while_busy(|| at.answer(&call), again)?.body)
 }
 
 /// Repeats a call that is answered with 503, up to [`ENROL_ATTEMPTS_MAX`] calls in all. `again` gets the reason and the
 /// number of the next call.
-fn while_busy(
-    mut call: impl FnMut() -> Result<Value, CliError>,
+fn while_busy<T>(
+    mut call: impl FnMut() -> Result<T, CliError>,
     mut again: impl FnMut(&Refusal, u32),
-) -> Result<Value, CliError> {
+) -> Result<T, CliError> {
     for attempt in 1..ENROL_ATTEMPTS_MAX {
         match call() {
             Err(CliError::Refused(refusal)) if refusal.status == 503 => again(&refusal, attempt + 1),
@@ -86,8 +109,7 @@ fn used_up(error: CliError) -> CliError {
     }
 }
 
-/// Prints an answer: JSON as it came, or lines; an answer that holds one list as a table of some columns. A column is a
-/// field, or a path of fields with `/`.
+/// Prints an answer: JSON as it came, or lines; an answer that holds one list as a table of some columns.
 pub fn show(format: Format, answer: &Value, list: Option<(&str, &[&str])>) -> Result<(), CliError> {
     let rows = list.and_then(|(name, columns)| Some((name, answer.get(name)?.as_array()?, columns)));
     match (format, rows) {
@@ -102,69 +124,106 @@ pub fn show(format: Format, answer: &Value, list: Option<(&str, &[&str])>) -> Re
 }
 
 /// Prints an answer: JSON as it came, or the text that `text` makes of it.
-pub fn show_as(format: Format, answer: &Value, text: impl FnOnce(&Value) -> String) -> Result<(), CliError> {
+pub fn show_as<T>(format: Format, answer: &Reply<T>, text: impl FnOnce(&T) -> String) -> Result<(), CliError> {
     match format {
-        Format::Json => show(format, answer, None),
-        Format::Text => print_text(&text(answer)),
+        Format::Json => show(format, &answer.json, None),
+        Format::Text => print_text(&text(&answer.body)),
+    }
+}
+
+/// Prints the entries of a list: JSON as it came, or a table of the rows that `row` makes. Prints nothing for `None`.
+fn show_list<T>(
+    format: Format,
+    name: &str,
+    list: Option<Vec<Reply<T>>>,
+    row: impl Fn(&T) -> Value,
+) -> Result<(), CliError> {
+    let Some(list) = list else { return Ok(()) };
+    match format {
+        Format::Text if !list.is_empty() => print_text(&table_of(list.iter().map(|entry| row(&entry.body)))),
+        _ => show(
+            format,
+            &json!({ name: Value::from_iter(list.into_iter().map(|entry| entry.json)) }),
+            Some((name, &[])),
+        ),
     }
 }
 
 /// The strings of a list, as text.
-pub fn names(list: &Value) -> String {
-    let names = list.as_array().into_iter().flatten().filter_map(Value::as_str);
-    names.map(people::plain).collect::<Vec<_>>().join(", ")
+fn names(list: impl IntoIterator<Item: Display>) -> String {
+    list.into_iter().map(|name| people::plain(&name.to_string())).collect::<Vec<_>>().join(", ")
 }
 
-/// Number of entries in a list.
-pub fn len(list: &Value) -> u64 {
-    list.as_array().map_or(0, Vec::len) as u64
+/// A number with its noun.
+fn count(n: usize, noun: &str) -> String {
+    people::count(n as u64, noun)
+}
+
+/// A time in RFC 3339, for people.
+fn time(text: Option<&str>) -> String {
+    people::value("", &text.into())
+}
+
+/// A table of objects. The keys of the first one are the columns.
+pub fn table_of(rows: impl IntoIterator<Item = Value>) -> String {
+    let rows = Vec::from_iter(rows);
+    let columns = rows.first().and_then(Value::as_object).into_iter().flat_map(serde_json::Map::keys);
+    table(&rows, &Vec::from_iter(columns.map(String::as_str)))
 }
 
 /// Rows with a header. Empty columns are left out.
 pub fn table(rows: &[Value], columns: &[&str]) -> String {
-    let cell = |row: &Value, column: &str| {
-        let name = column.rsplit('/').next().unwrap_or(column);
-        match row.pointer(&format!("/{column}")) {
-            None => "-".to_owned(),
-            Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
-            Some(Value::Array(entries)) if entries.is_empty() => "-".to_owned(),
-            Some(value) => people::value(name, value),
-        }
+    let cell = |row: &Value, column: &str| match row.get(column) {
+        None => "-".to_owned(),
+        Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
+        Some(Value::Array(entries)) if entries.is_empty() => "-".to_owned(),
+        Some(value) => people::value(column, value),
     };
     let is_filled = |column: &&&str| rows.iter().any(|row| cell(row, column) != "-");
     let columns: Vec<&&str> = columns.iter().filter(is_filled).collect();
-    let head = columns.iter().map(|column| head(column)).collect();
+    let head = columns.iter().map(|column| people::title(column).to_uppercase()).collect();
     let body = rows.iter().map(|row| columns.iter().map(|column| cell(row, column)).collect());
     people::table(&std::iter::once(head).chain(body).collect::<Vec<_>>())
 }
 
-fn head(column: &str) -> String {
-    match column {
-        "report/at_ms" => "LAST REPORT".to_owned(),
-        "report/version" => "VERSION".to_owned(),
-        "revoked/reason" => "REASON".to_owned(),
-        "issued" => "KEY GENERATIONS".to_owned(),
-        "canonical" => "POLICY".to_owned(),
-        // Of a data centre's machines; one that does not answer counts, too.
-        "live" => "NOT DRAINED".to_owned(),
-        _ => people::title(column).to_uppercase(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use cinnabar_authority_api::http::Removed;
+
     use super::*;
+
+    /// A response for tests.
+    pub(super) fn typed<T: DeserializeOwned>(json: &Value) -> T {
+        T::deserialize(json).unwrap()
+    }
+
+    /// The fields of a policy's effect, and these.
+    pub(super) fn with_placement(mut json: Value) -> Value {
+        json["policy"] = "everywhere".into();
+        json["canonical"] = "everywhere".into();
+        json["policy_id"] = "00".into();
+        json["holders"] = json!({ "count": 2, "of": 3, "countries": ["DE", "NL"], "data_centers": ["ams", "fra"] });
+        json["survives"] = json!({ "any_one_data_center": true, "any_one_country": true });
+        json["latency"] = json!({ "basis": "estimated", "regions": [], "unknown": 0 });
+        json["warnings"] = json!([]);
+        json
+    }
 
     #[test]
     fn a_table_omits_empty_columns() {
         let rows = [
-            serde_json::json!({ "id": "a", "report": { "at_ms": 90 }, "issued": [], "address": "" }),
-            serde_json::json!({ "id": "bcd", "report": null, "issued": [], "address": "" }),
+            json!({ "id": "a", "last_report_ms": 90, "issued": [], "address": "" }),
+            json!({ "id": "bcd", "last_report_ms": null, "issued": [], "address": "" }),
         ];
-        assert_eq!(
-            table(&rows, &["id", "report/at_ms", "issued", "address"]),
-            "ID   LAST REPORT\na    90 ms\nbcd  -\n"
-        );
+        assert_eq!(table_of(rows), "ID   LAST REPORT\na    90 ms\nbcd  -\n");
+    }
+
+    #[test]
+    fn unknown_fields_of_a_response_are_kept_for_json_output() {
+        let json = json!({ "id": "a", "deleted": true, "newer": 1 });
+        let reply = Reply::<Removed>::decode(json.clone()).unwrap();
+        assert_eq!((reply.body.id.as_str(), reply.json), ("a", json));
+        assert!(Reply::<Removed>::decode(json!({ "deleted": true })).is_err());
     }
 
     #[test]

@@ -163,8 +163,7 @@ fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
         Some(path) => Sealing::load_or_make(path, &*env.rng).map_err(|error| failed(&error))?,
         None => Sealing::Plain,
     };
-    let body: Value = serde_json::from_str(&enrolment.body()).map_err(|error| failed(&error))?;
-    let answer = authority::enrol(command.authority, command.ca, body, format)?;
+    let answer = authority::enrol(command.authority, command.ca, &enrolment.request(), format)?;
     let conf = match &mut new {
         Some(new) => new.write(Some(&answer))?,
         None => conf,

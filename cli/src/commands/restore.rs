@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use cinnabar_authority_api::http::MachineView;
 use cinnabar_kv_api::proto::AddVoterRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::{COPY_ROLES, Target, VOTER_ROLES};
@@ -13,11 +14,11 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::authority::{AuthorityArgs, show, take_restored_store};
+use super::authority::{AuthorityArgs, Reply, machines, table_of, take_restored_store};
 use super::backup::Signed;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
-use super::report::{Format, print, print_error};
+use super::report::{Format, print, print_error, print_text};
 
 /// Longest wait for a voter that has just been started, or that elects itself.
 const VOTER_WAIT: Duration = Duration::from_secs(30);
@@ -46,16 +47,15 @@ pub fn run(
             format!("no authority is known: start each replica once with --set follow_store={store_id}").into();
         return print(format, &report, None);
     };
-    let mut taken = take_restored_store(&authority, &store_id).inspect_err(|_| {
+    let taken = take_restored_store(&authority, &store_id).inspect_err(|_| {
         print_error("The voters have the new store, the authority has not accepted it yet: repeat this command.\n");
     })?;
-    let lost = taken["lost"].take();
-    for field in ["number", "written_back", "lost_count"] {
-        report[field] = taken[field].take();
-    }
+    report["number"] = taken.number.into();
+    report["written_back"] = json!(taken.written_back);
+    report["lost_count"] = taken.lost_count.into();
     report["not_following"] = await_followers(connect, (&authority, wait), addresses, &store_id)?;
     if format == Format::Json {
-        report["lost"] = lost;
+        report["lost"] = json!(taken.lost);
         return print(format, &report, None);
     }
     if let Value::Object(written_back) = report["written_back"].take() {
@@ -63,8 +63,8 @@ pub fn run(
         written_back.into_iter().for_each(|(name, value)| report[format!("written_back_{name}")] = value);
     }
     print(format, &report, None)?;
-    if lost.as_array().is_some_and(|lost| !lost.is_empty()) {
-        return show(format, &json!({ "lost": lost }), Some(("lost", &["time", "actor", "act", "subject", "names"])));
+    if !taken.lost.is_empty() {
+        return print_text(&table_of(taken.lost.iter().map(|change| json!(change))));
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ fn await_followers(
     let until = clock.now() + wait;
     loop {
         let mut left = replicas_left(connect, voters, store_id)?;
-        left.extend(match authority.list("/v1/machines", "machines") {
+        left.extend(match machines(authority) {
             Ok(machines) => machines_left(&machines.unwrap_or_default(), store_id),
             Err(error) => vec![format!("the authority does not list its machines: {error}")],
         });
@@ -154,16 +154,13 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
 }
 
 /// Enrolled machines whose newest report names another store, or that have not reported to this authority process.
-fn machines_left(machines: &Value, store_id: &str) -> Vec<String> {
-    let machines = machines["machines"].as_array().into_iter().flatten();
-    let enrolled = machines.filter(|machine| ["live", "draining"].iter().any(|state| machine["state"] == *state));
-    let left = enrolled.filter(|machine| machine["report"]["store_id"] != store_id);
-    left.map(|machine| {
-        let id = machine["id"].as_str().unwrap_or_default();
-        match machine["report"]["store_id"].as_str() {
-            Some(other) => format!("{id}: store {other}"),
-            None => format!("{id}: no report yet"),
-        }
-    })
-    .collect()
+fn machines_left(machines: &[Reply<MachineView>], store_id: &str) -> Vec<String> {
+    let machines = machines.iter().map(|machine| &machine.body);
+    let enrolled = machines.filter(|machine| matches!(machine.state.as_str(), "live" | "draining"));
+    let left = enrolled.filter_map(|MachineView { id, report, .. }| match report {
+        Some(report) if report.store_id == store_id => None,
+        Some(report) => Some(format!("{id}: store {}", report.store_id)),
+        None => Some(format!("{id}: no report yet")),
+    });
+    left.collect()
 }

@@ -1,7 +1,7 @@
 //! Enrolment: a machine that has only a token joins the cluster.
 //!
 //! Flow: [`Enrolment::begin`] reads the token and creates the key and the request on this machine; the caller posts
-//! [`Enrolment::body`] to the authority's `/v1/enrol`; [`Enrolment::finish`] compares the answer with the token's pins
+//! [`Enrolment::request`] to `/v1/enrol`; [`Enrolment::finish`] compares the answer with the token's pins
 //! and writes the files. A machine enrols again if its certificate has expired or was revoked, or if its key was
 //! copied. This replaces the files, and works while its edge node runs. Invariant: the private key never leaves this
 //! machine. An answer is accepted only if it comes from the CA that the token names, for this machine and this key.
@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_authority_api::http::{EnrolRequest, Enrolled};
 use cinnabar_runtime::pki::{CertificateRequest, NewKey};
 use cinnabar_runtime::{Clock, Env, Role, Tls, TlsFiles, file};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer, X509Certificate};
-use zeroize::Zeroizing;
 
 use super::{InMemory, Pins, Sealing, TLS_PURPOSE};
 use crate::config::EdgeConfig;
@@ -94,19 +93,22 @@ impl Enrolment {
     }
 
     /// The body of the request to the authority. It contains the token's secret.
-    pub fn body(&self) -> Zeroizing<String> {
-        Zeroizing::new(json!({ "token": self.token.secret.as_str(), "csr": self.key.request_pem }).to_string())
+    pub fn request(&self) -> EnrolRequest {
+        EnrolRequest { token: self.token.secret.clone().into(), csr: self.key.request_pem.clone() }
     }
 
     /// Checks the answer and writes certificate, key, CA and pins.
     ///
     /// # Errors
     /// [`EnrolError`].
-    pub fn finish(self, answer: &Value, conf: &EdgeConfig, sealing: &Sealing, env: &Env) -> Result<Pins, EnrolError> {
-        let text = |name: &str| {
-            answer.get(name).and_then(Value::as_str).ok_or_else(|| EnrolError::Answer(format!("has no `{name}`")))
-        };
-        let (certificate, ca) = (text("certificate")?, text("ca")?);
+    pub fn finish(
+        self,
+        answer: &Enrolled,
+        conf: &EdgeConfig,
+        sealing: &Sealing,
+        env: &Env,
+    ) -> Result<Pins, EnrolError> {
+        let Enrolled { certificate, ca, .. } = answer;
         let pins = Pins {
             cluster: self.token.cluster.clone(),
             machine: self.token.machine.clone(),

@@ -10,12 +10,12 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::client::{CALL_MAX, MachineKey};
 use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_authority_api::http::Enrolled;
 use cinnabar_authority_api::records::Mode;
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 use cinnabar_runtime::mtls::{Reload, uds_channel};
 use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, Validity};
 use cinnabar_runtime::{Clock, Role, TlsError};
-use serde_json::json;
 use tokio::net::UnixListener;
 use tokio::time::Instant;
 
@@ -129,14 +129,14 @@ impl EnrolmentRig {
     }
 
     fn issue(&self, enrolment: &Enrolment, name: &str) -> String {
-        let body: serde_json::Value = serde_json::from_str(&enrolment.body()).unwrap();
-        assert_eq!(body["token"], "cin_secret");
-        let request = CertificateRequest::from_bytes(body["csr"].as_str().unwrap().as_bytes()).unwrap();
+        let body = enrolment.request();
+        assert_eq!(body.token.expose(), "cin_secret");
+        let request = CertificateRequest::from_bytes(body.csr.as_bytes()).unwrap();
         self.ca.issue_for(&request, &name.parse().unwrap(), &[], validity(7), &SystemRng).unwrap()
     }
 
     fn finish(&self, certificate: &str, ca: &str, enrolment: Enrolment) -> Result<Pins, EnrolError> {
-        let answer = json!({ "certificate": certificate, "ca": ca });
+        let answer = Enrolled { certificate: certificate.to_owned(), ca: ca.to_owned(), network: None };
         enrolment.finish(&answer, &self.conf, &self.sealing("sealing.key"), &Env::system())
     }
 

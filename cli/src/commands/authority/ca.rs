@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_authority_api::http::{CaChangeView, CaEnd, CaRequest, CaView, Share};
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_runtime::pki::is_issued_by;
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
@@ -10,9 +11,9 @@ use clap::Subcommand;
 use hyper::Method;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
+use super::{Reply, time};
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::{Format, LiveOutput};
@@ -62,7 +63,7 @@ pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliErr
     let call = match command {
         Ca::Status { watch: true } => return watch(at, format),
         Ca::Status { watch: false } => Call::get(CA),
-        Ca::Start { hurry, stolen } => Call::post(format!("{CA}:start"), json!({ "hurried": hurry, "stolen": stolen })),
+        Ca::Start { hurry, stolen } => Call::post(format!("{CA}:start"), &CaRequest { hurried: hurry, stolen }),
         Ca::Issue => end(Some("trust")),
         Ca::Cancel => Call { method: Method::POST, ..Call::get(format!("{CA}:cancel")) },
         Ca::Finish { force } => {
@@ -77,24 +78,23 @@ pub fn run(command: Ca, at: &AuthorityArgs, format: Format) -> Result<(), CliErr
 
 /// The call that ends the present step. `forced` names a step that ends without waiting for any process.
 fn end(forced: Option<&str>) -> Call<'static> {
-    let body = forced.map_or_else(|| json!({}), |step| json!({ "force": step }));
-    Call::post(format!("{CA}:finish"), body)
+    Call::post(format!("{CA}:finish"), &CaEnd { force: forced.map(str::to_owned) })
 }
 
 /// Prevents operators from locking themselves out: their own certificate may be of the old CA.
 fn check_own(at: &AuthorityArgs) -> Result<(), CliError> {
-    let Some(answer) = at.call(&Call::get(CA))? else { return Ok(()) };
+    let Some(answer) = at.call::<CaView>(&Call::get(CA))? else { return Ok(()) };
     let (_, files) = at.asker()?;
-    let next = answer["change"]["certificate"].as_str().unwrap_or_default();
-    let Ok(next) = CertificateDer::from_pem_slice(next.as_bytes()) else { return Ok(()) };
+    let Some(change) = answer.body.change else { return Ok(()) };
+    let Ok(next) = CertificateDer::from_pem_slice(change.certificate.as_bytes()) else { return Ok(()) };
     let tls = Tls::load_client(&files, Env::system().clock).map_err(CliError::tls)?;
-    if answer["change"]["step"] != "issue" || is_issued_by(&tls.certificate(), &next) {
+    if change.step != "issue" || is_issued_by(&tls.certificate(), &next) {
         return Ok(());
     }
     let file = files.cert.display();
-    let mend = match answer["change"]["stolen"].as_bool() {
-        Some(true) => "replace it first with `cinnabar-issuer issue`",
-        _ => "run `cinnabar pki renew` first",
+    let mend = match change.stolen {
+        true => "replace it first with `cinnabar-issuer issue`",
+        false => "run `cinnabar pki renew` first",
     };
     Err(CliError::Conflict(format!(
         "your own certificate, {file}, is from the old CA: {mend}. Other operators must, too"
@@ -113,59 +113,47 @@ pub async fn follow(address: &str, files: &TlsFiles) -> Result<(), CliError> {
 
 // === Status ===
 
-fn text(answer: &Value) -> String {
-    let change = &answer["change"];
-    let on = |field: &str| people::value(field, &change[field]);
-    let issuing = format!("CA that issues: SHA-256 {}\n", answer["sha256"].as_str().unwrap_or_default());
-    let (done, of) = (&change["processes"]["done"], &change["processes"]["of"]);
-    let state = match change["step"].as_str() {
-        None => return issuing,
-        Some("ended") => format!("the one before it ended {}\n", on("ended_on")),
-        Some("cancelled") => format!("a replacement was cancelled {}\n", on("ended_on")),
-        Some("trust") => {
-            format!("a new CA was made {}: {done} of {of} processes trust it\n", on("started_on"))
-        }
-        Some(_) => {
-            format!("it has issued since {}: {done} of {of} processes have its certificates\n", on("issues_since"))
-        }
+fn text(answer: &CaView) -> String {
+    let mut out = format!("CA that issues: SHA-256 {}\n", answer.sha256);
+    let Some(change) = &answer.change else { return out };
+    let (Share { done, of }, waits) = (change.processes, &change.waits_for);
+    let (started, issues) = (time(Some(&change.started_on)), time(change.issues_since.as_deref()));
+    out += &match change.step.as_str() {
+        "ended" => format!("the one before it ended {}\n", time(change.ended_on.as_deref())),
+        "cancelled" => format!("a replacement was cancelled {}\n", time(change.ended_on.as_deref())),
+        "trust" => format!("a new CA was made {started}: {done} of {of} processes trust it\n"),
+        _ => format!("it has issued since {issues}: {done} of {of} processes have its certificates\n"),
     };
-    let waits = change["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let mut out = issuing
-        + &state
-        + match change["step"].as_str() {
-            _ if waits.is_empty() => "",
-            Some("ended") => "not safe yet\n",
-            _ => "waits for\n",
-        };
+    if !waits.is_empty() {
+        out += if change.step == "ended" { "not safe yet\n" } else { "waits for\n" };
+    }
     for wait in waits.iter().take(SHOWN_MAX) {
-        let reason = people::plain(wait["reason"].as_str().unwrap_or_default());
-        let process = wait["process"].as_str().map(|process| format!("{process}: ")).unwrap_or_default();
-        out += &format!("  {process}{reason}\n");
+        let process = wait.process.as_ref().map(|process| format!("{process}: ")).unwrap_or_default();
+        out += &format!("  {process}{}\n", people::plain(&wait.reason));
     }
     if waits.len() > SHOWN_MAX {
         out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
     }
-    if is_ready(answer) {
+    if is_ready(change) {
         out += "everything is ready: `cinnabar rotate ca finish` ends the old CA\n";
     }
     out
 }
 
 /// Is `finish` the next step?
-fn is_ready(answer: &Value) -> bool {
-    let change = &answer["change"];
-    change["step"] == "issue" && change["waits_for"].as_array().is_some_and(Vec::is_empty)
+fn is_ready(change: &CaChangeView) -> bool {
+    change.step == "issue" && change.waits_for.is_empty()
 }
 
 fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (mut live, mut seen) = (LiveOutput::new(format), String::new());
     loop {
-        let (told, is_over) = match at.call(&Call::get(CA)) {
+        let (told, is_over) = match at.call::<CaView>(&Call::get(CA)) {
             Ok(None) => return Ok(()),
-            Ok(Some(answer)) => {
-                let is_over =
-                    is_ready(&answer) || !matches!(answer["change"]["step"].as_str(), Some("trust" | "issue"));
-                (if format == Format::Json { format!("{answer}\n") } else { text(&answer) }, is_over)
+            Ok(Some(Reply { json, body })) => {
+                let is_running = |change: &CaChangeView| matches!(change.step.as_str(), "trust" | "issue");
+                let is_over = body.change.as_ref().is_none_or(|change| is_ready(change) || !is_running(change));
+                (if format == Format::Json { format!("{json}\n") } else { text(&body) }, is_over)
             }
             // The authority may be restarted meanwhile: the change resumes.
             Err(error) if !seen.is_empty() && error.may_pass() => (seen.clone(), false),
@@ -184,7 +172,10 @@ fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::commands::authority::tests::typed;
 
     #[test]
     fn text_output_shows_the_blockers_and_the_next_step_of_a_change() {
@@ -193,8 +184,9 @@ mod tests {
             let change = json!({
                 "step": step, "started_on": "2026-12-22T10:00:00Z", "issues_since": "2026-12-22T10:01:00Z",
                 "ended_on": "2026-12-22T10:02:00Z", "processes": processes, "waits_for": waits,
+                "sha256": "cd", "certificate": "", "hurried": false, "stolen": false,
             });
-            json!({ "sha256": "ab", "change": change })
+            typed::<CaView>(&json!({ "sha256": "ab", "change": change }))
         };
         let wait = json!([{ "process": "voter/voter1", "reason": "does not trust the new CA yet" }]);
         let told = text(&status("trust", wait));
@@ -202,6 +194,6 @@ mod tests {
         assert!(text(&status("issue", json!([]))).ends_with("`cinnabar rotate ca finish` ends the old CA\n"));
         assert!(text(&status("ended", json!([]))).contains("the one before it ended"));
         assert!(text(&status("cancelled", json!([]))).contains("was cancelled"));
-        assert_eq!(text(&json!({ "sha256": "ab", "change": null })), "CA that issues: SHA-256 ab\n");
+        assert_eq!(text(&CaView { sha256: "ab".to_owned(), change: None }), "CA that issues: SHA-256 ab\n");
     }
 }

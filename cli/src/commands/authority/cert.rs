@@ -2,14 +2,19 @@
 
 use std::path::PathBuf;
 
+use cinnabar_authority_api::http::{
+    CertView, CertificateAnswer, CertificatePage, Deleted, PreviousAccess, SealingRequest, SecretPut, SecretText,
+    SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
+};
+use cinnabar_authority_api::records::TlsVersion;
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::policy::preview;
-use super::rest::{AuthorityArgs, Call};
-use super::seal::{Sealing, sealed_to};
-use super::{deploy, len, names, request, show, show_as};
+use super::rest::{AuthorityArgs, Call, Next};
+use super::seal::{Sealing, Target, sealed_to};
+use super::{Reply, deploy, names, request, show, show_as, show_list};
 use crate::commands::edge::{self, Local};
 use crate::commands::error::CliError;
 use crate::commands::files::{Destination, Source};
@@ -193,46 +198,50 @@ pub enum Secret {
     },
 }
 
-fn text_of(source: &Source) -> Result<String, CliError> {
+fn secret_of(source: &Source) -> Result<SecretText, CliError> {
     let bytes = source.read()?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| CliError::Usage("not PEM: the file is not text".to_owned()))
+    let text = str::from_utf8(&bytes).map_err(|_| CliError::Usage("not PEM: the file is not text".to_owned()))?;
+    Ok(SecretText::new(text.to_owned()))
 }
 
 impl Upload {
     /// The request's body.
-    pub fn body(&self) -> Result<Value, CliError> {
-        let mut body = Map::new();
+    pub fn body(&self) -> Result<UploadRequest, CliError> {
         let KeyServer { addresses, key_server_ca, client_certificate, client_key } = &*self.key_server;
-        for (name, path) in [
-            ("certificate", &self.certificate),
-            ("key_server_ca", key_server_ca),
-            ("client_certificate", client_certificate),
-        ] {
-            let Some(path) = path else { continue };
-            let text = std::fs::read_to_string(path).map_err(|error| CliError::file(path, error))?;
-            body.insert(name.to_owned(), text.into());
-        }
-        for (name, source) in [("private_key", &self.key_file), ("client_key", client_key)] {
-            let Some(source) = source else { continue };
-            body.insert(name.to_owned(), text_of(source)?.into());
-        }
-        if !addresses.is_empty() {
-            body.insert("key_servers".to_owned(), json!(addresses));
-        }
-        for (name, text) in
-            [("policy", &self.policy), ("served_by", &self.served_by), ("min_tls_version", &self.min_tls_version)]
-        {
-            body.extend(text.as_ref().map(|text| (name.to_owned(), text.as_str().into())));
-        }
-        body.extend(self.http2.map(|http2| ("http2".to_owned(), http2.into())));
-        if !self.acknowledge.is_empty() {
-            body.insert("acknowledge".to_owned(), json!(self.acknowledge));
-        }
-        Ok(body.into())
+        let read = |path: &PathBuf| std::fs::read_to_string(path).map_err(|error| CliError::file(path, error));
+        Ok(UploadRequest {
+            certificate: self.certificate.as_ref().map(read).transpose()?,
+            key_server_ca: key_server_ca.as_ref().map(read).transpose()?,
+            client_certificate: client_certificate.as_ref().map(read).transpose()?,
+            private_key: self.key_file.as_ref().map(secret_of).transpose()?,
+            client_key: client_key.as_ref().map(secret_of).transpose()?,
+            key_servers: addresses.clone(),
+            policy: self.policy.clone(),
+            served_by: self.served_by.clone(),
+            min_tls_version: self.min_tls_version.clone(),
+            http2: self.http2,
+            acknowledge: self.acknowledge.clone(),
+            ..UploadRequest::default()
+        })
     }
 
-    fn show(&self, answer: Option<Value>, format: Format) -> Result<(), CliError> {
-        answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| stored(answer, self.dry_run)))
+    /// Stores a new certificate, or replaces the one with this id.
+    fn store(
+        &self,
+        at: &AuthorityArgs,
+        zone: &str,
+        id: Option<String>,
+        compromised: bool,
+        format: Format,
+    ) -> Result<(), CliError> {
+        let (method, rest) = id.as_ref().map_or((Method::POST, String::new()), |id| (Method::PUT, format!("/{id}")));
+        let path = format!("/v1/zones/{zone}/certificates{rest}{}", self.query());
+        let mut body = UploadRequest { compromised: compromised.then_some(true), ..self.body()? };
+        let target = Target { zone, method, path, offer: SealingRequest { id, ..SealingRequest::default() } };
+        let sent = self.sealing.send(at, &target, &mut body, |answer: &Uploaded| answer.index)?;
+        sent.map_or(Ok(()), |sent| {
+            show_as(format, &sent, |answer| stored(answer, &sealed_to(&sent.json), self.dry_run))
+        })
     }
 
     /// The request's query.
@@ -241,71 +250,48 @@ impl Upload {
     }
 }
 
-fn stored(answer: &Value, dry_run: bool) -> String {
-    let mut out = preview(answer);
-    if len(&answer["hostnames"]) > 0 {
-        out += &serves(answer);
+fn stored(answer: &Uploaded, sealed: &str, dry_run: bool) -> String {
+    let certificate = &answer.certificate;
+    let mut out = preview(&certificate.policy, &answer.placement, None) + &serves(certificate);
+    if let Some(servers) = certificate.key_servers.as_ref().filter(|servers| !servers.is_empty()) {
+        out += &format!("Key on   {}; the holders have only the client key\n", names(servers));
     }
-    if len(&answer["key_servers"]) > 0 {
-        out += &format!("Key on   {}; the holders have only the client key\n", names(&answer["key_servers"]));
-    }
-    if let Some(machines) = answer["served_by"].as_str() {
+    if let Some(machines) = &certificate.served_by {
         out += &format!("Asked by {}\n", people::plain(machines));
     }
-    out += &sealed_to(answer);
-    // A secret keeps the name that its owner gave it.
-    let name = if answer["id"].is_string() { "id" } else { "name" };
+    out += sealed;
     match dry_run {
         true => out += "checked; nothing was stored\n",
-        false => out += &format!("stored as {}, entry {}\n", text_in(answer, name), answer["index"]),
+        false => out += &format!("stored as {}, entry {}\n", certificate.id, answer.index),
     }
-    out + &before(answer) + &way_back(answer)
+    out.extend(answer.before.as_ref().map(before));
+    out + &way_back(certificate)
+}
+
+fn stored_secret(answer: &SecretPut) -> String {
+    preview(&answer.policy, &answer.placement, None) + &format!("stored as {}, entry {}\n", answer.name, answer.index)
 }
 
 /// Advice on how to restore the previous certificate.
-pub fn way_back(answer: &Value) -> String {
-    if answer["undo_until_ms"].is_null() {
-        return String::new();
-    }
-    let (zone, id) = (text_in(answer, "zone"), text_in(answer, "id"));
-    let until = people::value("undo_until_ms", &answer["undo_until_ms"]);
-    format!("Undo     `cinnabar cert undo {zone} {id}` until {until}\n")
+pub fn way_back(certificate: &CertView) -> String {
+    let Some(until_ms) = certificate.outlook.undo_until_ms else { return String::new() };
+    let (zone, id) = (&certificate.zone, &certificate.id);
+    format!("Undo     `cinnabar cert undo {zone} {id}` until {}\n", people::date(until_ms / 1000))
 }
 
-/// A text field of an answer.
-pub fn text_in(answer: &Value, name: &str) -> String {
-    people::plain(answer[name].as_str().unwrap_or_default())
-}
-
-fn before(answer: &Value) -> String {
-    let before = &answer["before"];
-    match len(&before["could_open"]) {
+fn before(before: &PreviousAccess) -> String {
+    match before.could_open.len() {
         0 => String::new(),
-        _ => format!("Before   {}. {}\n", names(&before["could_open"]), text_in(before, "note")),
+        _ => format!("Before   {}. {}\n", names(&before.could_open), people::plain(&before.note)),
     }
 }
-
-/// Secret fields of the request's body.
-pub const SECRETS: &[&str] = &["private_key", "client_key"];
 
 /// Runs `cert`.
 pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let path = |zone: &str| format!("/v1/zones/{zone}/certificates");
     match command {
-        Cert::Add { zone, upload } => {
-            let path = path(&zone) + upload.query();
-            let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
-            upload.show(upload.sealing.send(at, &zone, &call, json!({}))?, format)
-        }
-        Cert::Replace { zone, id, upload, compromised } => {
-            let path = format!("{}/{id}{}", path(&zone), upload.query());
-            let mut body = upload.body()?;
-            if compromised {
-                body["compromised"] = true.into();
-            }
-            let call = Call { secrets: SECRETS, ..Call::send(Method::PUT, path, body) };
-            upload.show(upload.sealing.send(at, &zone, &call, json!({ "id": id }))?, format)
-        }
+        Cert::Add { zone, upload } => upload.store(at, &zone, None, false, format),
+        Cert::Replace { zone, id, upload, compromised } => upload.store(at, &zone, Some(id), compromised, format),
         Cert::Undo { zone, id } => {
             let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo", path(&zone))) };
             at.show(&call, format, brought_back)
@@ -316,67 +302,54 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
         Cert::Cancel { zone, id } => request::cancel(&zone, &id, at, format),
         Cert::List { zone, expiring } => list(at, format, zone.map(|zone| path(&zone)), expiring),
         Cert::Show { zone, id } => {
-            let Some(mut answer) = at.call(&Call::get(format!("{}/{id}", path(&zone))))? else { return Ok(()) };
-            if format == Format::Text {
-                shorten(&mut answer, "message");
+            let call = Call::get(format!("{}/{id}", path(&zone)));
+            let Some(Reply { mut json, body }) = at.call::<CertificateAnswer>(&call)? else { return Ok(()) };
+            if let (Format::Text, Some(warnings)) = (format, body.warnings) {
+                json["warnings"] = warnings.into_iter().map(|warning| warning.message).collect();
             }
-            show(format, &answer, None)
+            show(format, &json, None)
         }
         Cert::Rm { zone, id } => deleted(at, format, format!("{}/{id}", path(&zone))),
     }
 }
 
-/// Leaves one field of each warning.
-fn shorten(certificate: &mut Value, field: &str) {
-    let warnings = certificate["warnings"].as_array().into_iter().flatten();
-    let warnings: Vec<Value> = warnings.map(|warning| warning[field].clone()).collect();
-    if let Some(told) = certificate.get_mut("warnings") {
-        *told = warnings.into();
-    }
-}
-
-fn brought_back(answer: &Value) -> String {
-    format!("brought back {}, entry {}\n{}", text_in(answer, "id"), answer["index"], serves(answer))
+fn brought_back(Undone { certificate, index }: &Undone) -> String {
+    format!("brought back {}, entry {index}\n{}", certificate.id, serves(certificate))
 }
 
 /// Names, kind of key, TLS settings and expiry of a certificate.
-pub fn serves(answer: &Value) -> String {
-    let (kind, end) = (text_in(answer, "key_type"), people::value("not_after", &answer["not_after"]));
-    let http2 = if answer["http2"] == true { ", HTTP/2" } else { "" };
-    let version = if answer["min_tls_version"] == "1.3" { ", TLS 1.3 only" } else { "" };
-    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n", names(&answer["hostnames"]))
+pub fn serves(certificate: &CertView) -> String {
+    let (kind, end) = (people::plain(&certificate.key_type), people::date(certificate.not_after));
+    let http2 = if certificate.tls.http2 { ", HTTP/2" } else { "" };
+    let version = if certificate.tls.min_tls_version == TlsVersion::Tls13 { ", TLS 1.3 only" } else { "" };
+    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n", names(&certificate.hostnames))
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.
 fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Option<u64>) -> Result<(), CliError> {
-    let columns = [
-        "zone",
-        "id",
-        "hostnames",
-        "key_type",
-        "policy",
-        "served_by",
-        "not_after",
-        "renewal_due",
-        "acme/state",
-        "warnings",
-    ];
-    let columns = if path.is_some() { &columns[1..] } else { &columns[..] };
+    let all_zones = path.is_none();
     let query = expiring.map_or(String::new(), |days| format!("?expiring_days={days}"));
     let path = path.unwrap_or_else(|| "/v1/certificates".to_owned()) + &query;
-    let Some(mut answer) = at.list(&path, "certificates")? else { return Ok(()) };
-    if let (Some(rows), Some(_)) = (answer["certificates"].as_array_mut(), expiring) {
-        rows.sort_by_key(|row| row["not_after"].as_u64());
+    let mut list =
+        at.list(&path, "certificates", |page: CertificatePage| (page.certificates, Next::Total(page.total)))?;
+    if let (Some(list), Some(_)) = (&mut list, expiring) {
+        list.sort_by_key(|entry| entry.body.certificate.not_after);
     }
-    if format == Format::Text {
-        answer["certificates"].as_array_mut().into_iter().flatten().for_each(|row| shorten(row, "code"));
-    }
-    show(format, &answer, Some(("certificates", columns)))
+    show_list(format, "certificates", list, |CertificateAnswer { certificate: view, warnings, acme }| {
+        json!({
+            "zone": all_zones.then_some(&view.zone), "id": view.id, "hostnames": view.hostnames,
+            "key_type": view.key_type, "policy": view.policy, "served_by": view.served_by, "not_after": view.not_after,
+            "renewal_due": view.outlook.renewal_due.then_some(true),
+            "acme/state": acme.as_ref().map(|order| &order.state),
+            "warnings": Vec::from_iter(warnings.iter().flatten().map(|warning| &warning.code)),
+        })
+    })
 }
 
 fn deleted(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
-    let text =
-        |answer: &Value| format!("deleted {}, entry {}\n{}", text_in(answer, "id"), answer["index"], before(answer));
+    let text = |answer: &Deleted| {
+        format!("deleted {}, entry {}\n{}", people::plain(&answer.id), answer.index, before(&answer.before))
+    };
     at.show(&Call::delete(path), format, text)
 }
 
@@ -386,25 +359,13 @@ pub fn run_secret(command: Secret, at: &AuthorityArgs, format: Format) -> Result
     match command {
         Secret::Put { zone, name, policy, file, acknowledge, compromised } => {
             use base64ct::{Base64, Encoding};
-            let secret = Base64::encode_string(&file.read()?);
-            let mut body = json!({ "secret": secret });
-            if let Some(policy) = policy {
-                body["policy"] = policy.into();
-            }
-            if !acknowledge.is_empty() {
-                body["acknowledge"] = json!(acknowledge);
-            }
-            if compromised {
-                body["compromised"] = true.into();
-            }
-            let call = Call { secrets: &["secret"], ..Call::send(Method::PUT, path(&zone, &name), body) };
-            at.show(&call, format, |answer| stored(answer, false))
+            let secret = SecretText::new(Base64::encode_string(&file.read()?));
+            let body = SecretUpload { secret, policy, acknowledge, compromised };
+            let call = Call { secrets: &["secret"], ..Call::send(Method::PUT, path(&zone, &name), &body) };
+            at.show(&call, format, stored_secret)
         }
         Secret::Get { zone, name, out, local } => edge::secret(zone, name, &local, &out),
-        Secret::Show { zone, name } => {
-            let answer = at.call(&Call::get(path(&zone, &name)))?;
-            answer.map_or(Ok(()), |answer| show(format, &answer, None))
-        }
+        Secret::Show { zone, name } => at.show_fields::<SecretView>(&Call::get(path(&zone, &name)), format),
         Secret::Rm { zone, name } => deleted(at, format, path(&zone, &name)),
     }
 }
@@ -412,13 +373,18 @@ pub fn run_secret(command: Secret, at: &AuthorityArgs, format: Format) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::authority::tests::{typed, with_placement};
 
     #[test]
     fn a_certificate_is_stored_under_an_id_and_a_secret_under_its_name() {
-        let text = |answer| stored(&answer, false);
-        let certificate = json!({ "zone": "shop", "id": "c1", "index": 94 });
-        assert!(text(certificate).ends_with("stored as c1, entry 94\n"));
-        let secret = json!({ "zone": "shop", "name": "api", "index": 94 });
-        assert!(text(secret).ends_with("stored as api, entry 94\n"));
+        let id = "c1".repeat(16);
+        let certificate = with_placement(json!({
+            "zone": "shop", "id": id, "index": 94, "hostnames": ["a.example"], "key_type": "P-256", "version": 1,
+            "key_fingerprint": "", "issuer": "", "signature": "", "not_before": 0, "not_after": 0, "created_ms": 0,
+            "modified_ms": 0, "http2": false, "min_tls_version": "1.2",
+        }));
+        assert!(stored(&typed(&certificate), "", false).ends_with(&format!("stored as {id}, entry 94\n")));
+        let secret = with_placement(json!({ "zone": "shop", "name": "api", "index": 94 }));
+        assert!(stored_secret(&typed(&secret)).ends_with("stored as api, entry 94\n"));
     }
 }

@@ -1,13 +1,13 @@
 //! `cinnabar client`: the clients of the Keyless door.
 
+use cinnabar_authority_api::http::{ClientList, ClientRemoved, ClientView, NewClient};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::rest::{AuthorityArgs, Call};
-use super::show;
+use super::rest::{AuthorityArgs, Call, Next};
+use super::show_list;
 use crate::commands::error::CliError;
 use crate::commands::files::Source;
-use crate::commands::people;
 use crate::commands::report::Format;
 
 /// `cinnabar client ...`
@@ -42,19 +42,19 @@ pub fn run(command: Client, at: &AuthorityArgs, format: Format) -> Result<(), Cl
     match command {
         Client::Add { name, certificate, zone, data_center } => {
             let pem = certificate.read()?;
-            let pem = String::from_utf8_lossy(&pem);
+            let pem = String::from_utf8_lossy(&pem).into_owned();
             if pem.contains("PRIVATE KEY") {
                 return Err(CliError::Usage("--certificate: the file has a private key; leave that out".to_owned()));
             }
-            let body = json!({ "name": name, "certificate": pem, "zones": zone, "data_centers": data_center });
-            at.call(&Call::post(PATH, body))?.map_or(Ok(()), |answer| show(format, &answer, None))
+            let body = NewClient { name, certificate: pem, zones: zone, data_centers: data_center };
+            at.show_fields::<ClientView>(&Call::post(PATH, &body), format)
         }
         Client::List => {
-            let columns: &[&str] = &["id", "name", "zones", "data_centers", "expires_on"];
-            at.call(&Call::get(PATH))?.map_or(Ok(()), |answer| show(format, &answer, Some(("clients", columns))))
+            let list = at.list(PATH, "clients", |list: ClientList| (list.clients, Next::After(None)))?;
+            show_list(format, "clients", list, |client| json!(client))
         }
         Client::Rm { id } => {
-            let text = |answer: &Value| format!("deleted {}\n", people::value("id", &answer["id"]));
+            let text = |answer: &ClientRemoved| format!("deleted {}\n", answer.id);
             at.show(&Call::delete(format!("{PATH}/{id}")), format, text)
         }
     }

@@ -4,9 +4,11 @@ mod forwarder;
 
 use std::net::SocketAddr;
 
+use cinnabar_authority_api::http::SessionLink;
 use hyper::Method;
 use serde_json::json;
 
+use super::Reply;
 use super::rest::{AuthorityArgs, Call};
 use crate::commands::connect::block_on;
 use crate::commands::error::{CliError, failed};
@@ -36,13 +38,13 @@ pub fn run(console: Console, at: AuthorityArgs, format: Format) -> Result<(), Cl
     if let Some(address) = console.listen {
         return block_on(forwarder::serve(address, at.filled()?, format));
     }
-    let Some(answer) = at.call(&link_call())? else { return Ok(()) };
+    let Some(Reply { body: answer, .. }) = at.call::<SessionLink>(&link_call())? else { return Ok(()) };
     let [(_, authority), (_, url)] = at.filled()?.addresses().map(|(name, address)| (name, address.take()));
-    let of_operator = || Some(format!("https://{}:{}", authority?.rsplit_once(':')?.0, answer["port"].as_u64()?));
+    let of_operator = || Some(format!("https://{}:{}", authority?.rsplit_once(':')?.0, answer.port?));
     let origin = console.origin.or(url).or_else(of_operator).ok_or_else(|| {
         failed("the authority has no `customers.listen` for browsers: use `cinnabar console --listen 127.0.0.1:0`")
     })?;
     // A browser sends the part after `#` to no server, so it is in no log.
-    let url = format!("{}/console/#link={}", origin.trim_end_matches('/'), answer["link"].as_str().unwrap_or_default());
-    print(format, &json!({ "url": url, "expires_on": answer["expires_on"] }), None)
+    let url = format!("{}/console/#link={}", origin.trim_end_matches('/'), answer.link.expose());
+    print(format, &json!({ "url": url, "expires_on": answer.expires_on }), None)
 }

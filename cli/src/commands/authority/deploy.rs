@@ -8,13 +8,15 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use cinnabar_authority_api::http::{Deployed, Outcome, SealingRequest};
+use hyper::Method;
 
-use super::cert::{SECRETS, Upload, serves, text_in, way_back};
-use super::rest::{AuthorityArgs, Call};
-use super::seal::sealed_to;
+use super::cert::{Upload, serves, way_back};
+use super::rest::AuthorityArgs;
+use super::seal::{Target, sealed_to};
 use super::show_as;
 use crate::commands::error::CliError;
+use crate::commands::people;
 use crate::commands::report::{Format, print_error};
 
 /// Most attempts to call the authority.
@@ -57,16 +59,17 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
         _ => return Err(CliError::Usage("--certificate and --key-file go together".to_owned())),
     }
     let path = format!("/v1/zones/{zone}/certificates:deploy{}", upload.query());
-    let call = Call { secrets: SECRETS, ..Call::post(path, upload.body()?) };
+    let offer = SealingRequest { deploy: true, ..SealingRequest::default() };
+    let (target, mut body) = (Target { zone, method: Method::POST, path, offer }, upload.body()?);
     let wait = |error: &CliError| {
         if format == Format::Text {
             print_error(&format!("{error}; retrying in {} s\n", PAUSE.as_secs()));
         }
         std::thread::sleep(PAUSE);
     };
-    let answer = persist(|| upload.sealing.send(at, zone, &call, json!({ "deploy": true })), wait)?;
+    let answer = persist(|| upload.sealing.send(at, &target, &mut body, |answer: &Deployed| answer.index), wait)?;
     let chain = upload.certificate.unwrap_or_default();
-    answer.map_or(Ok(()), |answer| show_as(format, &answer, |answer| text(answer, &chain)))
+    answer.map_or(Ok(()), |sent| show_as(format, &sent, |answer| text(answer, &sealed_to(&sent.json), &chain)))
 }
 
 /// Repeats a call that may succeed a moment later.
@@ -85,24 +88,26 @@ fn may_pass(error: &CliError) -> bool {
     error.may_pass() || matches!(error, CliError::Refused(refusal) if matches!(refusal.status, 409 | 429))
 }
 
-fn text(answer: &Value, chain: &Path) -> String {
-    let (id, entry) = (text_in(answer, "id"), &answer["index"]);
-    let mut out = match answer["outcome"].as_str() {
-        Some("replaced" | "stored") if *entry == 0 => "checked; nothing was stored\n".to_owned(),
-        Some("unchanged") => format!("unchanged: {id} is {} already\n", chain.display()),
-        Some("replaced") => format!("replaced {id}, entry {entry}\n"),
-        _ => format!("stored as {id}, entry {entry}\n"),
+fn text(answer: &Deployed, sealed: &str, chain: &Path) -> String {
+    let (id, entry) = (&answer.certificate.id, answer.index);
+    let mut out = match answer.outcome {
+        Outcome::Unchanged => format!("unchanged: {id} is {} already\n", chain.display()),
+        _ if entry == 0 => "checked; nothing was stored\n".to_owned(),
+        Outcome::Replaced => format!("replaced {id}, entry {entry}\n"),
+        Outcome::Stored => format!("stored as {id}, entry {entry}\n"),
     };
-    out += &serves(answer);
-    out += &sealed_to(answer);
-    for warning in answer["warnings"].as_array().into_iter().flatten() {
-        out += &format!("Warning  {} [{}]\n", text_in(warning, "message"), text_in(warning, "code"));
+    out += &serves(&answer.certificate);
+    out += sealed;
+    for warning in &answer.warnings {
+        out += &format!("Warning  {} [{}]\n", people::plain(&warning.message), people::plain(&warning.code));
     }
-    out + &way_back(answer)
+    out + &way_back(&answer.certificate)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::commands::authority::Refusal;
 

@@ -1,22 +1,25 @@
 //! `cinnabar machine`, `cinnabar dc`, `cinnabar schema` and `cinnabar inventory`: machines, data centres and
 //! attributes.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use cinnabar_authority_api::http::{
+    AttributeSchema, BlastRadius, DataCenterList, DataCenterView, DrainRequest, Drained, Effect, LabelView,
+    MachinePage, MachineToken, MachineTokenRequest, MachineView, OpenCert, ReloadRequest, Reloaded, Revocation,
+    RevocationRequest, SchemaChecked, SchemaFile,
+};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::rest::{AuthorityArgs, Call};
-use super::{len, names, show, show_as, table};
+use super::rest::{AuthorityArgs, Call, Next};
+use super::{Reply, count, names, show_as, show_list, table_of};
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
 
 /// Most machines that are named in a suggested command.
 const TYPED_MAX: usize = 5;
-
-/// Columns of policies that gain or lose holders.
-pub const EFFECTS: &[&str] = &["before", "after", "least", "keys", "zones", "canonical"];
 
 /// `cinnabar machine ...`
 #[derive(Subcommand)]
@@ -98,133 +101,126 @@ pub enum Inventory {
 /// Runs `machine`.
 pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
-        Machine::Token { id } => at.show_token(&Call::post("/v1/machine_tokens", json!({ "machine": id })), format),
-        Machine::List => {
-            let columns: &[&str] = &[
-                "id",
-                "data_center",
-                "state",
-                "revoked/reason",
-                "issued",
-                "report/at_ms",
-                "report/version",
-                "address",
-            ];
-            let answer = at.list("/v1/machines", "machines")?;
-            answer.map_or(Ok(()), |answer| show(format, &answer, Some(("machines", columns))))
+        Machine::Token { id } => {
+            let call = Call::post("/v1/machine_tokens", &MachineTokenRequest { machine: id });
+            at.show(&call, format, |made: &MachineToken| format!("{}\n", made.token.expose()))
         }
+        Machine::List => show_list(format, "machines", machines(at)?, |machine| {
+            let report = machine.report.as_ref();
+            json!({
+                "id": machine.id, "data_center": machine.data_center, "state": machine.state,
+                "reason": machine.revoked.as_ref().map(|revoked| &revoked.reason), "key_generations": machine.issued,
+                "last_report_ms": report.map(|report| report.at_ms), "version": report.map(|report| &report.version),
+                "address": machine.address,
+            })
+        }),
         Machine::Revoke { id, filter, reason, dry_run } => {
-            let mut body = json!({ "reason": reason, "dry_run": dry_run });
-            match (id, filter) {
-                (Some(id), _) => body["machines"] = json!([id]),
-                (None, filter) => body["policy"] = filter.into(),
-            }
-            at.show(&Call::post("/v1/machines:revoke", body), format, |answer| revoked(answer, dry_run))
+            let body = RevocationRequest { reason, machines: Vec::from_iter(id), policy: filter, dry_run };
+            at.show(&Call::post("/v1/machines:revoke", &body), format, |answer| revoked(answer, dry_run))
         }
     }
 }
 
-fn revoked(answer: &Value, dry_run: bool) -> String {
-    let list = |name: &str| answer["blast_radius"][name].as_array().cloned().unwrap_or_default();
-    let text = |entry: &Value, name: &str| people::plain(entry[name].as_str().unwrap_or_default());
+/// Requests all machines; `None` if the request was only printed.
+pub fn machines(at: &AuthorityArgs) -> Result<Option<Vec<Reply<MachineView>>>, CliError> {
+    at.list("/v1/machines", "machines", |page: MachinePage| (page.machines, Next::After(page.next.map(String::from))))
+}
+
+fn revoked(answer: &Revocation, dry_run: bool) -> String {
     let verb = if dry_run { "would be revoked" } else { "revoked" };
-    let mut out = format!("{} {verb}", people::count(len(&answer["machines"]), "machine"));
-    if len(&answer["machines"]) > 0 {
-        out += &format!(": {}", names(&answer["machines"]));
+    let mut out = format!("{} {verb}", count(answer.machines.len(), "machine"));
+    if !answer.machines.is_empty() {
+        out += &format!(": {}", names(&answer.machines));
     }
-    out += &entry(answer);
-    if len(&answer["already"]) > 0 {
-        out += &format!("revoked before: {}\n", names(&answer["already"]));
+    out += &entry(answer.index);
+    if !answer.already.is_empty() {
+        out += &format!("revoked before: {}\n", names(&answer.already));
     }
-    let [policies, certificates, replaced, secrets] =
-        ["policies", "certificates", "replaced_certificates", "secrets"].map(list);
-    if [&policies, &certificates, &replaced, &secrets].iter().all(|list| list.is_empty()) {
+    if answer.blast_radius == BlastRadius::default() {
         return out + "They could open no stored key.\n";
     }
+    let BlastRadius { policies, certificates, replaced_certificates: replaced, secrets } = &answer.blast_radius;
     // Keys of policies that have ended were exposed too.
     if !policies.is_empty() {
-        out += &format!("They could open keys under {}:\n", people::count(policies.len() as u64, "policy"));
+        out += &format!("They could open keys under {}:\n", count(policies.len(), "policy"));
     }
-    for policy in policies {
-        out += &format!("  {}\n", text(&policy, "canonical"));
-    }
-    let (keys, others) = ((certificates.len() + replaced.len()) as u64, secrets.len() as u64);
-    let (keys, others) = (people::count(keys, "certificate"), people::count(others, "secret"));
+    out.extend(policies.iter().map(|policy| format!("  {}\n", people::plain(&policy.canonical))));
+    let (keys, others) = (count(certificates.len() + replaced.len(), "certificate"), count(secrets.len(), "secret"));
     out += &format!("They may have read the keys of {keys}, and {others}. Replace these at their issuers:\n");
-    for (certificates, kind) in [(certificates, "certificate"), (replaced, "replaced certificate")] {
-        for certificate in certificates {
-            let (zone, id) = (text(&certificate, "zone"), text(&certificate, "id"));
-            out += &format!("  {kind} {zone}/{id}  {}\n", names(&certificate["hostnames"]));
-        }
-    }
-    for secret in secrets {
-        out += &format!("  secret {}/{}\n", text(&secret, "zone"), text(&secret, "name"));
-    }
-    let machines = [&answer["machines"], &answer["already"]].into_iter().filter_map(Value::as_array).flatten();
-    let machines: Vec<&str> = machines.filter_map(Value::as_str).collect();
+    out += &certificate_lines("certificate", certificates);
+    out += &certificate_lines("replaced certificate", replaced);
+    out.extend(secrets.iter().map(|secret| format!("  secret {}/{}\n", secret.zone, secret.name)));
+    let machines = Vec::from_iter(answer.machines.iter().chain(&answer.already));
     let because = match machines.len() {
-        0..=TYPED_MAX => machines.iter().map(|id| format!(" --because-of {}", people::plain(id))).collect(),
+        0..=TYPED_MAX => machines.iter().map(|id| format!(" --because-of {id}")).collect(),
         _ => " --because-of MACHINE .., each of them".to_owned(),
     };
     out + &format!("Lock their keys out of all that is stored: cinnabar rotate start{because}\n")
 }
 
+fn certificate_lines(kind: &str, certificates: &[OpenCert]) -> String {
+    let line = |cert: &OpenCert| format!("  {kind} {}/{}  {}\n", cert.zone, cert.id, names(&cert.hostnames));
+    certificates.iter().map(line).collect()
+}
+
 /// The end of a line about a change: the log entry, if there is one.
-pub fn entry(answer: &Value) -> String {
-    match answer["index"].as_u64() {
-        Some(index) if index > 0 => format!(", entry {index}\n"),
-        _ => "\n".to_owned(),
-    }
+pub fn entry(index: u64) -> String {
+    if index > 0 { format!(", entry {index}\n") } else { "\n".to_owned() }
 }
 
 /// Runs `dc`.
 pub fn run_data_center(command: DataCenter, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (call, id, done) = match command {
         DataCenter::List => {
-            let columns: &[&str] = &["id", "country", "machines", "live", "silent"];
-            let answer = at.call(&Call::get("/v1/data_centers"))?;
-            return answer.map_or(Ok(()), |answer| show(format, &answer, Some(("data_centers", columns))));
+            let split = |list: DataCenterList| (list.data_centers, Next::After(None));
+            return show_list(format, "data_centers", at.list("/v1/data_centers", "data_centers", split)?, |center| {
+                let DataCenterView { id, country, machines, live, silent } = center;
+                // `live` also counts machines that do not answer.
+                json!({ "id": id, "country": country, "machines": machines, "not_drained": live, "silent": silent })
+            });
         }
         DataCenter::Drain { id, force, dry_run } => {
-            let body = json!({ "data_center": id, "force": force, "dry_run": dry_run });
+            let body = DrainRequest { data_center: id.clone(), force: Some(force), dry_run };
             let done = if dry_run { "would get no new requests" } else { "gets no new requests" };
-            (Call::post("/v1/data_centers:drain", body), id, done)
+            (Call::post("/v1/data_centers:drain", &body), id, done)
         }
         DataCenter::Undrain { id } => {
-            let call = Call::post("/v1/data_centers:undrain", json!({ "data_center": id }));
-            (call, id, "gets requests again")
+            let body = DrainRequest { data_center: id.clone(), force: None, dry_run: false };
+            (Call::post("/v1/data_centers:undrain", &body), id, "gets requests again")
         }
     };
     at.show(&call, format, |answer| drained(answer, &id, done))
 }
 
-fn drained(answer: &Value, data_center: &str, done: &str) -> String {
-    let machines = people::count(answer["machines"].as_u64().unwrap_or(0), "machine");
-    let out = format!("{data_center}: {machines} {done}{}", entry(answer));
-    out + &effects(answer)
+fn drained(answer: &Drained, data_center: &str, done: &str) -> String {
+    let machines = count(answer.machines, "machine");
+    format!("{data_center}: {machines} {done}{}{}", entry(answer.index), effects(&answer.effects))
+}
+
+/// Table of policies that gain or lose holders.
+pub fn effects_table(effects: &[Effect]) -> String {
+    table_of(effects.iter().map(|Effect { before, after, least, keys, zones, canonical, .. }| {
+        json!({ "before": before, "after": after, "least": least, "keys": keys, "zones": zones, "policy": canonical })
+    }))
 }
 
 /// Policies that gain or lose holders.
-fn effects(answer: &Value) -> String {
-    let effects = answer["effects"].as_array().map(Vec::as_slice).unwrap_or_default();
+fn effects(effects: &[Effect]) -> String {
     if effects.is_empty() {
         return "No policy gains or loses a holder.\n".to_owned();
     }
-    let policies = people::count(effects.len() as u64, "policy");
-    format!("Data centres that hold the keys of {policies}:\n") + &table(effects, EFFECTS)
+    let policies = count(effects.len(), "policy");
+    format!("Data centres that hold the keys of {policies}:\n") + &effects_table(effects)
 }
 
 /// Runs `inventory`.
 pub fn run_inventory(command: Inventory, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Inventory::Reload { confirm, dry_run } = command;
-    let mut body = json!({ "dry_run": dry_run });
-    if let Some(confirm) = confirm {
-        body["confirm"] = confirm.into();
-    }
-    let Some(answer) = at.call(&Call::post("/v1/inventory:reload", body))? else { return Ok(()) };
+    let call = Call::post("/v1/inventory:reload", &ReloadRequest { confirm, dry_run });
+    let Some(answer) = at.call(&call)? else { return Ok(()) };
     show_as(format, &answer, reloaded)?;
-    match answer["confirm"].as_str() {
-        Some(word) if answer["taken"] == false && !dry_run => Err(CliError::Conflict(format!(
+    match &answer.body.confirm {
+        Some(word) if !answer.body.taken && !dry_run => Err(CliError::Conflict(format!(
             "nothing was changed. To apply these files, run `cinnabar inventory reload --confirm {}`",
             people::plain(word)
         ))),
@@ -232,80 +228,77 @@ pub fn run_inventory(command: Inventory, at: &AuthorityArgs, format: Format) -> 
     }
 }
 
-fn reloaded(answer: &Value) -> String {
-    let machines = answer["machines"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let state = if answer["taken"] == true { "inventory and schema reloaded\n" } else { "" };
+fn reloaded(answer: &Reloaded) -> String {
+    let machines = &answer.changes.machines;
+    let state = if answer.taken { "inventory and schema reloaded\n" } else { "" };
     if machines.is_empty() {
         return format!("{state}No machine's keys differ from the files.\n");
     }
     let rows = machines.iter().flat_map(|machine| {
-        let labels = machine["labels"].as_array().cloned().unwrap_or_default();
-        let is_listed = machine["listed"] == true;
-        let gone = (!is_listed).then(|| json!({ "label": "not listed any more" }));
-        labels.into_iter().chain(gone).map(|mut label| {
-            label["machine"] = machine["id"].clone();
-            label
+        let labels = machine.labels.iter().map(|new| (new.label.as_str(), new.keys.as_str(), new.inventory.as_ref()));
+        labels.chain((!machine.listed).then_some(("not listed any more", "", None))).map(|(label, keys, inventory)| {
+            json!({ "machine": machine.id, "label": label, "keys": keys, "inventory": inventory })
         })
     });
-    let rows: Vec<Value> = rows.collect();
-    let count = people::count(machines.len() as u64, "machine");
-    let mut out = format!("{state}Keys of {count} differ from the files:\n");
-    out += &table(&rows, &["machine", "label", "keys", "inventory"]);
+    let mut out = format!("{state}Keys of {} differ from the files:\n", count(machines.len(), "machine"));
+    out += &table_of(rows);
     out += "Once machines have keys that match the files:\n";
-    out += &effects(answer);
-    for certificate in answer["certificates"].as_array().into_iter().flatten() {
-        let text = |name: &str| people::plain(certificate[name].as_str().unwrap_or_default());
-        out += &format!("  certificate {}/{}  {}\n", text("zone"), text("id"), names(&certificate["hostnames"]));
-    }
-    if machines.iter().any(|machine| machine["listed"] == false) {
+    out += &effects(&answer.changes.effects);
+    out += &certificate_lines("certificate", &answer.changes.certificates);
+    if machines.iter().any(|machine| !machine.listed) {
         out += "Revoke machines that are not listed any more: `cinnabar machine revoke`.\n";
     }
-    match answer["rotation"].as_str() {
-        Some(command) => out + &format!("Afterwards run `{}`.\n", people::plain(command)),
-        None => out,
-    }
+    out.extend(answer.rotation.iter().map(|command| format!("Afterwards run `{}`.\n", people::plain(command))));
+    out
 }
 
 /// Runs `schema`.
 pub fn run_schema(command: Schema, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let call = match command {
-        Schema::Show => Call::get("/v1/schema"),
+    match command {
+        Schema::Show => at.show(&Call::get("/v1/schema"), format, |answer: &AttributeSchema| {
+            let missing = json!(answer.not_issued_everywhere);
+            schema(&answer.labels, &[("version", answer.version.into()), ("not_issued_everywhere", missing)])
+        }),
         Schema::Check { file } => {
             let text = std::fs::read_to_string(&file).map_err(|error| CliError::file(&file, error))?;
-            Call::post("/v1/schema:check", json!({ "schema": text }))
+            let call = Call::post("/v1/schema:check", &SchemaFile { schema: text });
+            at.show(&call, format, |answer: &SchemaChecked| {
+                schema(&answer.labels, &[("changes", answer.changes.into())])
+            })
         }
-    };
-    at.show(&call, format, schema)
+    }
 }
 
-fn schema(answer: &Value) -> String {
+fn schema(labels: &BTreeMap<String, LabelView>, rest: &[(&str, Value)]) -> String {
     let mut rows = vec![["LABEL", "VALUES", "DEFAULT"].map(str::to_owned).to_vec()];
-    for (name, label) in answer["labels"].as_object().into_iter().flatten() {
-        let values = match label["kind"].as_str() {
-            Some("country") => "a country of ISO 3166-1, such as DE".to_owned(),
-            Some("data_center") => "the id of a data centre".to_owned(),
-            Some("set") => format!("any of {}", names(&label["members"])),
-            _ => format!("one of {}", names(&label["values"])),
+    for (name, label) in labels {
+        let (values, default) = match label {
+            LabelView::Country => ("a country of ISO 3166-1, such as DE".to_owned(), None),
+            LabelView::DataCenter => ("the id of a data centre".to_owned(), None),
+            LabelView::Set { members } => (format!("any of {}", names(members)), None),
+            LabelView::Values { values, default } => (format!("one of {}", names(values)), default.as_deref()),
         };
-        rows.push(vec![people::plain(name), values, people::value("default", &label["default"])]);
+        rows.push(vec![people::plain(name), values, people::plain(default.unwrap_or("-"))]);
     }
-    let rest = answer.as_object().into_iter().flatten().filter(|(name, _)| *name != "labels");
-    let rest = rest.map(|(name, value)| format!("{}: {}\n", people::title(name), people::value(name, value)));
+    let rest = rest.iter().map(|(name, value)| format!("{}: {}\n", people::title(name), people::value(name, value)));
     people::table(&rows) + &rest.collect::<String>()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::authority::tests::typed;
 
     #[test]
     fn a_revocation_names_every_key_to_be_replaced() {
+        let policy = |text: &str| json!({ "id": "00", "canonical": text, "versions": [1], "machines": 1 });
+        let id = "c1".repeat(16);
         let answer = json!({
             "machines": ["fra-1"], "already": [], "index": 7,
             "blast_radius": {
-                "policies": [{ "id": "00", "canonical": "country:DE" }, { "id": "01", "canonical": "country:NL" }],
-                "certificates": [{ "zone": "shop", "id": "c1", "hostnames": ["a.example", "b.example"] }],
-                "replaced_certificates": [{ "zone": "shop", "id": "c1", "hostnames": ["a.example"] }],
+                "policies": [policy("country:DE"), policy("country:NL")],
+                "certificates": [{ "zone": "shop", "id": id, "hostnames": ["a.example", "b.example"] }],
+                "replaced_certificates": [{ "zone": "shop", "id": id, "hostnames": ["a.example"] }],
                 "secrets": [{ "zone": "shop", "name": "api" }],
             },
         });
@@ -314,26 +307,30 @@ mod tests {
                     certificate shop/c1  a.example, b.example\n  replaced certificate shop/c1  a.example\n  \
                     secret shop/api\n\
                     Lock their keys out of all that is stored: cinnabar rotate start --because-of fra-1\n";
-        assert_eq!(revoked(&answer, false), text);
-        let harmless = json!({ "machines": [], "already": ["fra-1"], "blast_radius": {}, "index": 0 });
+        assert_eq!(revoked(&typed(&answer), false), text.replace("c1", &id));
+        let harmless =
+            json!({ "machines": [], "already": ["fra-1"], "blast_radius": BlastRadius::default(), "index": 0 });
         let text = "0 machines revoked\nrevoked before: fra-1\nThey could open no stored key.\n";
-        assert_eq!(revoked(&harmless, false), text);
+        assert_eq!(revoked(&typed(&harmless), false), text);
         let secrets = json!([{ "zone": "shop", "name": "api" }]);
-        let ended = json!({ "machines": ["fra-1"], "blast_radius": { "policies": [], "secrets": secrets } });
-        let text = revoked(&ended, false);
+        let radius = json!({ "policies": [], "certificates": [], "replaced_certificates": [], "secrets": secrets });
+        let ended = json!({ "machines": ["fra-1"], "already": [], "blast_radius": radius, "index": 0 });
+        let text = revoked(&typed(&ended), false);
         assert!(text.contains("  secret shop/api\n") && !text.contains("no stored key"), "{text}");
     }
 
     #[test]
     fn a_reload_lists_its_changes_and_the_rotation_that_follows() {
+        let id = "c1".repeat(16);
         let answer = json!({
             "taken": false, "confirm": "0a1b", "rotation": "cinnabar rotate start --because-of lon-1",
             "machines": [
                 { "id": "lon-1", "listed": true, "labels": [{ "label": "region_EU", "keys": "1", "inventory": "0" }] },
                 { "id": "lon-2", "listed": false, "labels": [] },
             ],
-            "effects": [{ "before": 3, "after": 2, "least": 3, "keys": 1, "zones": ["shop"], "canonical": "region: EU" }],
-            "certificates": [{ "zone": "shop", "id": "c1", "hostnames": ["a.example"] }],
+            "effects": [{ "before": 3, "after": 2, "least": 3, "keys": 1, "zones": ["shop"],
+                "policy": "00", "canonical": "region: EU" }],
+            "certificates": [{ "zone": "shop", "id": id, "hostnames": ["a.example"] }],
         });
         let text = "Keys of 2 machines differ from the files:\n\
                     MACHINE  LABEL                KEYS  INVENTORY\n\
@@ -346,8 +343,11 @@ mod tests {
                     certificate shop/c1  a.example\n\
                     Revoke machines that are not listed any more: `cinnabar machine revoke`.\n\
                     Afterwards run `cinnabar rotate start --because-of lon-1`.\n";
-        assert_eq!(reloaded(&answer), text);
-        let nothing = json!({ "taken": true, "confirm": null, "machines": [] });
-        assert_eq!(reloaded(&nothing), "inventory and schema reloaded\nNo machine's keys differ from the files.\n");
+        assert_eq!(reloaded(&typed(&answer)), text.replace("c1", &id));
+        let nothing = json!({ "taken": true, "confirm": null, "machines": [], "effects": [], "certificates": [] });
+        assert_eq!(
+            reloaded(&typed(&nothing)),
+            "inventory and schema reloaded\nNo machine's keys differ from the files.\n"
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! `cinnabar policy`: the effect of a policy today, before anything is stored.
 
+use cinnabar_authority_api::http::{Latency, Placement, PolicyCheck, PolicyRequest, Preview, RegionWait, Wait};
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call};
-use super::{len, names, show};
+use super::{count, names};
 use crate::commands::error::CliError;
 use crate::commands::people;
-use crate::commands::report::{Format, print_text};
+use crate::commands::report::Format;
 
 /// `cinnabar policy ...`
 #[derive(Subcommand)]
@@ -30,96 +30,90 @@ pub fn run(command: Policy, at: &AuthorityArgs, format: Format) -> Result<(), Cl
         Policy::Check { policy } => (policy, false),
         Policy::Explain { policy } => (policy, true),
     };
-    let call = Call::post("/v1/policies:check", json!({ "policy": policy }));
-    let Some(answer) = at.call(&call)? else { return Ok(()) };
-    match format {
-        Format::Json => show(format, &answer, None),
-        Format::Text if explain => {
-            let text = |name: &str| people::value(name, &answer[name]);
-            print_text(&format!(
-                "policy     {}\ncanonical  {}\ncompiled   {}\nid         {}\n",
-                text("policy"),
-                text("canonical"),
-                text("compiled"),
-                text("policy_id")
-            ))
-        }
-        Format::Text => print_text(&preview(&answer)),
-    }
+    let call = Call::post("/v1/policies:check", &PolicyRequest { policy: Some(policy), ..PolicyRequest::default() });
+    at.show(&call, format, if explain { explained } else { checked })
 }
 
-/// Holders, warnings and waits, for people.
-pub fn preview(answer: &Value) -> String {
-    let holders = &answer["holders"];
-    let text = |value: &Value| people::plain(value.as_str().unwrap_or_default());
-    let mut out = format!("Policy   {}\n", answer["policy"].as_str().map_or("everywhere".to_owned(), people::plain));
-    if answer["canonical"] != answer["policy"] {
-        out += &format!("         {}\n", text(&answer["canonical"]));
+fn explained(check: &PolicyCheck) -> String {
+    let [policy, canonical, compiled, id] =
+        [&check.policy, &check.canonical, &check.compiled, &check.policy_id].map(|text| people::plain(text));
+    format!("policy     {policy}\ncanonical  {canonical}\ncompiled   {compiled}\nid         {id}\n")
+}
+
+fn checked(check: &PolicyCheck) -> String {
+    let placement = Placement {
+        canonical: check.canonical.clone(),
+        policy_id: check.policy_id.clone(),
+        preview: Preview { holders: check.holders.clone(), survives: check.survives, latency: check.latency.clone() },
+        warnings: check.warnings.clone(),
+    };
+    preview(&check.policy, &placement, Some(check))
+}
+
+/// Holders, warnings and waits, for people. A `check` adds the lines that only `policy check` has.
+pub fn preview(policy: &str, placement: &Placement, check: Option<&PolicyCheck>) -> String {
+    let Preview { holders, survives, .. } = &placement.preview;
+    let mut out = format!("Policy   {}\n", people::plain(policy));
+    if placement.canonical != policy {
+        out += &format!("         {}\n", people::plain(&placement.canonical));
     }
-    out += &format!(
-        "Holders  {} of {} in {}: {}\n",
-        holders["count"],
-        people::count(holders["of"].as_u64().unwrap_or(0), "data centre"),
-        names(&holders["countries"]),
-        names(&holders["data_centers"])
-    );
-    if len(&answer["silent"]) > 0 {
-        out += &format!("Silent   {}: no machine there has reported for a minute\n", names(&answer["silent"]));
+    let (of, countries) = (count(holders.of, "data centre"), names(&holders.countries));
+    out += &format!("Holders  {} of {of} in {countries}: {}\n", holders.count, names(&holders.data_centers));
+    if let Some(check) = check.filter(|check| !check.silent.is_empty()) {
+        out += &format!("Silent   {}: no machine there has reported for a minute\n", names(&check.silent));
     }
-    let survives = |name: &str| answer["survives"][name].as_bool().unwrap_or(false);
-    out += match (survives("any_one_data_center"), survives("any_one_country")) {
+    out += match (survives.any_one_data_center, survives.any_one_country) {
         (true, true) => "Survives the loss of any one data centre or country\n",
         (true, false) => "Survives the loss of any one data centre, not of any one country\n",
         (false, _) => "Survives no loss of a data centre\n",
     };
-    if answer["verdict"] == "needs_acknowledgement" {
+    if check.is_some_and(|check| check.verdict == "needs_acknowledgement") {
         out += "Refused  unless you add --acknowledge few-holders when you store a key\n";
     }
-    if answer["matches_new_data_centers"] == true {
+    if check.is_some_and(|check| check.matches_new_data_centers) {
         out += "Later    new data centres like these will hold the key, too\n";
     }
-    for warning in answer["warnings"].as_array().into_iter().flatten() {
-        let word = if warning["severity"] == "warning" { "Warning" } else { "Note   " };
-        out += &format!("{word}  {} [{}]\n", text(&warning["message"]), text(&warning["code"]));
+    for warning in &placement.warnings {
+        let word = if warning.severity == "warning" { "Warning" } else { "Note   " };
+        out += &format!("{word}  {} [{}]\n", people::plain(&warning.message), people::plain(&warning.code));
     }
-    out + &latency(&answer["latency"])
+    out + &latency(&placement.preview.latency)
 }
 
-fn latency(latency: &Value) -> String {
-    let regions = latency["regions"].as_array().map(Vec::as_slice).unwrap_or_default();
+fn latency(Latency { basis, regions, global, unknown }: &Latency) -> String {
     if regions.is_empty() {
         return String::new();
     }
-    let basis = latency["basis"].as_str().unwrap_or_default();
     let mut out = format!("Latency  added wait of a new TLS connection, {basis}; resumed ones do not wait\n");
     out += "           region    local       p50       p95\n";
-    let row = |name: &str, local: String, wait: &Value| {
-        let ms = |name: &str| wait[name].as_f64().unwrap_or_default();
-        format!("           {name:<8}  {local:>5}  {:>5.1} ms  {:>5.1} ms\n", ms("p50"), ms("p95"))
+    let row = |name: &str, local: String, Wait { p50, p95 }| {
+        format!("           {name:<8}  {local:>5}  {p50:>5.1} ms  {p95:>5.1} ms\n")
     };
-    for region in regions {
-        let name = people::plain(region["region"].as_str().unwrap_or_default());
-        out += &row(&name, format!("{}/{}", region["local"], region["of"]), &region["extra_ms"]);
+    for RegionWait { region, local, of, extra_ms } in regions {
+        out += &row(&people::plain(region), format!("{local}/{of}"), *extra_ms);
     }
-    if !latency["global"].is_null() {
-        out += &row("all", String::new(), &latency["global"]);
+    out.extend(global.map(|wait| row("all", String::new(), wait)));
+    if *unknown > 0 {
+        out += &format!("           {} at an unknown place not counted\n", count(*unknown, "data centre"));
     }
-    match latency["unknown"].as_u64() {
-        Some(unknown) if unknown > 0 => {
-            out + &format!("           {} at an unknown place not counted\n", people::count(unknown, "data centre"))
-        }
-        _ => out,
-    }
+    out
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::commands::authority::tests::{typed, with_placement};
 
     #[test]
     fn a_dead_data_centre_is_marked_among_the_holders() {
-        let holders = json!({ "count": 2, "of": 3, "countries": ["DE", "NL"], "data_centers": ["ams", "fra"] });
-        let text = |silent| preview(&json!({ "holders": holders, "silent": silent }));
+        let text = |silent: Value| {
+            checked(&typed(&with_placement(json!({
+                "silent": silent, "compiled": "", "verdict": "accepted", "advised": 2, "equivalent_today": "",
+                "matches_new_data_centers": false,
+            }))))
+        };
         assert!(text(json!(["ams"])).contains("Silent   ams: "));
         assert!(!text(json!([])).contains("Silent"));
     }

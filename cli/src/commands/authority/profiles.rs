@@ -2,17 +2,15 @@
 //!
 //! Invariant: a share is rounded down, so 100 % means that no probe failed.
 
-use serde_json::Value;
+use cinnabar_authority_api::http::{ProbeCounts, Probes, Shares};
 
 use super::rest::Call;
-use super::{AuthorityArgs, names, show_as};
+use super::{AuthorityArgs, count, names, show_as};
 use crate::commands::connect::block_on;
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
 
-/// Fields of the answer with the counts of a period.
-const PERIODS: [&str; 3] = ["hours_2", "hours_24", "days_31"];
 /// Titles of the columns that [`counts`] fills.
 const TITLES: [&str; 5] = ["MACHINES", "2 HOURS", "24 HOURS", "31 DAYS", "FAILED"];
 
@@ -24,14 +22,14 @@ pub fn status(at: Option<AuthorityArgs>, within: std::time::Duration, format: Fo
     show_as(format, &block_on(at.ask(&Call::get("/v1/canaries"), within))?, text)
 }
 
-fn text(answer: &Value) -> String {
-    let word = |value: &Value| people::plain(value.as_str().unwrap_or_default());
+fn text(answer: &Shares) -> String {
     let head = |second: &str| ["PROFILE", second].into_iter().chain(TITLES).map(str::to_owned).collect::<Vec<_>>();
     let (mut all, mut worst) = (vec![head("POLICY")], vec![head("WORST DATA CENTRES")]);
-    for profile in answer["profiles"].as_array().into_iter().flatten() {
-        let row = |second: &Value, of: &Value| [vec![word(&profile["profile"]), word(second)], counts(of)].concat();
-        all.push(row(&profile["policy"], profile));
-        worst.extend(profile["worst"].as_array().into_iter().flatten().map(|at| row(&at["data_center"], at)));
+    for profile in &answer.profiles {
+        let row =
+            |second: &str, of| [vec![people::plain(&profile.profile), people::plain(second)], counts(of)].concat();
+        all.push(row(&profile.policy, profile.counts));
+        worst.extend(profile.worst.iter().map(|at| row(at.data_center.as_str(), at.counts)));
     }
     if all.len() == 1 {
         return "no canaries: no machine can sign yet, or the authority has `canaries = false`\n".to_owned();
@@ -40,20 +38,20 @@ fn text(answer: &Value) -> String {
     if worst.len() > 1 {
         text += &format!("\n{}", people::table(&worst));
     }
-    if answer["silent"] != 0 {
-        let machines = people::count(answer["machines"].as_u64().unwrap_or(0), "machine");
-        let (silent, centers) = (&answer["silent"], names(&answer["silent_data_centers"]));
+    if answer.silent != 0 {
+        let machines = count(answer.machines, "machine");
+        let (silent, centers) = (answer.silent, names(&answer.silent_data_centers));
         text += &format!("\nNot counted: {silent} of {machines} without a report for a minute, in {centers}.\n");
     }
     text
 }
 
 /// The cells for the counts of a profile or of a data centre.
-fn counts(of: &Value) -> Vec<String> {
-    let periods = PERIODS.map(|period| ["probes", "signed"].map(|name| of[period][name].as_u64().unwrap_or(0)));
-    let [probes, signed] = periods[PERIODS.len() - 1];
+fn counts(of: ProbeCounts) -> Vec<String> {
+    let periods = [of.hours_2, of.hours_24, of.days_31].map(|period| [period.probes, period.signed]);
+    let Probes { probes, signed } = of.days_31;
     let failed = format!("{} of {probes}", probes.saturating_sub(signed));
-    [of["machines"].to_string()].into_iter().chain(periods.map(share)).chain([failed]).collect()
+    [of.machines.to_string()].into_iter().chain(periods.map(share)).chain([failed]).collect()
 }
 
 fn share([probes, signed]: [u64; 2]) -> String {
@@ -63,9 +61,11 @@ fn share([probes, signed]: [u64; 2]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_authority_api::http::ProfileShare;
     use serde_json::json;
 
     use super::*;
+    use crate::commands::authority::tests::typed;
 
     #[test]
     fn one_failure_in_a_million_is_not_shown_as_none() {
@@ -77,8 +77,10 @@ mod tests {
 
     #[test]
     fn silent_machines_are_named_and_a_policy_cannot_control_the_terminal() {
-        let profiles = json!([{ "profile": "used-1", "policy": "a\u{1b}[2J", "machines": 0, "worst": [] }]);
-        let text = text(&json!({ "profiles": profiles, "machines": 3, "silent": 1, "silent_data_centers": ["iad"] }));
+        let (profile, policy) = ("used-1".to_owned(), "a\u{1b}[2J".to_owned());
+        let profiles = [ProfileShare { profile, policy, counts: ProbeCounts::default(), worst: Vec::new() }];
+        let shares = json!({ "profiles": profiles, "machines": 3, "silent": 1, "silent_data_centers": ["iad"] });
+        let text = text(&typed(&shares));
         assert!(text.ends_with("Not counted: 1 of 3 machines without a report for a minute, in iad.\n"), "{text}");
         assert!(!text.contains('\u{1b}') && !text.contains("WORST"), "{text}");
     }

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use cinnabar_authority_api::http::{KeyPairRequest, RequestDeleted, RequestPage, RequestView, Requested};
+use serde_json::json;
 
 use super::policy::preview;
-use super::rest::{AuthorityArgs, Call};
-use super::{names, show};
+use super::rest::{AuthorityArgs, Call, Next};
+use super::{names, show_list};
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
@@ -44,23 +45,24 @@ fn path(zone: &str) -> String {
 }
 
 /// The lines about a request. The signing request is left out if it is not needed, or if it is in a file.
-fn described(answer: &Value, with_csr: bool) -> String {
-    let (field, acme) = (|name: &str| people::value(name, &answer[name]), &answer["acme"]);
-    let (zone, id) = (field("zone"), field("id"));
-    let mut out = format!("Request  {id} for {}\n", names(&answer["hostnames"]));
-    if acme.is_object() {
-        let field = |name: &str| people::value(name, &acme[name]);
-        out += &format!("ACME     {}; next order {}\n", field("state"), field("next_order_ms"));
-        if acme["problem"].is_string() {
-            let failures = people::count(acme["failures"].as_u64().unwrap_or(0), "failure");
-            out += &format!("Problem  {} ({failures})\n", field("problem"));
+fn described(request: &RequestView, with_csr: bool) -> String {
+    let mut out = format!("Request  {} for {}\n", request.id, names(&request.hostnames));
+    match (&request.acme, &request.key) {
+        (Some(order), _) => {
+            let next = people::value("next_order_ms", &order.next_order_ms.into());
+            out += &format!("ACME     {}; next order {next}\n", people::plain(&order.state));
+            if let Some(problem) = &order.problem {
+                let failures = people::count(order.failures.into(), "failure");
+                out += &format!("Problem  {} ({failures})\n", people::plain(problem));
+            }
         }
-    } else if answer["exposed"] == true {
-        out += "Exposed  a lost machine may know the key: make a new request\n";
-    } else {
-        out += &format!("Next     `cinnabar cert add {zone} --certificate CHAIN` until {}\n", field("expires_ms"));
-        let lines = answer["csr"].as_str().filter(|_| with_csr).unwrap_or_default().lines();
-        out.extend(lines.map(|line| people::plain(line) + "\n"));
+        (None, Some(key)) if key.exposed => out += "Exposed  a lost machine may know the key: make a new request\n",
+        (None, Some(key)) => {
+            let (zone, until) = (&request.zone, people::date(key.expires_ms / 1000));
+            out += &format!("Next     `cinnabar cert add {zone} --certificate CHAIN` until {until}\n");
+            out.extend(key.csr.lines().filter(|_| with_csr).map(|line| people::plain(line) + "\n"));
+        }
+        (None, None) => {}
     }
     out
 }
@@ -68,34 +70,39 @@ fn described(answer: &Value, with_csr: bool) -> String {
 /// Runs `cert request`.
 pub fn make(request: Request, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Request { zone, hosts, policy, served_by, acme, replaces, acknowledge, out } = request;
-    let mut body = json!({
-        "hostnames": hosts, "policy": policy, "served_by": served_by, "acme": acme.then_some(true),
-        "replaces": replaces, "acknowledge": acknowledge,
-    });
-    if let Some(fields) = body.as_object_mut() {
-        fields.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|list| !list.is_empty()));
-    }
-    let Some(answer) = at.call(&Call::post(path(&zone), body))? else { return Ok(()) };
+    let body =
+        KeyPairRequest { hostnames: hosts, policy, served_by, acknowledge, acme: acme.then_some(true), replaces };
+    let Some(answer) = at.call(&Call::post(path(&zone), &body))? else { return Ok(()) };
     // Printed first, so that the id is known if the file cannot be written.
-    super::show_as(format, &answer, |answer| preview(answer) + &described(answer, out.is_none()))?;
-    let csr = answer["csr"].as_str().unwrap_or_default();
+    super::show_as(format, &answer, |Requested { request, placement, .. }| {
+        preview(&request.policy, placement, None) + &described(request, out.is_none())
+    })?;
+    let csr = answer.body.request.key.map(|key| key.csr).unwrap_or_default();
     out.map_or(Ok(()), |file| std::fs::write(&file, csr).map_err(|error| CliError::file(&file, error)))
 }
 
 /// Runs `cert requests`.
 pub fn list(zone: &str, id: Option<&str>, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     if let Some(id) = id {
-        let text = |answer: &Value| {
-            format!("Policy   {}\n{}", people::value("policy", &answer["policy"]), described(answer, true))
-        };
+        let text =
+            |answer: &RequestView| format!("Policy   {}\n{}", people::plain(&answer.policy), described(answer, true));
         return at.show(&Call::get(format!("{}/{id}", path(zone))), format, text);
     }
-    let columns: &[&str] = &["id", "hostnames", "policy", "expires_ms", "exposed", "acme/state", "acme/problem"];
-    at.list(&path(zone), "requests")?.map_or(Ok(()), |answer| show(format, &answer, Some(("requests", columns))))
+    let list = at.list(&path(zone), "requests", |page: RequestPage| (page.requests, Next::Total(page.total)))?;
+    show_list(format, "requests", list, |RequestView { id, hostnames, policy, key, acme, .. }| {
+        let (key, acme) = (key.as_ref(), acme.as_ref());
+        json!({
+            "id": id, "hostnames": hostnames, "policy": policy,
+            // Null would be shown as `never`.
+            "expires_ms": key.map_or(json!(""), |key| key.expires_ms.into()),
+            "exposed": key.is_some_and(|key| key.exposed).then_some(true),
+            "acme/state": acme.map(|order| &order.state), "acme/problem": acme.and_then(|order| order.problem.as_ref()),
+        })
+    })
 }
 
 /// Runs `cert cancel`.
 pub fn cancel(zone: &str, id: &str, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let text = |answer: &Value| format!("deleted {}, entry {}\n", people::value("id", &answer["id"]), answer["index"]);
+    let text = |answer: &RequestDeleted| format!("deleted {}, entry {}\n", answer.id, answer.index);
     at.show(&Call::delete(format!("{}/{id}", path(zone))), format, text)
 }

@@ -10,11 +10,14 @@ use cinnabar_runtime::{Env, Role, Tls, TlsFiles, file};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
+use super::Reply;
 use crate::commands::connect::block_on;
 use crate::commands::context::{self, Fields};
 use crate::commands::error::{CliError, failed};
@@ -73,6 +76,22 @@ pub struct Refusal {
     pub policy: Option<String>,
 }
 
+/// Position of a page in its list.
+pub enum Next {
+    /// Numbered pages, with this many entries in all.
+    Total(usize),
+    /// The next page starts after this entry; `None` on the last page.
+    After(Option<String>),
+}
+
+/// Leaves out nulls and empty lists: both mean the same as absence.
+fn omit_absent(body: &mut Value) {
+    if let Value::Object(fields) = body {
+        fields.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|list| !list.is_empty()));
+        fields.values_mut().for_each(omit_absent);
+    }
+}
+
 /// One call.
 pub struct Call<'a> {
     /// The method.
@@ -97,19 +116,21 @@ impl Call<'_> {
     }
 
     /// A `POST` with a body.
-    pub fn post(path: impl Into<String>, body: Value) -> Self {
+    pub fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
         Self::send(Method::POST, path, body)
     }
 
     /// A call with a body.
-    pub fn send(method: Method, path: impl Into<String>, body: Value) -> Self {
+    pub fn send(method: Method, path: impl Into<String>, body: &impl Serialize) -> Self {
+        let mut body = json!(body);
+        omit_absent(&mut body);
         Self { method, path: path.into(), body: Some(body), secrets: &[] }
     }
 }
 
 impl AuthorityArgs {
     /// Makes the call; returns the answer, or none when the call was only printed.
-    pub fn call(&self, call: &Call<'_>) -> Result<Option<Value>, CliError> {
+    pub fn call<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<Option<Reply<T>>, CliError> {
         let place = self.clone().filled()?;
         if self.curl {
             print_text(&place.as_curl(call))?;
@@ -119,22 +140,28 @@ impl AuthorityArgs {
     }
 
     /// Makes the call and prints its answer: JSON as it came, or the text that `text` makes of it.
-    pub fn show(&self, call: &Call<'_>, format: Format, text: impl FnOnce(&Value) -> String) -> Result<(), CliError> {
+    pub fn show<T: DeserializeOwned>(
+        &self,
+        call: &Call<'_>,
+        format: Format,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), CliError> {
         self.call(call)?.map_or(Ok(()), |answer| super::show_as(format, &answer, text))
     }
 
-    /// Makes a call that creates a token. As text, only the token is printed, so that it can go into a file.
-    pub fn show_token(&self, call: &Call<'_>, format: Format) -> Result<(), CliError> {
-        let Some(answer) = self.call(call)? else { return Ok(()) };
-        match (format, answer["token"].as_str()) {
-            (Format::Text, Some(token)) => print_text(&format!("{token}\n")),
-            _ => super::show(format, &answer, None),
-        }
+    /// Makes the call and prints all fields of its response.
+    pub fn show_fields<T: DeserializeOwned>(&self, call: &Call<'_>, format: Format) -> Result<(), CliError> {
+        self.call::<T>(call)?.map_or(Ok(()), |answer| super::show(format, &answer.json, None))
     }
 
     /// Requests a list with all its pages, and returns only their rows; none when the call was only printed. Rows that
     /// change meanwhile may be missing or appear twice.
-    pub fn list(&self, path: &str, rows: &str) -> Result<Option<Value>, CliError> {
+    pub fn list<P: DeserializeOwned, T>(
+        &self,
+        path: &str,
+        rows: &str,
+        split: fn(P) -> (Vec<T>, Next),
+    ) -> Result<Option<Vec<Reply<T>>>, CliError> {
         let place = self.clone().filled()?;
         if self.curl {
             print_text(&place.as_curl(&Call::get(path)))?;
@@ -143,16 +170,16 @@ impl AuthorityArgs {
         let (mut all, mut query) = (Vec::new(), String::new());
         let mark = if path.contains('?') { '&' } else { '?' };
         for page in 2_u64.. {
-            let mut answer = place.answer(&Call::get(format!("{path}{query}")))?;
-            let Value::Array(mut found) = answer[rows].take() else {
+            let Reply { mut json, body } = place.answer(&Call::get(format!("{path}{query}")))?;
+            let Some(Value::Array(raw)) = json.get_mut(rows).map(Value::take) else {
                 return Err(CliError::Failed(format!("the authority's answer has no {rows}")));
             };
+            let (found, next) = split(body);
             let is_empty = found.is_empty();
-            all.append(&mut found);
-            // Machines go on after one of them, everything else by numbered pages.
-            query = match (answer["next"].as_str(), answer["total"].as_u64()) {
-                (Some(next), _) if !is_empty => format!("{mark}after={next}"),
-                (None, Some(total)) if !is_empty && (all.len() as u64) < total => format!("{mark}page={page}"),
+            all.extend(raw.into_iter().zip(found).map(|(json, body)| Reply { json, body }));
+            query = match next {
+                Next::After(Some(next)) if !is_empty => format!("{mark}after={next}"),
+                Next::Total(total) if !is_empty && all.len() < total => format!("{mark}page={page}"),
                 _ => break,
             };
             if all.len() >= ROWS_MAX {
@@ -161,7 +188,7 @@ impl AuthorityArgs {
                 )));
             }
         }
-        Ok(Some(json!({ rows: all })))
+        Ok(Some(all))
     }
 
     /// An operator with these files.
@@ -175,18 +202,18 @@ impl AuthorityArgs {
     }
 
     /// Makes the call as it is, without a context.
-    pub fn answer(&self, call: &Call<'_>) -> Result<Value, CliError> {
+    pub fn answer<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<Reply<T>, CliError> {
         block_on(self.ask(call, CALL_MAX))
     }
 
     /// The same, within this time.
-    pub async fn ask(&self, call: &Call<'_>, within: Duration) -> Result<Value, CliError> {
+    pub async fn ask<T: DeserializeOwned>(&self, call: &Call<'_>, within: Duration) -> Result<Reply<T>, CliError> {
         let answered = tokio::time::timeout(within, self.send(call)).await;
         let silent = |_| CliError::Unreachable("the authority does not answer".to_owned());
         let (status, bytes) = answered.map_err(silent)??;
         let answer = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).map_err(failed)? };
         if (200..300).contains(&status) {
-            return Ok(answer);
+            return Reply::decode(answer);
         }
         let policy = call.body.as_ref().and_then(|body| body.get("policy")?.as_str().map(str::to_owned));
         Err(CliError::Refused(Box::new(Refusal { status, problem: answer, policy })))

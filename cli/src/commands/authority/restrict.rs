@@ -1,11 +1,13 @@
 //! `cinnabar restrict`: an additional condition for all customers' policies, for a limited time.
 
+use cinnabar_authority_api::http::{
+    Restricted, RestrictionRequest, RestrictionStatus, RestrictionView, SlowerRegion, Wait,
+};
 use hyper::Method;
-use serde_json::{Value, json};
 
-use super::inventory::{EFFECTS, entry};
+use super::inventory::{effects_table, entry};
 use super::rest::{AuthorityArgs, Call};
-use super::{len, table};
+use super::{count, names, time};
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
@@ -34,10 +36,7 @@ pub struct Restrict {
 pub fn run(command: Restrict, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Restrict { policy, lift, dry_run, acknowledge } = command;
     let call = match (policy, lift) {
-        (Some(policy), _) => {
-            let body = json!({ "policy": policy, "acknowledge": acknowledge, "dry_run": dry_run });
-            Call::send(Method::PUT, RESTRICTION, body)
-        }
+        (Some(policy), _) => Call::send(Method::PUT, RESTRICTION, &RestrictionRequest { policy, acknowledge, dry_run }),
         (None, true) => Call::delete(format!("{RESTRICTION}{}", if dry_run { "?dry_run=true" } else { "" })),
         (None, false) => {
             return at.show(&Call::get(RESTRICTION), format, shown);
@@ -47,77 +46,57 @@ pub fn run(command: Restrict, at: &AuthorityArgs, format: Format) -> Result<(), 
 }
 
 /// The restriction as a line; empty where there is none.
-pub fn in_force(restriction: &Value) -> String {
-    match restriction["policy"].as_str() {
-        Some(policy) => {
-            let since = people::value("since", &restriction["since"]);
-            format!("restriction: keys are used only where `{}` holds, since {since}\n", people::plain(policy))
-        }
-        None => String::new(),
-    }
+pub fn in_force(restriction: Option<&RestrictionView>) -> String {
+    let Some(RestrictionView { policy, since, .. }) = restriction else { return String::new() };
+    format!("restriction: keys are used only where `{}` holds, since {}\n", people::plain(policy), time(Some(since)))
 }
 
-fn shown(answer: &Value) -> String {
-    let mut out = in_force(&answer["restriction"]);
+fn shown(answer: &RestrictionStatus) -> String {
+    let mut out = in_force(answer.restriction.as_ref());
     if out.is_empty() {
         "no restriction: keys are used wherever their policies allow it\n".clone_into(&mut out);
     }
-    let left = answer["customer_keys_left"].as_u64().unwrap_or(0);
-    let left = match left {
+    let left = match answer.customer_keys_left {
         0 => "every customer key is where it belongs\n".to_owned(),
-        left => format!("{} still to be wrapped again\n", people::count(left, "customer key")),
+        left => format!("{} still to be wrapped again\n", count(left, "customer key")),
     };
     out + &left
 }
 
-fn changed(answer: &Value, dry_run: bool) -> String {
-    let entry = entry(answer);
+fn changed(answer: &Restricted, dry_run: bool) -> String {
+    let entry = entry(answer.index);
     let (are, is) = if dry_run { ("would be", "would be") } else { ("are", "is") };
-    let (keys, policies) = (number(answer, "keys"), number(answer, "policies"));
-    let mut out = match answer["restriction"]["policy"].as_str() {
-        Some(policy) => format!("keys {are} used only where `{}` holds{entry}", people::plain(policy)),
+    let mut out = match &answer.restriction {
+        Some(new) => format!("keys {are} used only where `{}` holds{entry}", people::plain(&new.policy)),
         None => format!("the restriction {is} lifted{entry}"),
     };
-    out += &format!(
-        "{} under {} {are} wrapped again\n",
-        people::count(keys, "customer key"),
-        people::count(policies, "policy")
-    );
-    for (field, what) in [("loses_keys", "lose their keys"), ("regains_keys", "get them back")] {
-        let centers = answer[field].as_object().into_iter().flatten();
-        let centers = centers.map(|(center, count)| {
-            format!("{} {}", people::plain(center), people::count(count.as_u64().unwrap_or(0), "machine"))
-        });
-        let centers: Vec<String> = centers.collect();
+    let (keys, policies) = (count(answer.keys, "customer key"), count(answer.policies, "policy"));
+    out += &format!("{keys} under {policies} {are} wrapped again\n");
+    for (centers, what) in [(&answer.loses_keys, "lose their keys"), (&answer.regains_keys, "get them back")] {
         if !centers.is_empty() {
-            out += &format!("{what}: {}\n", centers.join(", "));
+            let centers = centers.iter().map(|(center, machines)| format!("{center} {}", count(*machines, "machine")));
+            out += &format!("{what}: {}\n", names(centers));
         }
     }
-    for slower in answer["slower"].as_array().into_iter().flatten() {
-        let (region, wait) = (slower["region"].as_str().unwrap_or_default(), &slower["extra_ms"]);
+    for SlowerRegion { region, keys, extra_ms: Wait { p50, p95 } } in &answer.slower {
         out += &format!(
-            "new connections in {} wait longer, for {}: half of them up to {} ms, 95 % up to {} ms\n",
+            "new connections in {} wait longer, for {}: half of them up to {p50:?} ms, 95 % up to {p95:?} ms\n",
             people::plain(region),
-            people::count(number(slower, "keys"), "key"),
-            wait["p50"],
-            wait["p95"],
+            count(*keys, "key"),
         );
     }
-    match answer["few_holders"].as_array() {
-        Some(effects) if len(&answer["few_holders"]) > 0 => {
-            out + "Held by fewer data centres than advised:\n" + &table(effects, EFFECTS)
-        }
-        _ => out + "This change takes no policy below the advised number of holders.\n",
+    match answer.few_holders.as_slice() {
+        [] => out + "This change takes no policy below the advised number of holders.\n",
+        effects => out + "Held by fewer data centres than advised:\n" + &effects_table(effects),
     }
-}
-
-fn number(answer: &Value, field: &str) -> u64 {
-    answer[field].as_u64().unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::commands::authority::tests::typed;
 
     #[test]
     fn a_restriction_prints_its_losses_and_progress() {
@@ -128,7 +107,7 @@ mod tests {
             "slower": [{ "region": "EEUR", "keys": 12, "extra_ms": { "p50": 10.5, "p95": 40.0 } }],
             "loses_keys": { "dme": 12 }, "regains_keys": {}, "index": 812,
         });
-        let told = changed(&answer, false);
+        let told = changed(&typed(&answer), false);
         for line in [
             "keys are used only where `not country: RU` holds, entry 812\n",
             "3000 customer keys under 2 policies are wrapped again\n",
@@ -138,9 +117,9 @@ mod tests {
         ] {
             assert!(told.contains(line), "no {line:?} in\n{told}");
         }
-        let lifted = json!({ "restriction": null, "keys": 1, "policies": 1, "index": 0 });
+        let lifted = Restricted { keys: 1, policies: 1, ..Restricted::default() };
         assert!(changed(&lifted, true).starts_with("the restriction would be lifted\n1 customer key under 1 policy "));
-        let none = json!({ "restriction": null, "customer_keys_left": 7 });
+        let none = RestrictionStatus { restriction: None, customer_keys_left: 7 };
         assert!(shown(&none).ends_with("7 customer keys still to be wrapped again\n"), "{}", shown(&none));
     }
 }

@@ -4,11 +4,15 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use cinnabar_authority_api::http::{
+    ExposedKey, ExposedKeys, RecordKeyRequest, RecordKeyView, RotationChange, RotationRequest, RotationStatus,
+    RotationView, Share, Step,
+};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::rest::{AuthorityArgs, Call};
-use super::{csv, len, names, show_as, table};
+use super::rest::{AuthorityArgs, Call, Next};
+use super::{Reply, count, csv, names, show_as, show_list, table, time};
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::{Format, LiveOutput, print_error, print_text};
@@ -84,7 +88,7 @@ pub enum Rotate {
 
 /// Runs `rotate`. `is_csv`: the report is for a spreadsheet.
 pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
-    let change = |change: &str| json!({ "change": change });
+    let change = |change: &str| RotationChange { change: change.to_owned(), machine: None, force: None };
     let body = match command {
         Rotate::Start { because_of, system_compromised, dry_run } => {
             return start(&because_of, system_compromised, dry_run, at, format);
@@ -94,18 +98,18 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
             return at.show(&Call::get(ROTATION), format, text);
         }
         Rotate::RecordKey { at_once } => {
-            let body = json!({ "at_once": at_once });
-            return at.show(&Call::post(format!("{ROTATION}:record_key"), body), format, text);
+            let body = RecordKeyRequest { at_once };
+            return at.show(&Call::post(format!("{ROTATION}:record_key"), &body), format, text);
         }
         Rotate::Ca(command) => return super::ca::run(command, at, format),
         Rotate::Report { machines, all } => return report(&machines, all, at, format, is_csv),
         Rotate::Pause => change("pause"),
         Rotate::Resume => change("resume"),
-        Rotate::Exclude { machine } => json!({ "change": "exclude", "machine": machine }),
+        Rotate::Exclude { machine } => RotationChange { machine: Some(machine), ..change("exclude") },
         Rotate::Cancel => change("cancel"),
-        Rotate::Finish { force } => json!({ "change": "finish", "force": force }),
+        Rotate::Finish { force } => RotationChange { force: Some(force), ..change("finish") },
     };
-    at.show(&Call::post(format!("{ROTATION}:change"), body), format, text)
+    at.show(&Call::post(format!("{ROTATION}:change"), &body), format, text)
 }
 
 fn start(
@@ -120,24 +124,24 @@ fn start(
         ([], _) => "routine",
         _ => "machines",
     };
-    let body = json!({ "because": because, "machines": machines, "dry_run": dry_run });
+    let body = RotationRequest { because: because.to_owned(), machines: machines.to_vec(), dry_run };
     if !dry_run && !at.curl && format == Format::Text && std::io::stderr().is_terminal() {
         print_error("the authority is creating the keys of the new generation; this can take a minute\n");
     }
-    let Some(answer) = at.call(&Call::post(format!("{ROTATION}:start"), body))? else { return Ok(()) };
-    show_as(format, &answer, |answer| {
+    let Some(answer) = at.call(&Call::post(format!("{ROTATION}:start"), &body))? else { return Ok(()) };
+    show_as(format, &answer, |answer: &RotationStatus| {
         if !dry_run {
             return text(answer);
         }
         let mut planned = answer.clone();
-        planned["rotation"]["started_on"] = Value::Null;
+        planned.rotation.iter_mut().for_each(|rotation| rotation.started_on.clear());
         format!("nothing was changed; the rotation would be:\n{}", text(&planned))
     })?;
     if format == Format::Json || because == "routine" {
         return Ok(());
     }
     let found = at.call(&Call::get(exposed(machines, compromised)))?;
-    found.map_or(Ok(()), |found| print_text(&told(&found, machines)))
+    found.map_or(Ok(()), |found| print_text(&told(&found.body, machines)))
 }
 
 /// Path of the list of keys that these machines could open. Without a machine: all keys, or those of the machines that
@@ -151,114 +155,110 @@ fn exposed(machines: &[String], all: bool) -> String {
 }
 
 /// The first keys of a report, and how to get all of them.
-fn told(found: &Value, machines: &[String]) -> String {
-    let keys = found["keys"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let total = found["total"].as_u64().unwrap_or(0);
+fn told(ExposedKeys { keys, total, .. }: &ExposedKeys, machines: &[String]) -> String {
     if keys.is_empty() {
         return "No customer's key has to be replaced.\n".to_owned();
     }
-    let shown = &keys[..keys.len().min(SHOWN_MAX)];
-    let more = total.saturating_sub(shown.len() as u64);
+    let shown = Vec::from_iter(keys.iter().take(SHOWN_MAX).map(key_row));
+    let more = total.saturating_sub(shown.len());
     let of = if machines.is_empty() { "--all".to_owned() } else { machines.join(" ") };
     format!(
         "\n{} may be known. Have the certificates replaced by their issuers, with new keys:\n{}{}all of them, for the \
          issuers: cinnabar rotate report {of} -o csv\n",
-        people::count(total, "customer key"),
-        table(shown, KEYS),
+        count(*total, "customer key"),
+        table(&shown, KEYS),
         if more > 0 { format!("and {more} more\n") } else { String::new() },
     )
 }
 
 fn report(machines: &[String], all: bool, at: &AuthorityArgs, format: Format, is_csv: bool) -> Result<(), CliError> {
-    let Some(answer) = at.list(&exposed(machines, all), "keys")? else { return Ok(()) };
-    if is_csv {
-        let keys = answer["keys"].as_array().map(Vec::as_slice).unwrap_or_default();
-        return print_text(&csv::rows(keys, KEYS_CSV));
+    let split = |page: ExposedKeys| (page.keys, Next::After(page.next));
+    let Some(keys) = at.list(&exposed(machines, all), "keys", split)? else { return Ok(()) };
+    let rows = || Vec::from_iter(keys.iter().map(|key| key_row(&key.body)));
+    match format {
+        _ if is_csv => print_text(&csv::rows(&rows(), KEYS_CSV)),
+        Format::Text if !keys.is_empty() => print_text(&table(&rows(), KEYS)),
+        _ => show_list(format, "keys", Some(keys), key_row),
     }
-    super::show(format, &answer, Some(("keys", KEYS)))
+}
+
+/// The columns of [`KEYS_CSV`].
+fn key_row(ExposedKey { kind, zone, id, certificate }: &ExposedKey) -> Value {
+    let Some(cert) = certificate else { return json!({ "kind": kind, "zone": zone, "id": id }) };
+    json!({
+        "kind": kind, "zone": zone, "id": id, "issuer": cert.issuer, "serial": cert.serial,
+        "fingerprint": cert.fingerprint, "key_fingerprint": cert.key_fingerprint, "not_after": cert.not_after,
+        "hostnames": cert.hostnames,
+    })
 }
 
 // === Status ===
 
-/// Description of each step, and the counter of its progress.
-fn step(name: &str) -> (&'static str, &'static str) {
-    match name {
-        "encrypt" => ("the policies' keys are encrypted for the new generation", "policy_keys"),
-        "issue" => ("the machines fetch their keys", "machine_keys"),
-        "switch" => ("the new generation is put into use", ""),
-        "renew" => ("policies that were open to others get new keys", "policy_keys"),
-        "wrap" => ("customers' keys are wrapped to the new keys", "customer_keys"),
-        "prove" => ("the machines show that they work without the old generation", "proofs"),
-        "destroy" => ("the old generation is destroyed", ""),
-        _ => ("done", ""),
+/// Description of the current step, and the counter of its progress.
+fn step(rotation: &RotationView) -> (&'static str, Option<Share>) {
+    match rotation.step {
+        Step::Encrypt => ("the policies' keys are encrypted for the new generation", Some(rotation.policy_keys)),
+        Step::Issue => ("the machines fetch their keys", Some(rotation.machine_keys)),
+        Step::Switch => ("the new generation is put into use", None),
+        Step::Renew => ("policies that were open to others get new keys", Some(rotation.policy_keys)),
+        Step::Wrap => ("customers' keys are wrapped to the new keys", Some(rotation.customer_keys)),
+        Step::Prove => ("the machines show that they work without the old generation", Some(rotation.proofs)),
+        Step::Destroy => ("the old generation is destroyed", None),
+        Step::Done => ("done", None),
     }
 }
 
-/// Names of the counters, in the order of the steps.
-const COUNTERS: [(&str, &str); 4] = [
-    ("policy_keys", "policy keys"),
-    ("machine_keys", "machine keys"),
-    ("customer_keys", "customer keys"),
-    ("proofs", "proofs"),
-];
-
-fn done_of(counter: &Value) -> Option<(u64, u64)> {
-    Some((counter["done"].as_u64()?, counter["of"].as_u64()?))
-}
-
-fn word<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
-}
-
-fn because(rotation: &Value) -> String {
-    match word(rotation, "because") {
-        "machines" => format!("because of {}", names(&rotation["machines"])),
+fn because(rotation: &RotationView) -> String {
+    match rotation.because.as_str() {
+        "machines" => format!("because of {}", names(&rotation.machines)),
         "compromised" => "because the system secret key may be known".to_owned(),
         _ => "routine".to_owned(),
     }
 }
 
 /// The status for people.
-fn text(answer: &Value) -> String {
-    let mut out = format!("generation {} is in use\n", answer["generation"]);
-    let rotation = &answer["rotation"];
-    if rotation.is_object() {
-        out += &progress(rotation);
-    }
-    out + &record_key(&answer["record_key"]) + &super::restrict::in_force(&answer["restriction"])
+fn text(answer: &RotationStatus) -> String {
+    let mut out = format!("generation {} is in use\n", answer.generation);
+    out.extend(answer.rotation.as_ref().map(progress));
+    out + &record_key(&answer.record_key) + &super::restrict::in_force(answer.restriction.as_ref())
 }
 
 /// Since when the record-signing key signs; empty for the first one.
-fn record_key(key: &Value) -> String {
-    let on = |field: &str| key[field].as_str().map(|_| people::value(field, &key[field]));
-    let last = on("last_ends_on").map(|end| format!("; the previous one is valid until {end}")).unwrap_or_default();
-    on("since").map(|since| format!("record-signing key: replaced {since}{last}\n")).unwrap_or_default()
+fn record_key(key: &RecordKeyView) -> String {
+    let Some(since) = &key.since else { return String::new() };
+    let last = key.last_ends_on.as_ref().map(|end| format!("; the previous one is valid until {}", time(Some(end))));
+    format!("record-signing key: replaced {}{}\n", time(Some(since)), last.unwrap_or_default())
 }
 
-fn progress(rotation: &Value) -> String {
-    let (to, from) = (&rotation["generation"], &rotation["replaces"]);
-    let on = |field: &str| people::value(field, &rotation[field]);
-    let head = format!("rotation from {from} to {to}, {}", because(rotation));
-    let started =
-        rotation["started_on"].as_str().map(|_| format!("started {}\n", on("started_on"))).unwrap_or_default();
-    let mut out = match word(rotation, "state") {
-        "ended" => return format!("{head}: ended {}\n", on("ended_on")),
+fn progress(rotation: &RotationView) -> String {
+    let head = format!("rotation from {} to {}, {}", rotation.replaces, rotation.generation, because(rotation));
+    let started = match rotation.started_on.as_str() {
+        "" => String::new(),
+        on => format!("started {}\n", time(Some(on))),
+    };
+    let mut out = match rotation.state.as_str() {
+        "ended" => return format!("{head}: ended {}\n", time(rotation.ended_on.as_deref())),
         "cancelled" => return format!("{head}: cancelled\n"),
         "paused" => format!("{head}: paused; `cinnabar rotate resume` continues it\n{started}"),
-        _ => format!("{head}: {}\n{started}", step(word(rotation, "step")).0),
+        _ => format!("{head}: {}\n{started}", step(rotation).0),
     };
-    for (counter, name) in COUNTERS {
-        if let Some((done, of)) = done_of(&rotation[counter]).filter(|(_, of)| *of > 0) {
-            out += &format!("  {name:13}  {}  {done} of {of}\n", people::bar(done, of));
+    for (name, Share { done, of }) in [
+        ("policy keys", rotation.policy_keys),
+        ("machine keys", rotation.machine_keys),
+        ("customer keys", rotation.customer_keys),
+        ("proofs", rotation.proofs),
+    ] {
+        if of > 0 {
+            out += &format!("  {name:13}  {}  {done} of {of}\n", people::bar(done as u64, of as u64));
         }
     }
-    let waits = rotation["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let waits = &rotation.waits_for;
     if !waits.is_empty() {
         out += "waits for\n";
     }
     for wait in waits.iter().take(SHOWN_MAX) {
-        let reason = people::plain(word(wait, "reason"));
-        out += &match (wait["machine"].as_str(), word(wait, "advice")) {
+        let reason = people::plain(&wait.reason);
+        out += &match (&wait.machine, wait.advice.as_str()) {
             (Some(machine), _) => format!("  {machine}: {reason}\n"),
             (None, "") => format!("  {reason}\n"),
             (None, advice) => format!("  {reason}\n    {}\n", people::plain(advice)),
@@ -267,38 +267,37 @@ fn progress(rotation: &Value) -> String {
     if waits.len() > SHOWN_MAX {
         out += &format!("  and {} more; -o json lists all\n", waits.len() - SHOWN_MAX);
     }
-    if let Some(machine) = waits.iter().find(|wait| wait["machine"].is_string()) {
-        let exclude = people::plain(word(machine, "advice"));
+    if let Some(wait) = waits.iter().find(|wait| wait.machine.is_some()) {
+        let exclude = people::plain(&wait.advice);
         out += &format!("machines continue automatically; to exclude one that does not: {exclude}\n");
     }
-    if len(&rotation["not_waited_for"]) > 0 {
-        out += &format!("not waited for: {}\n", names(&rotation["not_waited_for"]));
+    if !rotation.not_waited_for.is_empty() {
+        out += &format!("not waited for: {}\n", names(&rotation.not_waited_for));
     }
     out
 }
 
 /// The status in one line; none when nothing is under way.
-pub fn line(answer: &Value) -> Option<String> {
-    let rotation = &answer["rotation"];
-    let state = match word(rotation, "state") {
-        "cancelled" if rotation["ended_on"].is_null() => "cancelled, removing the new keys",
-        "" | "ended" | "cancelled" => return None,
+pub fn line(answer: &RotationStatus) -> Option<String> {
+    let rotation = answer.rotation.as_ref()?;
+    let (step, counter) = step(rotation);
+    let state = match rotation.state.as_str() {
+        "cancelled" if rotation.ended_on.is_none() => "cancelled, removing the new keys",
+        "ended" | "cancelled" => return None,
         "paused" => "paused",
-        _ => step(word(rotation, "step")).0,
+        _ => step,
     };
-    let counter = step(word(rotation, "step")).1;
-    let count = done_of(&rotation[counter]).map(|(done, of)| format!(", {done} of {of}")).unwrap_or_default();
-    let waits = rotation["waits_for"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let waits: Vec<&str> = waits.iter().filter_map(|wait| wait["machine"].as_str()).take(SHOWN_MAX).collect();
-    let waits = if waits.is_empty() { String::new() } else { format!("; waits for {}", waits.join(", ")) };
-    Some(format!("rotation from {} to {}: {state}{count}{waits}", rotation["replaces"], rotation["generation"]))
+    let count = counter.map(|Share { done, of }| format!(", {done} of {of}")).unwrap_or_default();
+    let waits = names(rotation.waits_for.iter().filter_map(|wait| wait.machine.as_ref()).take(SHOWN_MAX));
+    let waits = if waits.is_empty() { waits } else { format!("; waits for {waits}") };
+    Some(format!("rotation from {} to {}: {state}{count}{waits}", rotation.replaces, rotation.generation))
 }
 
 /// A rotation that is under way and a restriction, for `cinnabar status`.
 pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
-    let answer = at.ask(&Call::get(ROTATION), within).await.ok()?;
+    let answer = at.ask(&Call::get(ROTATION), within).await.ok()?.body;
     let line = line(&answer).map(|line| format!("{line} (`cinnabar rotate status`)\n")).unwrap_or_default();
-    Some(line + &super::restrict::in_force(&answer["restriction"]))
+    Some(line + &super::restrict::in_force(answer.restriction.as_ref()))
 }
 
 /// Follows a rotation to its end: written over on a terminal, else a line for each change.
@@ -307,11 +306,11 @@ fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     loop {
         let (told, is_over) = match at.call(&Call::get(ROTATION)) {
             Ok(None) => return Ok(()),
-            Ok(Some(answer)) => {
+            Ok(Some(Reply { json, body: answer })) => {
                 let (line, is_whole) = (line(&answer), live.is_terminal());
                 let is_over = line.is_none();
                 let told = match (format, line) {
-                    (Format::Json, _) => format!("{answer}\n"),
+                    (Format::Json, _) => format!("{json}\n"),
                     (Format::Text, Some(line)) if !is_whole => format!("{line}\n"),
                     (Format::Text, _) => text(&answer),
                 };
@@ -338,6 +337,15 @@ fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::authority::tests::typed;
+
+    fn text(status: &Value) -> String {
+        super::text(&typed(status))
+    }
+
+    fn line(status: &Value) -> Option<String> {
+        super::line(&typed(status))
+    }
 
     fn status() -> Value {
         json!({
@@ -351,7 +359,7 @@ mod tests {
                     "advice": "cinnabar rotate exclude iad-1" }],
                 "not_waited_for": ["syd-3"],
             },
-            "restriction": null,
+            "restriction": null, "record_key": { "key": "ab" },
         })
     }
 
@@ -389,12 +397,12 @@ mod tests {
         assert!(line(&answer).is_none() && text(&answer).ends_with("because of gru-1: cancelled\n"));
         answer["rotation"]["ended_on"] = Value::Null;
         assert!(line(&answer).is_some(), "the next rotation cannot start yet");
-        assert_eq!(line(&json!({ "generation": 1, "rotation": null })), None);
+        assert_eq!(line(&json!({ "generation": 1, "rotation": null, "record_key": { "key": "ab" } })), None);
     }
 
     #[test]
     fn a_replaced_record_key_is_shown_with_the_end_of_the_last_one() {
-        let key = |last: Value| json!({ "key": "ab", "since": "2026-12-22T10:00:00Z", "last_ends_on": last });
+        let key = |last: Value| typed(&json!({ "key": "ab", "since": "2026-12-22T10:00:00Z", "last_ends_on": last }));
         let replaced = "record-signing key: replaced 2026-12-22 10:00 UTC";
         // The age in the line depends on the clock.
         let one = record_key(&key(Value::Null));
@@ -404,16 +412,19 @@ mod tests {
             both.starts_with(replaced) && both.contains("; the previous one is valid until 2026-12-23 10:00 UTC"),
             "{both}"
         );
-        assert_eq!(record_key(&json!({ "key": "ab", "since": null, "last_ends_on": null })), "");
+        assert_eq!(record_key(&typed(&json!({ "key": "ab", "since": null, "last_ends_on": null }))), "");
     }
 
     #[test]
     fn a_long_list_of_keys_is_truncated_with_a_hint() {
         let key = json!({ "kind": "certificate", "zone": "shop", "id": "c1", "hostnames": ["a.example"] });
         let found = json!({ "keys": vec![key; 12], "total": 100_000 });
-        let told = told(&found, &["gru-1".to_owned()]);
+        let told = told(&typed(&found), &["gru-1".to_owned()]);
         assert!(told.contains("100000 customer keys may be known") && told.contains("and 99990 more\n"), "{told}");
         assert!(told.ends_with("cinnabar rotate report gru-1 -o csv\n"), "{told}");
-        assert_eq!(super::told(&json!({ "keys": [] }), &[]), "No customer's key has to be replaced.\n");
+        assert_eq!(
+            super::told(&typed(&json!({ "keys": [], "total": 0 })), &[]),
+            "No customer's key has to be replaced.\n"
+        );
     }
 }

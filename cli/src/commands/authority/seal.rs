@@ -8,17 +8,21 @@ use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair};
 use base64ct::{Base64, Encoding};
+use cinnabar_authority_api::http::{SealedKeyUpload, SealingRequest, SecretText, UploadRequest};
 use cinnabar_authority_api::sealing::Offer;
 use cinnabar_runtime::env::SystemRng;
+use hyper::Method;
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::Signer;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+use super::Reply;
 use super::rest::{AuthorityArgs, Call};
 use crate::commands::error::{CliError, failed};
 
@@ -43,47 +47,73 @@ pub struct Sealing {
     policy_key: Option<String>,
 }
 
+/// The destination of an upload.
+pub struct Target<'a> {
+    /// The zone.
+    pub zone: &'a str,
+    /// The method.
+    pub method: Method,
+    /// Path and query.
+    pub path: String,
+    /// The fields of the offer's request that find the certificate to replace.
+    pub offer: SealingRequest,
+}
+
+impl Target<'_> {
+    fn call(&self, body: &UploadRequest) -> Call<'static> {
+        Call { secrets: &["private_key", "client_key"], ..Call::send(self.method.clone(), &self.path, body) }
+    }
+}
+
 impl Sealing {
-    /// Makes an upload's call, with its key sealed if the options say so. `target` has the offer's fields that find the
-    /// certificate to replace. If the key was stored, the answer names the policy's key in `sealed_to`.
-    pub fn send(
+    /// Sends an upload, with its key sealed if the options say so. `index` returns the log entry of a response. If the
+    /// key was stored, the response's JSON names the policy's key in `sealed_to`.
+    pub fn send<T: DeserializeOwned>(
         &self,
         at: &AuthorityArgs,
-        zone: &str,
-        call: &Call<'_>,
-        target: Value,
-    ) -> Result<Option<Value>, CliError> {
+        target: &Target<'_>,
+        body: &mut UploadRequest,
+        index: fn(&T) -> u64,
+    ) -> Result<Option<Reply<T>>, CliError> {
         if !self.seal_here {
-            return at.call(call);
+            return at.call(&target.call(body));
         }
         if at.curl {
             return Err(CliError::Usage("--curl: --seal-here makes two calls, and computes between them".to_owned()));
         }
-        let (mut body, mut question) = (call.body.clone().unwrap_or_default(), target);
-        let Some(Value::String(pem)) = body.as_object_mut().and_then(|body| body.remove("private_key")) else {
-            return Err(CliError::Usage("--seal-here needs --key-file".to_owned()));
-        };
-        let query = call.path.find('?').map_or("", |at| &call.path[at..]);
-        let dry_run = query.contains("dry_run=true");
-        let key = Key::read(&Zeroizing::new(pem), dry_run)?;
-        if body["certificate"].as_str().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
+        let pem = body.private_key.take().ok_or_else(|| CliError::Usage("--seal-here needs --key-file".to_owned()))?;
+        let sent = self.send_sealed(at, target, body, &pem);
+        // The caller may repeat the upload.
+        body.private_key = Some(pem);
+        Ok(sent?.map(|(Reply { json, body }, key)| Reply { json: with_policy_key(json, index(&body), key), body }))
+    }
+
+    /// Sends a body that has no `private_key`; also returns the policy's key.
+    fn send_sealed<T: DeserializeOwned>(
+        &self,
+        at: &AuthorityArgs,
+        target: &Target<'_>,
+        body: &mut UploadRequest,
+        pem: &SecretText,
+    ) -> Result<Option<(Reply<T>, String)>, CliError> {
+        let (zone, query) = (target.zone, target.path.find('?').map_or("", |at| &target.path[at..]));
+        let key = Key::read(pem.expose(), query.contains("dry_run=true"))?;
+        if body.certificate.as_ref().is_some_and(|chain| chain.contains("PRIVATE KEY")) {
             let message = "--certificate: the file contains a private key, which would be sent in clear; remove it";
             return Err(CliError::Usage(message.to_owned()));
         }
-        for name in ["certificate", "policy"] {
-            question[name] = body[name].clone();
-        }
-        let question = Call::post(format!("/v1/zones/{zone}/certificates:seal{query}"), question);
+        let (certificate, policy, id) = (body.certificate.clone(), body.policy.clone(), target.offer.id.clone());
+        let question = SealingRequest { certificate, policy, id, deploy: target.offer.deploy };
+        let question = Call::post(format!("/v1/zones/{zone}/certificates:seal{query}"), &question);
         let mut offers = 0;
         loop {
-            let offer: Offer = serde_json::from_value(at.call(&question)?.unwrap_or_default()).map_err(failed)?;
+            let Some(Reply { body: offer, .. }) = at.call::<Offer>(&question)? else { return Ok(None) };
             offers += 1;
-            body["sealed_key"] = key.seal(&offer, zone, self.policy_key.as_deref())?;
-            match at.call(&Call::send(call.method.clone(), &call.path, body.clone())) {
+            body.sealed_key = Some(key.seal(&offer, zone, self.policy_key.as_deref())?);
+            match at.call(&target.call(body)) {
                 Err(CliError::Refused(refusal))
                     if refusal.problem["pointer"] == "/sealed_key" && offers < OFFERS_MAX => {}
-                Ok(Some(answer)) => return Ok(Some(with_policy_key(answer, offer.policy_key))),
-                other => return other,
+                other => return Ok(other?.map(|answer| (answer, offer.policy_key))),
             }
         }
     }
@@ -91,8 +121,8 @@ impl Sealing {
 
 /// Adds `sealed_to` if the upload wrote a log entry. A dry run or an unchanged deployment stores no key, and the offer
 /// of a dry run may name a policy key that will never exist.
-fn with_policy_key(mut answer: Value, policy_key: String) -> Value {
-    if answer["index"].as_u64().is_some_and(|index| index > 0) {
+fn with_policy_key(mut answer: Value, index: u64, policy_key: String) -> Value {
+    if index > 0 {
         answer["sealed_to"] = policy_key.into();
     }
     answer
@@ -132,7 +162,7 @@ impl Key {
     }
 
     /// The field `sealed_key` for an offer.
-    fn seal(&self, offer: &Offer, zone: &str, pinned: Option<&str>) -> Result<Value, CliError> {
+    fn seal(&self, offer: &Offer, zone: &str, pinned: Option<&str>) -> Result<SealedKeyUpload, CliError> {
         let refused = |problem: String| Err(CliError::Failed(format!("{problem}; the key was not sent")));
         if offer.key_fingerprint != self.fingerprint {
             return refused("--key-file: the private key does not belong to the certificate".to_owned());
@@ -148,7 +178,7 @@ impl Key {
         let wrapped = offer.wrap(&SystemRng, &self.pkcs8).map_err(failed)?;
         let proof = self.signer.sign(&offer.message(&wrapped)).map_err(failed)?;
         let (wrapped, proof) = (Base64::encode_string(wrapped.as_bytes()), Base64::encode_string(&proof));
-        Ok(json!({ "ticket": offer.ticket, "policy_key": offer.policy_key, "wrapped": wrapped, "proof": proof }))
+        Ok(SealedKeyUpload { ticket: offer.ticket.clone(), policy_key: offer.policy_key.clone(), wrapped, proof })
     }
 }
 
@@ -173,6 +203,7 @@ fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Option<Vec<u8>> {
 mod tests {
     use cinnabar_abe::envelope::WrappedSecret;
     use cinnabar_edge_api::{Scheme, handshake};
+    use serde_json::json;
 
     use super::*;
 
@@ -204,10 +235,22 @@ mod tests {
     #[test]
     fn a_key_in_the_file_of_the_certificate_is_not_sent() {
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
-        let call = Call::post("/", json!({ "certificate": pem, "private_key": pem }));
+        let (certificate, private_key) = (Some(pem.clone()), Some(SecretText::new(pem)));
+        let mut body = UploadRequest { certificate, private_key, ..UploadRequest::default() };
         let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
-        let sent = Sealing { seal_here: true, policy_key: None }.send(&at, "shop", &call, json!({}));
+        let sent = Sealing { seal_here: true, policy_key: None }.send(&at, &target(), &mut body, |_: &()| 0);
         assert!(matches!(sent, Err(CliError::Usage(message)) if message.starts_with("--certificate")));
+    }
+
+    fn target() -> Target<'static> {
+        Target { zone: "shop", method: Method::POST, path: "/".to_owned(), offer: SealingRequest::default() }
+    }
+
+    #[test]
+    fn every_key_of_an_upload_is_marked_for_redaction() {
+        let key = || Some(SecretText::new("key".to_owned()));
+        let call = target().call(&UploadRequest { private_key: key(), client_key: key(), ..UploadRequest::default() });
+        assert_eq!(Vec::from_iter(call.body.as_ref().unwrap().as_object().unwrap().keys()), call.secrets);
     }
 
     #[test]
@@ -220,10 +263,9 @@ mod tests {
 
     #[test]
     fn only_a_stored_key_is_reported_as_sealed() {
-        let line = |answer| sealed_to(&with_policy_key(answer, "22".to_owned()));
-        assert_eq!(line(json!({ "index": 7 })), "Sealed   here, to policy key 22\n");
-        assert_eq!(line(json!({ "index": 0 })), "");
-        assert_eq!(line(json!({ "index": 0, "outcome": "unchanged" })), "");
+        let line = |index| sealed_to(&with_policy_key(json!({}), index, "22".to_owned()));
+        assert_eq!(line(7), "Sealed   here, to policy key 22\n");
+        assert_eq!(line(0), "");
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! `cinnabar zone` and `cinnabar token`: customers' domains and limits, and the tokens of customers and operators.
 
+use cinnabar_authority_api::http::{
+    LimitsRequest, NewToken, NewZone, Removed, TokenList, TokenRequest, TokenView, ZoneChange, ZonePage, ZoneView,
+};
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
-use super::rest::{AuthorityArgs, Call};
-use super::show;
+use super::rest::{AuthorityArgs, Call, Next};
+use super::show_list;
 use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
@@ -115,63 +118,56 @@ impl Owner {
 }
 
 impl Limits {
-    fn body(&self, domains: Vec<String>) -> Map<String, Value> {
-        let mut body = Map::new();
-        if !domains.is_empty() {
-            body.insert("domains".to_owned(), json!(domains));
-        }
-        let mut limits = Map::new();
-        limits.extend(self.data_centers_min.map(|n| ("data_centers_min".to_owned(), n.into())));
-        limits.extend(self.keys_max.map(|n| ("keys_max".to_owned(), n.into())));
-        limits.extend(self.changes_per_minute.map(|n| ("changes_per_minute".to_owned(), n.into())));
-        if !limits.is_empty() {
-            body.insert("limits".to_owned(), limits.into());
-        }
-        body
+    fn body(self) -> Option<LimitsRequest> {
+        let data_centers_min = self.data_centers_min.map(u64::from);
+        let (keys_max, changes_per_minute) = (self.keys_max.map(u64::from), self.changes_per_minute.map(u64::from));
+        let any = data_centers_min.or(keys_max).or(changes_per_minute);
+        any.map(|_| LimitsRequest { data_centers_min, keys_max, changes_per_minute })
     }
 }
 
 /// Runs `zone`.
 pub fn run(command: Zone, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let columns: &[&str] = &["id", "domains", "keys"];
     let path = |id: &str| format!("/v1/zones/{id}");
     let call = match command {
         Zone::Add { id, domain, limits } => {
-            let mut body = limits.body(domain);
-            body.insert("id".to_owned(), id.into());
-            Call::post("/v1/zones", body.into())
+            Call::post("/v1/zones", &NewZone { id, domains: domain, limits: limits.body() })
         }
-        Zone::Set { id, domain, limits } => Call::send(Method::PATCH, path(&id), limits.body(domain).into()),
+        Zone::Set { id, domain, limits } => {
+            Call::send(Method::PATCH, path(&id), &ZoneChange { domains: domain, limits: limits.body() })
+        }
         Zone::List => {
-            let answer = at.list("/v1/zones", "zones")?;
-            return answer.map_or(Ok(()), |answer| show(format, &answer, Some(("zones", columns))));
+            let list = at.list("/v1/zones", "zones", |page: ZonePage| (page.zones, Next::Total(page.total)))?;
+            let row = |zone: &ZoneView| json!({ "id": zone.id, "domains": zone.domains, "keys": zone.keys });
+            return show_list(format, "zones", list, row);
         }
         Zone::Show { id } => Call::get(path(&id)),
         Zone::Rm { id } => return removed(at, format, path(&id)),
     };
-    at.call(&call)?.map_or(Ok(()), |answer| show(format, &answer, None))
+    at.show_fields::<ZoneView>(&call, format)
 }
 
 /// Runs `token`.
 pub fn run_token(command: Token, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     match command {
         Token::Create { owner, name, days } => {
-            let mut body = json!({ "name": name });
-            if let Some(days) = days {
-                body["expires_in_s"] = days.saturating_mul(DAY_S).into();
-            }
-            at.show_token(&Call::post(owner.path(), body), format)
+            let body = TokenRequest { name: Some(name), expires_in_s: days.map(|days| days.saturating_mul(DAY_S)) };
+            // As text, only the token is printed, so that it can go into a file.
+            at.show(&Call::post(owner.path(), &body), format, |made: &NewToken| format!("{}\n", made.text.expose()))
         }
         Token::List { owner } => {
-            let columns: &[&str] = &["id", "name", "made_by", "expires_on"];
-            let answer = at.call(&Call::get(owner.path()))?;
-            answer.map_or(Ok(()), |answer| show(format, &answer, Some(("tokens", columns))))
+            let list = at.list(&owner.path(), "tokens", |list: TokenList| (list.tokens, Next::After(None)))?;
+            let row = |token: &TokenView| {
+                let TokenView { id, name, made_by, expires_on } = token;
+                json!({ "id": id, "name": name, "made_by": made_by, "expires_on": expires_on })
+            };
+            show_list(format, "tokens", list, row)
         }
         Token::Revoke { owner, id } => removed(at, format, format!("{}/{id}", owner.path())),
     }
 }
 
 fn removed(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
-    let text = |answer: &Value| format!("deleted {}\n", people::value("id", &answer["id"]));
+    let text = |answer: &Removed| format!("deleted {}\n", people::plain(&answer.id));
     at.show(&Call::delete(path), format, text)
 }

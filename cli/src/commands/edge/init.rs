@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_authority_api::http::Enrolled;
 use cinnabar_edge::config::EdgeConfig;
 use cinnabar_runtime::cli::overrides;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
@@ -15,7 +16,6 @@ use cinnabar_runtime::{ClusterId, file, users};
 use cinnabar_terminator::TerminatorConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use toml::Value as Toml;
 
 use crate::commands::error::CliError;
@@ -73,7 +73,7 @@ impl NewMachine {
 
     /// Writes both files, with the addresses in the authority's answer if it has arrived, and creates the folders that
     /// they name. Returns the edge node's configuration.
-    pub fn write(&mut self, answer: Option<&Value>) -> Result<EdgeConfig, CliError> {
+    pub fn write(&mut self, answer: Option<&Enrolled>) -> Result<EdgeConfig, CliError> {
         let (edge, edge_text) = self.edge(answer)?;
         let (terminator, terminator_text) = self.terminator(&edge)?;
         let checked = edge.check().and_then(|()| terminator.check());
@@ -97,23 +97,22 @@ impl NewMachine {
         self.files.clone()
     }
 
-    fn edge(&self, answer: Option<&Value>) -> Result<(EdgeConfig, String), CliError> {
+    fn edge(&self, answer: Option<&Enrolled>) -> Result<(EdgeConfig, String), CliError> {
         let mut keys = Keys::of(self.set.iter().filter(|(key, _)| !key.starts_with(TERMINATOR)).cloned());
         keys.add("replica.cluster", self.cluster.as_str());
         let listen = keys.add("replica.listen", "0.0.0.0:7600");
         self.advertise(&mut keys, "replica.advertise", &listen);
         let data = keys.add("replica.data_dir", DATA_DIR);
         keys.add("replica.admin_listen", "127.0.0.1:7602");
-        let text = |name: &str| answer.and_then(|answer| answer[name].as_str());
-        let list = answer.and_then(|answer| answer["upstreams"].as_array()).into_iter().flatten();
-        let upstreams = list.filter_map(Value::as_str).collect::<Vec<_>>().join(",");
+        let network = answer.and_then(|answer| answer.network.as_ref());
+        let upstreams = network.map(|network| network.upstreams.join(",")).unwrap_or_default();
         let guess = |port| if answer.is_none() { format!("{}:{port}", self.host) } else { String::new() };
         keys.add("replica.upstreams", if upstreams.is_empty() { guess(VOTER_PORT) } else { upstreams });
         for (key, name) in [("ca", "ca.pem"), ("cert", "tls.crt"), ("key", "tls.key")] {
             keys.add(&format!("replica.tls.{key}"), format!("{data}/{name}"));
         }
         let listen = keys.add("signer.listen", "0.0.0.0:7601");
-        match text("address") {
+        match network.and_then(|network| network.address.as_deref()) {
             Some(address) => drop(keys.add("signer.advertise", address)),
             None => self.advertise(&mut keys, "signer.advertise", &listen),
         }
@@ -122,7 +121,7 @@ impl NewMachine {
             keys.add("local.allow_uids", user.to_string());
         }
         keys.add("machine.sealing_key", SEALING_KEY);
-        let authority = match text("authority") {
+        let authority = match network.map(|network| network.authority.as_str()) {
             Some(port) if port.starts_with(':') => format!("{}{port}", self.host),
             Some(address) => address.to_owned(),
             None => guess(AUTHORITY_PORT),
@@ -262,7 +261,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut new = new_machine(folder.path(), &["terminator.upstream=site:80", "replica.cache_bytes=64MiB"]);
         new.write(None).unwrap();
-        let answer = json!({ "authority": ":7555", "upstreams": ["relay:7450", "core-1:7410"] });
+        let answer =
+            json!({ "certificate": "", "ca": "", "authority": ":7555", "upstreams": ["relay:7450", "core-1:7410"] });
+        let answer = serde_json::from_value(answer).unwrap();
         let conf = new.write(Some(&answer)).unwrap();
         let [edge, terminator] = new.keep();
         let loaded: EdgeConfig = config::load_with(Some(&edge), ENV_PREFIX, [], &[]).unwrap();
@@ -286,7 +287,8 @@ mod tests {
         let mut new = new_machine(folder.path(), &[]);
         new.write(None).unwrap();
         assert!(new.files.iter().all(|path| path.exists()));
-        let refused = new.write(Some(&json!({}))).unwrap_err().to_string();
+        let answer = Enrolled { certificate: String::new(), ca: String::new(), network: None };
+        let refused = new.write(Some(&answer)).unwrap_err().to_string();
         assert!(refused.contains("--set replica.upstreams=HOST:PORT"), "{refused}");
         let files = new.files.clone();
         drop(new);

@@ -133,7 +133,7 @@ impl MachineFiles {
     /// If the token is invalid, or for another machine.
     pub fn begin(&self, token: &str) -> anyhow::Result<(Enrolment, Value)> {
         let enrolment = Enrolment::begin(token, &self.conf, true)?;
-        let body = serde_json::from_str(&enrolment.body())?;
+        let body = serde_json::to_value(enrolment.request())?;
         Ok((enrolment, body))
     }
 
@@ -144,7 +144,7 @@ impl MachineFiles {
     pub fn finish(&self, enrolment: Enrolment, answer: &Value) -> anyhow::Result<()> {
         let sealing_key = self.conf.machine.sealing_key.as_ref().context("it has one")?;
         let sealing = Sealing::load_or_make(sealing_key, &*self.env.rng)?;
-        let pins = enrolment.finish(answer, &self.conf, &sealing, &self.env)?;
+        let pins = enrolment.finish(&serde_json::from_value(answer.clone())?, &self.conf, &sealing, &self.env)?;
         let pins = Pins { ca_sha256: hashes(&self.ca_pem)?, ..pins };
         std::fs::write(self.conf.trust(), toml::to_string(&pins)?)?;
         std::fs::write(&self.conf.replica.tls.ca, &self.ca_pem)?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_authority_api::http::{SessionAnswer, SessionLink, SignIn};
 use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::{Admission, Env, Permit, Source};
@@ -22,7 +23,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
@@ -170,12 +171,12 @@ impl Forwarder {
         if session.cookie.is_some() {
             let answer = self.send(&Method::GET, SESSION, &headers, session.cookie.clone(), Bytes::new()).await?;
             let body = Limited::new(answer.into_body(), BODY_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
-            if serde_json::from_slice::<Value>(&body).is_ok_and(|answer| answer["session"].is_object()) {
+            if serde_json::from_slice::<SessionAnswer>(&body).is_ok_and(|answer| answer.session.is_some()) {
                 return Ok(());
             }
         }
-        let link = self.at.ask(&link_call(), ANSWER_TIMEOUT).await?;
-        let body = json!({ "link": link["link"] }).to_string().into();
+        let link = self.at.ask::<SessionLink>(&link_call(), ANSWER_TIMEOUT).await?.body.link;
+        let body = json!(SignIn { token: None, link: Some(link) }).to_string().into();
         let mut answer = self.send(&Method::POST, SESSION, &headers, None, body).await?;
         let refused = format!("the authority refused its own sign-in link with status {}", answer.status());
         session.cookie = Some(take_cookie(&mut answer).ok_or_else(|| failed(refused))?);
