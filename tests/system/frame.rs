@@ -11,6 +11,13 @@ const PROGRAMS: &[(&str, &str, &str, i32)] = &[
     ("cinnabar", "voter --config /nowhere", "process", 64),
     ("cinnabar-authority", "serve --config /nowhere", "process", 64),
     ("cinnabar-issuer", "serve --config /nowhere", "process", 64),
+    ("cinnabar-terminator", "--config /nowhere", "process", 64),
+    (
+        "cinnabar-keyserver",
+        "--certificate /nowhere --key-file /nowhere --client-ca /nowhere --keys /nowhere",
+        "process",
+        64,
+    ),
     ("cinnabar-sim", "faults --input /nowhere", "failed", 1),
     ("cinnabar-demo", "up --dir /dev/null/nowhere", "failed", 1),
 ];

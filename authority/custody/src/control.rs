@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use cinnabar_authority_api::Generation;
 use cinnabar_kv_api::StoreId;
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::cli::EXIT_UNREACHABLE;
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::local::{LocalListener, bind, dial};
@@ -233,11 +234,9 @@ impl Control {
     /// Answers requests until the shutdown, one connection after the other.
     pub async fn serve(self, handler: impl Handler, shutdown: Shutdown) {
         let handler = Arc::new(handler);
-        while let Some(accepted) = shutdown.run_or_stop(self.listener.accept()).await {
-            let Ok((stream, peer)) = accepted else {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            };
+        while let Some((stream, peer)) =
+            shutdown.run_or_stop(next_connection("control", || self.listener.accept())).await
+        {
             match timeout(CONNECTION_MAX, answer(&handler, stream, peer.user)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "control socket"),

@@ -23,6 +23,7 @@ use cinnabar_custody::control::{Approval, Control};
 use cinnabar_custody::directory::of_custody;
 use cinnabar_custody::metrics::system_keys;
 use cinnabar_custody::start::{cores, finish, open_folder, until_shutdown};
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::health::{self, Health};
 use cinnabar_runtime::local::{self, LocalListener, LocalPeer};
@@ -48,8 +49,6 @@ use crate::problem::{Code, Problem};
 
 /// Maximum time for a caller to send its call, and to read its answer.
 const CALLER_MAX: Duration = Duration::from_secs(5);
-/// Pause after a failed accept: a lack of file descriptors takes time to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which the gauges are updated.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The period in which calls are counted.
@@ -183,10 +182,7 @@ impl Server {
     /// Accepts callers until it is dropped.
     pub async fn serve(self: Arc<Self>, listener: LocalListener) {
         loop {
-            let Ok((stream, LocalPeer { user })) = listener.accept().await else {
-                sleep(ACCEPT_PAUSE).await;
-                continue;
-            };
+            let (stream, LocalPeer { user }) = next_connection("issuer", || listener.accept()).await;
             if !self.users.contains(&user) {
                 tracing::warn!(user, "call from an unauthorised user");
                 metrics::denied().increment(1);
