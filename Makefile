@@ -36,9 +36,9 @@ TOOLS = --package cinnabar-protos --package xtask --locked
 BUILD = $(CARGO) build $(PACKAGES) --bins --tests
 CLUSTER = $(CARGO) test $(PACKAGES) --test system --
 
+SHIPPED = $(addprefix --package ,cinnabar $(addprefix cinnabar-,authority issuer keyserver terminator))
 # At a terminal, cargo shows a progress bar.
-BUILD_DEMO = $(CARGO) build --profile demo --locked --package cinnabar --package cinnabar-authority \
-    --package cinnabar-issuer --package cinnabar-demo --bins
+BUILD_DEMO = $(CARGO) build --profile demo --locked $(SHIPPED) --package cinnabar-demo --bins
 
 # Histories of `make sim`, or its seconds; SEED is its first seed, BIN a prebuilt simulator.
 HISTORIES ?= 500
@@ -62,10 +62,10 @@ fuzz: SETUP := fuzz
 
 demo: $(if $(BIN),,setup) ## run the whole system on loopback; CHECK=1 checks and stops it; BIN=FILE to run
 	@$(if $(BIN),,$(BUILD_DEMO))
-	@$(or $(BIN),target/demo/cinnabar) demo up $(if $(CHECK),--check)
+	@$(dir $(or $(BIN),target/demo/cinnabar))cinnabar-demo up $(if $(CHECK),--check)
 
 demo-down: ## stop the demo by its recorded process ids; BIN=FILE as for demo
-	@$(or $(BIN),target/demo/cinnabar) demo down
+	@$(dir $(or $(BIN),target/demo/cinnabar))cinnabar-demo down
 
 demo-abe: setup ## only the encryption: a policy, a machine that may open and one that may not
 	@$(BUILD_DEMO)
@@ -85,7 +85,7 @@ test-tools: ## lint and test the tools that `make test` does not build; the gene
 	$(CARGO) test $(TOOLS)
 
 packages: ## Debian packages, in target/packages; BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --release --locked --package cinnabar --package cinnabar-authority --package cinnabar-issuer)
+	@$(if $(BIN),,$(CARGO) build --release --locked $(SHIPPED))
 	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
 
 test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
@@ -133,12 +133,17 @@ fix: ## apply lints' suggestions and format
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
-bench: ## benchmark the encryption: a summary, then criterion
-	$(CARGO) run --release --locked -- abe bench
+bench: ## benchmark the encryption: a summary (ARGS="--runs 40 --json"), then criterion
+	$(CARGO) build --release --locked --package cinnabar
+	$(CARGO) bench --locked -p cinnabar-bench --bench abe -- $(ARGS)
 	$(CARGO) bench --locked -p cinnabar-abe
 
 bench-kv: ## compare the store with etcd and Redis; make bench-kv ARGS="--quick --parts puts"
 	@scripts/bench-kv $(ARGS)
+
+.PHONY: bench-puts
+bench-puts: ## writes to a running cluster; make bench-puts ARGS="--server HOST:PORT --ca FILE --cert FILE --key FILE"
+	@$(CARGO) bench --quiet --locked -p cinnabar-bench --bench puts -- $(ARGS)
 
 bench-authority: ## the authority with a large network's data; make bench-authority ARGS="--quick"
 	@scripts/bench-authority $(ARGS)

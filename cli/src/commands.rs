@@ -4,14 +4,11 @@
 mod abe;
 mod authority;
 mod backup;
-mod bench;
 mod connect;
 mod context;
-mod demo;
 mod edge;
 mod error;
 mod files;
-mod keyserver;
 mod kv;
 mod people;
 mod pki;
@@ -20,7 +17,6 @@ mod restore;
 mod sign;
 mod status;
 mod store;
-mod terminate;
 
 use cinnabar_runtime::memory;
 use clap::{Parser, Subcommand};
@@ -67,7 +63,7 @@ struct Remote<C: Subcommand, A: clap::Args = authority::AuthorityArgs> {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Attribute-based encryption on files: keys, ciphertexts, audit, benchmark.
+    /// Attribute-based encryption on files: keys, ciphertexts, audit.
     #[command(subcommand)]
     Abe(abe::Command),
     /// Run a voter: a member of the Raft core.
@@ -78,12 +74,8 @@ enum Command {
     Edge(edge::Edge),
     /// Show which machines may hold a name's keys, which do, and why this machine does not.
     Explain(edge::Explain),
-    /// Terminate TLS; this machine's edge node makes the signatures.
-    Terminate(store::Process),
     /// Request one signature from this machine's edge node, as a terminator does.
     Sign(sign::Sign),
-    /// Run a key server: it signs for edge nodes with keys that stay with their owner.
-    Keyserver(keyserver::Keyserver),
     /// Create a cluster and change its members.
     Cluster(Remote<store::Cluster, connect::Connect>),
     /// Show nodes: role, health, upstream, and how far behind they are.
@@ -141,8 +133,6 @@ enum Command {
     /// Save a system's addresses and credentials under a name, so that commands need no options.
     #[command(subcommand)]
     Context(context::Context),
-    /// Start and stop a demonstration of the whole system on this machine.
-    Demo(demo::Demo),
 }
 
 /// Runs a command line.
@@ -151,12 +141,8 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
     if is_csv && !matches!(cli.command, Command::Rotate(Remote { command: rotate::Rotate::Report { .. }, .. })) {
         return Err(CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned()));
     }
-    // Before a command reads its first secret. Not here: voters and replicas open none, a terminator does it as its
-    // final user, and the demonstration's processes decide for themselves.
-    let elsewhere = |command: &Command| {
-        matches!(command, Command::Voter(_) | Command::Replica(_) | Command::Terminate(_) | Command::Demo(_))
-    };
-    if !elsewhere(&cli.command) {
+    // Before a command reads its first secret. Voters and replicas open none.
+    if !matches!(cli.command, Command::Voter(_) | Command::Replica(_)) {
         // An edge node does it again, to log the result.
         let _ = memory::protect();
     }
@@ -189,10 +175,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
         Command::Restrict { at, command } => restrict::run(command, &at, format),
         Command::Console { at, command } => console::run(command, at, format),
         Command::Context(command) => context::run(command, format),
-        Command::Terminate(process) => terminate::terminate(&process),
         Command::Sign(command) => sign::sign(&command, format),
-        Command::Keyserver(command) => keyserver::run(command),
-        Command::Demo(command) => demo::run(command),
     }
 }
 

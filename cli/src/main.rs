@@ -1,4 +1,4 @@
-//! `cinnabar`: the one binary; each command is a file in `commands/`.
+//! `cinnabar`: the command line, the store and the edge node; each command is a file in `commands/`.
 //!
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no node answered, 4 not permitted, 5 not found or conflict, 6 policy
 //! refused; a process of the store 64 for its configuration and 74 for its disk.

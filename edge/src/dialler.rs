@@ -16,14 +16,12 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use aws_lc_rs::digest::{Digest, SHA256, SHA384, SHA512};
-use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use bytes::Bytes;
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::ZoneId;
-use cinnabar_edge_api::keyless::{Operation, Ski};
 use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, Scheme, SignRequest};
+use cinnabar_edge_api::{Refusal, SignRequest};
+use cinnabar_keyless::{Operation, Ski, verifies};
 use cinnabar_runtime::admission::Full;
 use cinnabar_runtime::random::split_mix;
 use cinnabar_runtime::{Admission, Permit, Shutdown};
@@ -167,24 +165,4 @@ fn choose(holders: &Holders, zone: &ZoneId) -> Holders {
         (name.clone(), ranked.into_iter().take(DIALLERS_PER_DATA_CENTER).cloned().collect())
     });
     Holders { data_centers: chosen.collect() }
-}
-
-/// Is this a signature of `payload`: a digest, or for Ed25519 the message? A faulty RSA signature can reveal the key,
-/// so no visitor may see one.
-pub fn verifies(public_key: &[u8], scheme: Scheme, payload: &[u8], signed: &[u8]) -> bool {
-    let (algorithm, hash): (&'static dyn VerificationAlgorithm, _) = match scheme {
-        Scheme::RsaPkcs1Sha256 => (&signature::RSA_PKCS1_2048_8192_SHA256, &SHA256),
-        Scheme::RsaPkcs1Sha384 => (&signature::RSA_PKCS1_2048_8192_SHA384, &SHA384),
-        Scheme::RsaPkcs1Sha512 => (&signature::RSA_PKCS1_2048_8192_SHA512, &SHA512),
-        Scheme::RsaPssRsaeSha256 => (&signature::RSA_PSS_2048_8192_SHA256, &SHA256),
-        Scheme::RsaPssRsaeSha384 => (&signature::RSA_PSS_2048_8192_SHA384, &SHA384),
-        Scheme::RsaPssRsaeSha512 => (&signature::RSA_PSS_2048_8192_SHA512, &SHA512),
-        Scheme::EcdsaSecp256r1Sha256 => (&signature::ECDSA_P256_SHA256_ASN1, &SHA256),
-        Scheme::EcdsaSecp384r1Sha384 => (&signature::ECDSA_P384_SHA384_ASN1, &SHA384),
-        Scheme::Ed25519 => {
-            return UnparsedPublicKey::new(&signature::ED25519, public_key).verify(payload, signed).is_ok();
-        }
-    };
-    let key = UnparsedPublicKey::new(algorithm, public_key);
-    Digest::import_less_safe(payload, hash).is_ok_and(|digest| key.verify_digest(&digest, signed).is_ok())
 }

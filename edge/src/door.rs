@@ -1,7 +1,7 @@
 //! The door for clients of the Keyless protocol: a TCP port and a Unix socket, both with mutual TLS.
 //!
 //! Flow: a connection gets a permit for its handshake, in which `tls.rs` looks up the client's record. Then it gets a
-//! permit of that client, and [`keyless::serve`] reads its requests. `keys.rs` finds the certificate of each, and
+//! permit of that client, and [`cinnabar_keyless::serve`] reads its requests. `keys.rs` finds the certificate of each, and
 //! `server/sign/clients.rs` signs or forwards it.
 //! Invariant: no record, no signature: the record is read again for every request. No connection waits for another,
 //! and handshakes, connections, open requests and rates each have a limit for one source or client.
@@ -17,10 +17,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_authority_api::{CertId, DataCenterId};
-use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Refusal, SignRequest};
+use cinnabar_keyless::{ErrorCode, Limits, Request};
 use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::local::{LocalListener, bind};
@@ -205,7 +205,7 @@ impl Door {
             () = permit.revoked() => {}
             () = removed => {}
             () = stopped => {}
-            _ = keyless::serve(stream, limits, shutdown.wait(), handler) => {}
+            _ = cinnabar_keyless::serve(stream, limits, shutdown.wait(), handler) => {}
         }
     }
 

@@ -428,7 +428,7 @@ fn unwrap(
     let record = &cert.cert;
     let wrapped = WrappedSecret::from_bytes(&record.wrapped_key).map_err(rejected)?;
     let pkcs8 = secret.unwrap(&record.context(cluster), &wrapped).map_err(rejected)?;
-    let key = SigningKey::from_pkcs8(pkcs8.expose(), record.key_type).map_err(rejected)?;
+    let key = SigningKey::from_pkcs8(pkcs8.expose()).map_err(rejected)?;
     let spki = key.public_key_der().map_err(rejected)?;
     if digest(&SHA256, &spki).as_ref() != record.spki_sha256 {
         return Err(KeyUnavailable::Rejected("it does not match the certificate".to_owned()));

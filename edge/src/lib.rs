@@ -21,7 +21,6 @@ pub mod door;
 pub(crate) mod fixture;
 pub mod identity;
 pub mod keyring;
-pub mod keyserver;
 pub mod limits;
 pub mod metrics;
 pub mod reports;

@@ -4,10 +4,9 @@
 //! worker threads. Invariant: RSA signatures never delay elliptic-curve signatures, and peers' requests never delay
 //! those of this machine. A full queue refuses at once.
 
-pub mod key;
 pub mod metrics;
 pub mod queue;
 
-pub use key::{KeyError, SigningKey};
+pub use cinnabar_keyless::{KeyError, SigningKey};
 pub use metrics::SignMetrics;
 pub use queue::{Lane, Signer, Work};

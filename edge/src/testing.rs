@@ -74,7 +74,7 @@ impl Cluster {
         let rsa = RsaKey::generate(KeySize::Rsa2048).unwrap();
         let rsa = AsDer::<Pkcs8V1Der<'_>>::as_der(&rsa).unwrap();
         let p256 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &aws_lc_rs::rand::SystemRandom::new());
-        let key = |kind, pkcs8: &[u8]| (kind, Arc::new(SigningKey::from_pkcs8(pkcs8, kind).unwrap()));
+        let key = |kind, pkcs8: &[u8]| (kind, Arc::new(SigningKey::from_pkcs8(pkcs8).unwrap()));
         let keys = HashMap::from([
             (EC, key(KeyType::P256, p256.unwrap().as_ref())),
             (RSA, key(KeyType::Rsa(2048), rsa.as_ref())),

@@ -181,12 +181,12 @@ async fn write(
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_edge_api::{Input, Scheme};
     use futures::FutureExt;
     use tokio::io::DuplexStream;
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::{Input, Scheme};
 
     fn connected(open_max: usize) -> (Client, DuplexStream, JoinHandle<ClientError>) {
         let (ours, theirs) = tokio::io::duplex(64 * 1024);

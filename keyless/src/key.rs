@@ -3,24 +3,23 @@
 //! Invariant: a key signs only with the schemes of its kind, and `Debug` shows only its kind. aws-lc wipes the key when
 //! it is freed.
 
-use aws_lc_rs::digest::{self, Digest};
+pub mod parse;
+
+use aws_lc_rs::digest::{Digest, SHA256, SHA384, SHA512};
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{
-    self, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair,
-    RsaEncoding,
+    self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaEncoding, UnparsedPublicKey, VerificationAlgorithm,
 };
-use cinnabar_authority_api::records::KeyType;
 use cinnabar_edge_api::{Hash, Input, Scheme};
 
-/// Reason why a key cannot be parsed or cannot sign.
+pub use self::parse::{KeyFormat, ParseError};
+use crate::operation::KeyKind;
+
+/// Reason why a key cannot sign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum KeyError {
-    /// Not PKCS #8, or not the kind of key that the certificate names.
-    #[error("the key type does not match its certificate")]
-    Malformed,
     /// The scheme does not fit the kind of key, or the input does not fit the scheme.
     #[error("the scheme does not fit the key")]
     Scheme,
@@ -50,24 +49,13 @@ pub enum SigningKey {
 }
 
 impl SigningKey {
-    /// Parses PKCS #8 (RFC 5208), DER.
-    ///
-    /// # Errors
-    /// [`KeyError::Malformed`].
-    pub fn from_pkcs8(pkcs8: &[u8], kind: KeyType) -> Result<Self, KeyError> {
-        let ecdsa = |algorithm| EcdsaKeyPair::from_pkcs8(algorithm, pkcs8).map_err(|_| KeyError::Malformed);
-        match kind {
-            KeyType::Rsa(bits) => {
-                let key = rsa::KeyPair::from_pkcs8(pkcs8).map_err(|_| KeyError::Malformed)?;
-                if key.public_modulus_len() * 8 == usize::from(bits) {
-                    Ok(Self::Rsa(key))
-                } else {
-                    Err(KeyError::Malformed)
-                }
-            }
-            KeyType::P256 => ecdsa(&ECDSA_P256_SHA256_ASN1_SIGNING).map(Self::P256),
-            KeyType::P384 => ecdsa(&ECDSA_P384_SHA384_ASN1_SIGNING).map(Self::P384),
-            KeyType::Ed25519 => Ed25519KeyPair::from_pkcs8(pkcs8).map(Self::Ed25519).map_err(|_| KeyError::Malformed),
+    /// The kind of this key.
+    pub fn kind(&self) -> KeyKind {
+        match self {
+            Self::Rsa(_) => KeyKind::Rsa,
+            Self::P256(_) => KeyKind::P256,
+            Self::P384(_) => KeyKind::P384,
+            Self::Ed25519(_) => KeyKind::Ed25519,
         }
     }
 
@@ -137,13 +125,48 @@ impl SigningKey {
             _ => Err(KeyError::Scheme),
         }
     }
+
+    /// Signs a message as a proof of possession: with ECDSA and the hash of the curve's size, with PKCS #1 and SHA-256,
+    /// or with Ed25519.
+    ///
+    /// # Errors
+    /// [`KeyError`].
+    pub fn prove(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
+        let scheme = match self {
+            Self::Rsa(_) => Scheme::RsaPkcs1Sha256,
+            Self::P256(_) => Scheme::EcdsaSecp256r1Sha256,
+            Self::P384(_) => Scheme::EcdsaSecp384r1Sha384,
+            Self::Ed25519(_) => Scheme::Ed25519,
+        };
+        self.sign(scheme, &Input::Message(message.to_vec().into()))
+    }
+}
+
+/// Is this a signature of `payload`: a digest, or for Ed25519 the message? A faulty RSA signature can reveal the key,
+/// so no visitor may see one.
+pub fn verifies(public_key: &[u8], scheme: Scheme, payload: &[u8], signed: &[u8]) -> bool {
+    let (algorithm, hash): (&'static dyn VerificationAlgorithm, _) = match scheme {
+        Scheme::RsaPkcs1Sha256 => (&signature::RSA_PKCS1_2048_8192_SHA256, &SHA256),
+        Scheme::RsaPkcs1Sha384 => (&signature::RSA_PKCS1_2048_8192_SHA384, &SHA384),
+        Scheme::RsaPkcs1Sha512 => (&signature::RSA_PKCS1_2048_8192_SHA512, &SHA512),
+        Scheme::RsaPssRsaeSha256 => (&signature::RSA_PSS_2048_8192_SHA256, &SHA256),
+        Scheme::RsaPssRsaeSha384 => (&signature::RSA_PSS_2048_8192_SHA384, &SHA384),
+        Scheme::RsaPssRsaeSha512 => (&signature::RSA_PSS_2048_8192_SHA512, &SHA512),
+        Scheme::EcdsaSecp256r1Sha256 => (&signature::ECDSA_P256_SHA256_ASN1, &SHA256),
+        Scheme::EcdsaSecp384r1Sha384 => (&signature::ECDSA_P384_SHA384_ASN1, &SHA384),
+        Scheme::Ed25519 => {
+            return UnparsedPublicKey::new(&signature::ED25519, public_key).verify(payload, signed).is_ok();
+        }
+    };
+    let key = UnparsedPublicKey::new(algorithm, public_key);
+    Digest::import_less_safe(payload, hash).is_ok_and(|digest| key.verify_digest(&digest, signed).is_ok())
 }
 
 fn imported(scheme: Scheme, bytes: &[u8]) -> Result<Digest, KeyError> {
     let algorithm = match scheme.hash() {
-        Hash::Sha256 => &digest::SHA256,
-        Hash::Sha384 => &digest::SHA384,
-        Hash::Sha512 => &digest::SHA512,
+        Hash::Sha256 => &SHA256,
+        Hash::Sha384 => &SHA384,
+        Hash::Sha512 => &SHA512,
         Hash::None => return Err(KeyError::Scheme),
     };
     Digest::import_less_safe(bytes, algorithm).map_err(|_| KeyError::Scheme)

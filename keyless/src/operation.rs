@@ -5,10 +5,9 @@
 
 use aws_lc_rs::digest::{SHA256, SHA384, SHA512, digest};
 use bytes::Bytes;
+use cinnabar_edge_api::{Hash, Input, Scheme};
 
 use super::message::ErrorCode;
-use crate::request::Input;
-use crate::scheme::{Hash, Scheme};
 
 /// The opcodes that this system sends or accepts.
 #[allow(missing_docs, reason = "the names are those of the algorithms")]

@@ -3,7 +3,7 @@
 import { execFile } from 'node:child_process';
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 import { promisify } from 'node:util';
 
 /** Time limit of a command; starting the demonstration is one. */
@@ -13,22 +13,23 @@ export const WAIT_MS_MAX = Number(process.env.WAIT_MS ?? 60_000);
 
 const scratch = mkdtempSync(join(tmpdir(), 'console-'));
 const folder = process.env.DEMO ?? join(scratch, 'demo');
+const program = join(dirname(process.env.BIN), 'cinnabar-demo');
 const env = { ...process.env, CINNABAR_HOME: join(folder, 'home') };
-const run = async (program, ...words) =>
-  (await promisify(execFile)(program, words, { env, timeout: COMMAND_MS_MAX })).stdout;
+const run = async (file, ...words) =>
+  (await promisify(execFile)(file, words, { env, timeout: COMMAND_MS_MAX })).stdout;
 
 /** The content of the demonstration's `cluster.json`. */
 export const demo = {};
 
 export async function start() {
   for (const signal of ['SIGINT', 'SIGTERM']) process.once(signal, () => stop().finally(() => process.exit(1)));
-  if (!process.env.DEMO) await run(process.env.BIN, 'demo', 'up', '--dir', folder);
+  if (!process.env.DEMO) await run(program, 'up', '--dir', folder);
   Object.assign(demo, JSON.parse(readFileSync(join(folder, 'cluster.json'))));
 }
 
 export async function stop() {
   if (!process.env.DEMO && existsSync(join(folder, 'cluster.json')))
-    await run(process.env.BIN, 'demo', 'down', '--dir', folder);
+    await run(program, 'down', '--dir', folder);
   rmSync(scratch, { recursive: true });
 }
 

@@ -23,7 +23,7 @@ JOBS = {
 def run(shell, pages, report):
     readme = pages["README.md"]
     # The commands of these targets, without the compiler.
-    readme.placeholders = {"make demo-down": "cinnabar demo down", "make demo": "cinnabar demo up"}
+    readme.placeholders = {"make demo-down": "cinnabar-demo down", "make demo": "cinnabar-demo up"}
     shell.run("mkdir docs")
     readme.through(shell, "make demo")
     prometheus = shutil.which("prometheus") and start_prometheus(shell)

@@ -121,7 +121,7 @@ def check_names(shell, command):
     target = re.match(r"make ([a-z][\w-]*)", command)
     if target and f"\n{target[1]}:" not in (ROOT / "Makefile").read_text():
         raise Failure(f"the Makefile has no target `{target[1]}`")
-    for call in re.finditer(r"(?:^|[;&|('] *|\bdo |sudo )(cinnabar(?:-authority|-issuer|-sim)?) ([^;&|#)]*)", command):
+    for call in re.finditer(r"(?:^|[;&|('] *|\bdo |sudo )(cinnabar(?:-[a-z]+)?) ([^;&|#)]*)", command):
         called = call[1]
         usage = shell.run(f"{called} --help")
         for word in call[2].replace("'", " ").split():

@@ -145,7 +145,7 @@ def start_edges(shell, page):
     page.placeholders = {"fra-1": "ams-1", "https://keys.example": AUTHORITY}
     shell.run("cinnabar context use demo; cd ams; mkdir key run")
     page.through(shell, "edge --config", background="ams/edge.out")
-    page.through(shell, "terminate --config", background="ams/terminate.out")
+    page.through(shell, "terminator --config", background="ams/terminate.out")
     await_machines(shell, 1)
     page.before(shell, "mkdir key")
     shell.stop("edge --config")

@@ -6,8 +6,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use cinnabar_abe::{AttributeKey, Ciphertext};
+use cinnabar_runtime::{Allocator, allocator};
 use serde_json::Value;
 use tempfile::TempDir;
+
+/// It counts the memory of a decryption.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// A separate folder in which commands run.
 struct WorkDir(TempDir);
@@ -211,7 +217,6 @@ fn wrong_usage_exits_with_two() {
     place.fails(&["keygen", "--attr", "country"], 2);
     place.fails(&["encrypt"], 2);
     place.fails(&["no-such-command"], 2);
-    place.fails(&["bench", "--runs", "3"], 2);
     place.fails(&["setup", "--public-key", "one", "--secret-key", "one"], 2);
     place.fails(&["decrypt", "--key", "-", "--in", "-"], 2);
     let twice = place.fails(&["keygen", "--attr", "a=b", "--attr", "a=c", "--out", "k"], 2);
@@ -307,31 +312,19 @@ fn a_larger_ciphertext_is_made_only_on_request() {
 }
 
 #[test]
-fn bench_prints_the_agreed_fields() {
-    let report = json(&WorkDir::new().ok(&["bench", "-o", "json"], b""));
-    assert!(report["cpu"].is_string() && report["commit"].is_string());
-    for operation in ["and1", "and10", "and50", "mixed50"] {
-        for field in [
-            "keygen_cold_ms",
-            "keygen_warm_ms",
-            "encrypt_cold_ms",
-            "encrypt_warm_ms",
-            "decrypt_ms",
-            "could_decrypt_us",
-            "extract_policy_us",
-            "decrypt_peak_bytes",
-            "attribute_key_bytes",
-            "ciphertext_overhead_bytes",
-        ] {
-            assert!(report["ops"][operation][field].as_f64().is_some_and(|x| x > 0.0), "{operation}.{field}: {report}");
-        }
-    }
-    for unit in ["miller_loop", "miller_loop_11", "final_exp", "g1_mult", "g2_mult", "in_g1", "in_g2", "hash_to_g1"] {
-        assert!(report["units_us"][unit].as_f64().is_some_and(|x| x > 0.0), "{unit}");
-    }
-    assert!(report["ratio"]["decrypt_and50_over_floor"].as_f64().is_some_and(|x| x > 0.0));
-    // Sizes and memory do not depend on the machine.
-    assert_eq!(report["ops"]["and50"]["ciphertext_overhead_bytes"], 19_487);
-    assert_eq!(report["ops"]["and50"]["attribute_key_bytes"], 23_546);
-    assert!(report["ops"]["and50"]["decrypt_peak_bytes"].as_u64().unwrap() <= 1 << 20);
+fn fifty_conditions_have_the_documented_sizes_and_memory() {
+    let place = WorkDir::new();
+    place.ok(&["setup"], b"");
+    let attributes: Vec<String> = (0..50).map(|i| format!("--attr=k{i}=v{i}")).collect();
+    let keygen: Vec<&str> = ["keygen", "--out", "k"].into_iter().chain(attributes.iter().map(String::as_str)).collect();
+    place.ok(&keygen, b"");
+    let key = fs::read(place.path("k")).unwrap();
+    let policy: Vec<String> = (0..50).map(|i| format!("k{i}: v{i}")).collect();
+    let ciphertext = place.ok(&["encrypt", "--policy", &policy.join(" and ")], &[7; 32]);
+    assert_eq!((key.len(), ciphertext.len() - 32), (23_546, 19_487));
+    // The first decryption of a key prepares its tables.
+    let key = AttributeKey::from_bytes(&key).unwrap();
+    let (opened, peak) = allocator::peak_bytes(|| key.decrypt(&Ciphertext::from_bytes(&ciphertext).unwrap()));
+    assert_eq!(opened.unwrap().expose(), [7; 32]);
+    assert!((1..=1 << 20).contains(&peak), "{peak}");
 }

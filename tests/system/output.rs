@@ -288,16 +288,12 @@ const OTHERS: &[(&str, &str)] = &[
     ("replica", "a process"),
     ("edge", "a process"),
     ("edge enrol", "needs a new machine; prints by the same lines as `cluster revoke`"),
-    ("terminate", "a process"),
-    ("keyserver", "a process"),
-    ("abe bench", "takes a minute"),
     ("cluster init", "needs another store; prints by the same lines as `cluster add-voter`"),
     ("cluster replace", "prints what `cluster add-voter` does"),
     ("cluster restore", "needs voters without a store: `restore.rs`"),
     ("client rm", "prints by the same lines as `zone rm`"),
     ("kv watch", "does not end"),
     ("kv export", "JSON in both forms"),
-    ("kv bench puts", "prints by the same lines as `kv put`"),
     ("secret get", "prints the secret alone"),
     ("rotate pause", "prints what `rotate status` does"),
     ("rotate resume", "prints what `rotate status` does"),
@@ -311,7 +307,6 @@ const OTHERS: &[(&str, &str)] = &[
     ("rotate ca finish", "prints what `rotate ca status` does"),
     ("context use", "prints nothing"),
     ("context remove", "prints nothing"),
-    ("demo", "another program"),
     ("completion", "a script"),
 ];
 
@@ -415,7 +410,7 @@ fn missing(user: &User<'_>, (line, rules): &Case) -> Vec<String> {
 
 /// Every command in `--help`, except those that only group others.
 fn commands(user: &User<'_>, path: &str, found: &mut BTreeSet<String>) {
-    let help = if path == "demo" { String::new() } else { user.run(&format!("{path} --help")).unwrap() };
+    let help = user.run(&format!("{path} --help")).unwrap();
     let listed = help.split_once("\nCommands:\n").map(|(_, rest)| rest.split("\n\n").next().unwrap_or(rest));
     let names = listed.into_iter().flat_map(str::lines).filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<&str> = names.filter(|name| !name.is_empty() && *name != "help").collect();

@@ -132,10 +132,11 @@ fn machine(folder: &Folder, operator: &Operator, url: &str) -> (Vec<Child>, Sock
     run(&mut enrol, COMMAND_MAX).unwrap();
     let again = run(&mut enrol, COMMAND_MAX).unwrap_err();
     assert!(again.told.contains("already exists: leave out --init"), "{again}");
-    let children = [("edge", "etc/edge.toml"), ("terminate", "etc/terminate.toml")];
-    let children = children.map(|(role, file)| {
-        Program::cinnabar(&format!("fra-1-{role}"), [role, "--config", &at(file)], folder.path()).start()
-    });
+    let (node, config) = (at("etc/edge.toml"), at("etc/terminate.toml"));
+    let children = [
+        Program::cinnabar("fra-1-edge", ["edge", "--config", &node], folder.path()).start(),
+        Program::built("cinnabar-terminator", "fra-1-terminate", ["--config", &config], folder.path()).start(),
+    ];
     eventually(READY_MAX, "the terminator is ready", || {
         http::get(terminator, "/readyz").ok().filter(|answer| answer.status == 200)
     });

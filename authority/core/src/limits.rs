@@ -28,14 +28,6 @@ pub const PRIVATE_KEY_BYTES_MAX: usize = 8 * 1024;
 pub const ISSUER_BYTES_MAX: usize = 256;
 /// Longest time until a certificate becomes valid, in seconds: the clock of its issuer may be ahead of ours.
 pub const NOT_BEFORE_SKEW_S: u64 = 5 * 60;
-/// Smallest RSA key, in bits.
-pub const RSA_BITS_MIN: usize = 2048;
-/// Largest RSA key, in bits.
-pub const RSA_BITS_MAX: usize = 8192;
-/// Smallest public exponent of an RSA key (FIPS 186-5 section A.1.1).
-pub const RSA_EXPONENT_MIN: u64 = 65_537;
-/// Largest public exponent of an RSA key, in bits: the limit of the signing library.
-pub const RSA_EXPONENT_BITS_MAX: u32 = 33;
 
 // A certificate's record, with every part at its largest, stays under the store's limit of 64 KiB, with 4 KiB left for
 // its other fields.

@@ -2,7 +2,6 @@
 //!
 //! Files hold the objects' own bytes, as specified in `docs/formats.md`, so other implementations can read them.
 
-mod bench;
 mod inspect;
 
 use cinnabar_abe::limits::{self, Limits};
@@ -36,8 +35,6 @@ pub enum Command {
     /// Answers `defective`, `sound` or `cannot tell`, each with exit code 0. With a key that does not satisfy the
     /// policy, `sound` holds only if the ciphertext is of that key's authority: the answer shows whether it was opened.
     Audit(AuditArgs),
-    /// Measure the operations and print the figures, with processor and commit.
-    Bench(bench::BenchArgs),
 }
 
 /// Arguments of `setup`.
@@ -135,7 +132,6 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
         Command::Decrypt(args) => run_decrypt(&args, format),
         Command::Inspect(args) => inspect::run(&args, format),
         Command::Audit(args) => run_audit(&args, format),
-        Command::Bench(args) => bench::run(&args, format),
     }
 }
 

@@ -12,7 +12,6 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::backup::{self, Signed};
-use super::bench;
 use super::connect::{Connect, block_on};
 use super::error::CliError;
 use super::files::Source;
@@ -105,9 +104,6 @@ pub enum Command {
         #[arg(default_value = "")]
         prefix: String,
     },
-    /// Measure the speed of a cluster.
-    #[command(subcommand)]
-    Bench(bench::Command),
 }
 
 fn key(text: &str) -> Result<Key, CliError> {
@@ -150,7 +146,6 @@ pub fn run(command: Command, connect: &Connect, format: Format) -> Result<(), Cl
             Command::List { prefix, limit, values } => list(&client, prefix, limit, values, format).await,
             Command::Watch { prefix, after } => watch(&client, prefix, after, format).await,
             Command::Export { prefix } => export(&client, prefix).await,
-            Command::Bench(command) => bench::run(command, connect, format).await,
         }
     })
 }

@@ -2,10 +2,10 @@
 
 mod keyless;
 
-use cinnabar_edge_api::keyless::Operation;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::refusal::{RefusalCode, word};
 use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, proto};
+use cinnabar_keyless::Operation;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 

@@ -6,7 +6,7 @@
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
 //! - [`trace`]: traces of sampled requests, and their export.
-//! - [`keyless`]: the Keyless protocol.
+//! - [`terminator`]: the configuration file of the machine's terminator.
 //! - [`limits`]: all limits.
 //!
 //! Invariant: this contract transmits signatures, but never a customer's key, and no type here can contain one.
@@ -14,11 +14,11 @@
 
 pub mod client;
 pub mod handshake;
-pub mod keyless;
 pub mod limits;
 pub mod refusal;
 pub mod request;
 pub mod scheme;
+pub mod terminator;
 pub mod trace;
 
 /// The generated gRPC messages, clients and servers.

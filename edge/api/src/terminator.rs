@@ -1,4 +1,8 @@
 //! Configuration of a terminator: one TOML file. Every key is documented here, and unknown keys are refused.
+//!
+//! It is part of the contract because the enrolment of a machine writes this file, without linking the terminator.
+
+pub mod limits;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -6,15 +10,14 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use cinnabar_edge_api::limits::BUDGET_MAX;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 pub use cinnabar_runtime::telemetry::LogConfig;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::limits;
+use crate::limits::BUDGET_MAX;
 
-/// Configuration of `cinnabar terminate`.
+/// Configuration of `cinnabar-terminator`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TerminatorConfig {

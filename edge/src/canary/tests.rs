@@ -1,7 +1,7 @@
 //! Tests of probes over real records, with signers that are honest, lie, or never answer.
 
 use cinnabar_authority_api::RecordKey;
-use cinnabar_authority_api::records::{Cert, Content, KeyType, Mode, Sni};
+use cinnabar_authority_api::records::{Cert, Content, Mode, Sni};
 
 use super::*;
 use crate::fixture::{NOW_MS, World};
@@ -21,7 +21,7 @@ fn profile() -> Profile {
 }
 
 fn signing_key(pair: &rcgen::KeyPair) -> Arc<SigningKey> {
-    Arc::new(SigningKey::from_pkcs8(&pair.serialize_der(), KeyType::P256).unwrap())
+    Arc::new(SigningKey::from_pkcs8(&pair.serialize_der()).unwrap())
 }
 
 /// Signs with this key: the requested input, or always the same one.

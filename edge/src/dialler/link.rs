@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_authority_api::ZoneId;
 use cinnabar_authority_api::records::KeyServer;
-use cinnabar_edge_api::keyless::{Client, ClientError, Operation, Ski};
+use cinnabar_keyless::{Client, ClientError, Operation, Ski};
 use cinnabar_runtime::{Backoff, Permit};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

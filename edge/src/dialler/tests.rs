@@ -1,4 +1,4 @@
-//! The dialler against real key servers, and against those that lie, stay silent or belong to somebody else.
+//! The dialler against correct key servers, and against those that lie, stay silent or belong to somebody else.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -6,11 +6,15 @@ use std::time::Duration;
 
 use cinnabar_abe::envelope;
 use cinnabar_authority_api::records::{Cert, Content, KeyServer, Mode};
-use cinnabar_edge_api::Input;
-use cinnabar_edge_api::keyless::{self, Limits};
+use cinnabar_edge_api::{Input, Scheme};
+use cinnabar_keyless::{ErrorCode, Limits, Request, SigningKey};
 use cinnabar_runtime::Env;
+use cinnabar_runtime::env::BoxListener;
 use futures::FutureExt;
-use rcgen::KeyPair;
+use rcgen::{CertificateParams, KeyPair};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
 use super::addresses::Resolver;
@@ -18,10 +22,92 @@ use super::*;
 use crate::directory::{Holder, Unusable};
 use crate::fixture::{MadePolicy, World, generation, rng};
 use crate::keyring::MachineKeys;
-use crate::keyserver::tests::{Credential, Home, NAME, listen};
 
 /// Time that only a failing test takes.
 const LONG: Duration = Duration::from_secs(60);
+
+/// The name of the key server.
+const NAME: &str = "keys.shop.example";
+
+/// A self-signed certificate with its key.
+struct Credential {
+    certificate: rcgen::Certificate,
+    key: KeyPair,
+}
+
+impl Credential {
+    fn new(names: &[&str]) -> Self {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let key = KeyPair::generate().unwrap();
+        Self { certificate: CertificateParams::new(names).unwrap().self_signed(&key).unwrap(), key }
+    }
+}
+
+/// A customer's key server: its own certificate, the only client that it trusts, and the site's key.
+struct Home {
+    server: Credential,
+    client: Credential,
+    key: Arc<SigningKey>,
+}
+
+impl Home {
+    fn new(site: &KeyPair) -> Self {
+        let (server, client) = (Credential::new(&[NAME, "127.0.0.1"]), Credential::new(&["edge.example"]));
+        Self { server, client, key: SigningKey::from_pkcs8(site.serialized_der()).unwrap().into() }
+    }
+
+    /// Starts a correct server.
+    fn start(&self) -> SocketAddr {
+        let key = self.key.clone();
+        self.serve(move |Request { selector, operation, .. }| {
+            if selector.ski != Some(Ski::of_public_key(key.public_key())) {
+                return Some(Err(ErrorCode::KeyNotFound));
+            }
+            let signed = operation.for_key(key.kind()).map(|(scheme, input)| key.sign(scheme, &input).unwrap());
+            Some(signed.map(Bytes::from))
+        })
+    }
+
+    /// Starts a server that answers pings, and ends with the test. It is silent if `reply` returns nothing.
+    fn serve<F>(&self, reply: F) -> SocketAddr
+    where
+        F: Fn(Request) -> Option<Result<Bytes, ErrorCode>> + Clone + Send + Sync + 'static,
+    {
+        let ((listener, address), tls) = (listen(), self.tls());
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (accepting, reply) = (tls.accept(socket), reply.clone());
+                let handler = move |request: Result<Request, ErrorCode>| match reply(request.unwrap()) {
+                    Some(reply) => std::future::ready(reply).boxed(),
+                    None => std::future::pending().boxed(),
+                };
+                tokio::spawn(async move {
+                    let Ok(stream) = accepting.await else { return };
+                    let limits = Limits { open_max: 1024, idle: LONG, write: LONG };
+                    cinnabar_keyless::serve(stream, limits, std::future::pending(), handler).await;
+                });
+            }
+        });
+        address
+    }
+
+    fn tls(&self) -> TlsAcceptor {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let mut roots = RootCertStore::empty();
+        roots.add(self.client.certificate.der().clone()).unwrap();
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build().unwrap();
+        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        let chain = vec![self.server.certificate.der().clone()];
+        let key = PrivatePkcs8KeyDer::from(self.server.key.serialize_der()).into();
+        Arc::new(builder.with_client_cert_verifier(clients).with_single_cert(chain, key).unwrap()).into()
+    }
+}
+
+fn listen() -> (BoxListener, SocketAddr) {
+    let listener = Env::system().net.listen(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
 
 /// A system, and a customer whose key is at home.
 struct Rig {
@@ -35,7 +121,7 @@ impl Rig {
     fn new() -> Self {
         let mut world = World::new(Mode::Production);
         let (policy, site) = (world.policy("country: DE"), KeyPair::generate().unwrap());
-        Self { world, policy, home: Home::new(&[&site]), site }
+        Self { world, policy, home: Home::new(&site), site }
     }
 
     /// Registers the site's certificate in a zone; with the home's own client unless another one is given.
@@ -70,19 +156,7 @@ impl Rig {
 
     /// Starts a server that answers pings. To requests it sends this signature, or nothing.
     fn faulty(&self, signature: Option<Vec<u8>>) -> String {
-        let ((listener, address), tls) = (listen(), TlsAcceptor::from(Arc::new(self.home.tls())));
-        tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                let (stream, signature) = (tls.accept(socket).await.unwrap(), signature.clone());
-                let handler = move |_| match signature.clone() {
-                    Some(signature) => async { Ok(Bytes::from(signature)) }.boxed(),
-                    None => std::future::pending().boxed(),
-                };
-                let limits = Limits { open_max: 1024, idle: LONG, write: LONG };
-                tokio::spawn(keyless::serve(stream, limits, std::future::pending(), handler));
-            }
-        });
-        address.to_string()
+        self.home.serve(move |_| signature.clone().map(|signature| Ok(signature.into()))).to_string()
     }
 }
 

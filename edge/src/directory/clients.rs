@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::{Cert, Client};
 use cinnabar_authority_api::{CertId, Kind, RecordKey, ZoneId};
-use cinnabar_edge_api::keyless::Ski;
+use cinnabar_keyless::Ski;
 use cinnabar_kv::replica::Reader;
 use cinnabar_runtime::threads::blocking;
 use parking_lot::Mutex;

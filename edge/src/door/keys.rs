@@ -5,10 +5,10 @@
 
 use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, Hostname};
-use cinnabar_edge_api::keyless::{KeyKind, Operation, Request, Selector, Ski};
 use cinnabar_edge_api::limits::INPUT_BYTES_MAX;
 use cinnabar_edge_api::refusal::RefusalCode;
 use cinnabar_edge_api::{Input, Refusal, Scheme};
+use cinnabar_keyless::{KeyKind, Operation, Request, Selector, Ski};
 
 use crate::directory::{CertRef, CertView, Directory};
 use crate::server::sign::fits;

@@ -11,7 +11,7 @@ use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_abe::{Policy, envelope};
 use cinnabar_authority_api::records::{Cert, Client, Content, KeyServer, KeyType, Mode};
-use cinnabar_edge_api::keyless::Ski;
+use cinnabar_keyless::{Operation, Selector, Ski};
 use rcgen::{CertifiedKey, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::sign::SingleCertAndKey;
@@ -233,7 +233,7 @@ async fn a_removed_client_loses_its_open_connection_and_an_old_record_does_not_b
     let mut connection = rig.connect().await;
     assert!(connection.signs(&ski(&key), &key).await);
     let client = record(&rig.client, "shop", "fra");
-    let operation = keyless::Operation::parse(0x15, vec![7; 32].into()).unwrap();
+    let operation = Operation::parse(0x15, vec![7; 32].into()).unwrap();
     let request = Request { selector: Ski::of_public_key(key.public_key_raw()).into(), operation, region: 0 };
     assert!(rig.door.answer(&client.id(), Ok(request.clone())).await.is_ok());
     rig.change(|world| world.store.end::<Client>(client.key()));
@@ -300,7 +300,7 @@ async fn a_key_on_its_owners_key_server_is_not_for_clients() {
     let (addresses, certificate) = (vec!["keys.shop.example:2407".to_owned()], id.to_string());
     let server = KeyServer { zone, id, addresses, ca: chain.clone(), client_chain: chain };
     rig.change(|world| drop(world.store.put(server)));
-    let operation = keyless::Operation::parse(0x15, vec![7; 32].into()).unwrap();
+    let operation = Operation::parse(0x15, vec![7; 32].into()).unwrap();
     let request = Request { selector: Ski::of_public_key(key.public_key_raw()).into(), operation, region: 0 };
     let client = record(&rig.client, "shop", "fra").id();
     assert_eq!(rig.door.sign(&client, &request).await.unwrap_err().code, RefusalCode::UnknownCertificate);
@@ -350,8 +350,8 @@ async fn a_greedy_source_or_client_uses_up_only_its_own_share() {
     assert!((2..=255).map(|n| admitted(address(n))).sum::<usize>() < DOOR_HANDSHAKES_PER_SECOND as usize);
     assert!(door.may_connect(Origin::User(0)), "the socket stays open");
 
-    let operation = keyless::Operation::parse(0x15, vec![7; 32].into()).unwrap();
-    let request = Request { selector: keyless::Selector::default(), operation, region: 0 };
+    let operation = Operation::parse(0x15, vec![7; 32].into()).unwrap();
+    let request = Request { selector: Selector::default(), operation, region: 0 };
     let ask = async |client: &CertId| door.answer(client, Ok(request.clone())).await.unwrap_err();
     let open: Vec<_> = std::iter::from_fn(|| door.requests.try_admit(greedy.clone()).ok()).collect();
     assert_eq!((ask(&greedy).await, ask(&other).await), (ErrorCode::Internal, ErrorCode::KeyNotFound));

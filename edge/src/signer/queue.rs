@@ -24,8 +24,8 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::key::{KeyError, SigningKey};
 use super::metrics::SignMetrics;
+use super::{KeyError, SigningKey};
 use crate::limits::{EC_QUEUE_PER_CORE, RSA_QUEUE_PER_CORE, SIGNER_CORES_MAX};
 
 /// Origin of a request.
@@ -58,7 +58,7 @@ impl Work {
             KeyError::Scheme => Refusal::new(RefusalCode::BadScheme, error.to_string()),
             // Its owner can cause this. With `Internal`, askers would eject this machine for all zones.
             KeyError::Inconsistent => Refusal::new(RefusalCode::UnknownCertificate, error.to_string()),
-            KeyError::Malformed | KeyError::Library => Refusal::new(RefusalCode::Internal, error.to_string()),
+            KeyError::Library => Refusal::new(RefusalCode::Internal, error.to_string()),
         })
     }
 

@@ -1,4 +1,4 @@
-//! The process of `cinnabar terminate`. Only this module knows all parts.
+//! The process of `cinnabar-terminator`. Only this module knows all parts.
 //!
 //! Order at the start: configuration, ports, change of the user, runtime, edge node. Order at the end: the process
 //! reports that it is not ready; it accepts only connections that the kernel has already completed; open connections

@@ -3,15 +3,14 @@
 //! Flow of a connection: [`visitors`] accepts it, [`hello`] reads its first message, [`resolver`] finds the [`site`]
 //! for its name, [`acceptor`] performs the handshake with rustls, [`replay`] lets it wait for the signature,
 //! [`tickets`] allows it to resume, [`upstream`] forwards the decrypted bytes. [`challenge`] answers the ACME CA.
-//! Invariant: this crate depends only on the edge node's contract and the process kit, so it cannot contain a
-//! customer's key. Every wait has a time limit, every number of connections has a maximum, and no bytes from a client
-//! can end the process.
+//! Invariant: this crate and its program depend only on the edge node's contract and the runtime, so they contain no
+//! code that opens a customer's key. Every wait has a time limit, every number of connections has a maximum, and no
+//! bytes from a client can end the process.
 #![forbid(unsafe_code)]
 
 pub mod acceptor;
 pub mod app;
 pub mod challenge;
-pub mod config;
 pub mod demo;
 pub mod edge_node;
 pub mod handshake;
@@ -27,4 +26,5 @@ pub mod user;
 pub mod visitors;
 
 pub use app::run_process;
+pub use cinnabar_edge_api::terminator as config;
 pub use config::TerminatorConfig;

@@ -1,37 +1,12 @@
-//! All limits of the terminator. Names end with the unit. The limits that an operator can set are in [`crate::config`],
-//! their defaults are here.
+//! All limits of the terminator. Names end with the unit. The limits that an operator can set are in [`crate::config`].
 
-use std::num::NonZeroU32;
 use std::time::Duration;
 
-use cinnabar_edge_api::limits::{BUDGET_MAX, STREAM_OPEN_MAX};
+pub use crate::config::limits::{ALPN_BYTES_MAX, NAMES_BYTES_MIN};
 
-/// Maximum number of addresses on which one process listens.
-pub const LISTEN_MAX: usize = 16;
-/// Maximum number of application protocols that are offered, RFC 7301.
-pub const ALPN_MAX: usize = 8;
-/// Maximum length of a protocol's name in bytes, RFC 7301 section 3.1.
-pub const ALPN_BYTES_MAX: usize = 255;
 /// Maximum length of a server name in bytes, RFC 1035 section 2.3.4.
 pub const NAME_BYTES_MAX: usize = 253;
 
-/// Default maximum time for a handshake, from the accepted connection to its last message.
-pub const HANDSHAKE_TIME_MS: u64 = 10_000;
-/// Minimum value of this setting.
-pub const HANDSHAKE_TIME_MS_MIN: u64 = 100;
-/// Default maximum wait for a complete ClientHello.
-pub const HELLO_TIME_MS: u64 = 3_000;
-/// Minimum value of this setting.
-pub const HELLO_TIME_MS_MIN: u64 = 100;
-/// Default maximum number of connections without a complete ClientHello. Each costs a socket and a task.
-pub const GREETINGS: usize = 8192;
-/// Default maximum number of handshakes at the same time: each may wait for a signature. It is higher than the number
-/// of requests that the edge node accepts at once: the others wait, as all do while the node restarts.
-pub const HANDSHAKES: usize = 4 * STREAM_OPEN_MAX;
-/// Default maximum number of open connections after their handshake.
-pub const CONNECTIONS: usize = 16_384;
-/// Default maximum number of greetings, and of handshakes, from one IPv4 address or IPv6 /64 network.
-pub const PER_SOURCE: usize = 1024;
 /// Number of open connections that a source may have for each handshake that it may have: many visitors behind one
 /// address wait for answers.
 pub const OPEN_PER_HANDSHAKE: usize = 8;
@@ -43,16 +18,6 @@ pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
 pub const HELLO_READ_BYTES: usize = 2048;
 /// Minimum time between two renewals of an open connection's permit. All permits share one lock.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// Default maximum silence in both directions of an open connection.
-pub const IDLE_TIME_MS: u64 = 120_000;
-/// Minimum value of this setting.
-pub const IDLE_TIME_MS_MIN: u64 = 100;
-/// Default maximum number of server names for which the edge node's answer is cached.
-pub const NAMES: usize = 10_000;
-/// Default maximum memory for the certificates of these names together, in bytes, approximately.
-pub const NAMES_BYTES: u64 = 128 * 1024 * 1024;
-/// Minimum value of this setting: enough for one name with the largest certificates.
-pub const NAMES_BYTES_MIN: u64 = 1024 * 1024;
 /// Approximate memory of a site without its certificate chains, in bytes.
 pub const SITE_BYTES: u64 = 1024;
 /// Maximum age of a cached answer. Notices do not cover changes that only time causes, nor a repaired record of a
@@ -66,19 +31,9 @@ pub const WATCH_AGAIN: Duration = Duration::from_millis(500);
 pub const TICKET_KEYS_AGAIN: Duration = Duration::from_millis(100);
 /// Silence of this stream after which its keys are dropped.
 pub const TICKET_KEYS_SILENCE_MAX: Duration = cinnabar_edge_api::limits::TICKET_KEYS_EVERY.saturating_mul(3);
-/// Maximum value of each of these numbers.
-pub const COUNT_MAX: usize = 1_000_000;
-/// Default time for which a ticket key makes tickets; it reads them for the same time again.
-pub const TICKET_KEY_LIFE_MS: u64 = 3_600_000;
-/// Minimum value of this setting.
-pub const TICKET_KEY_LIFE_MS_MIN: u64 = 10_000;
-/// Maximum value of this setting: RFC 8446 section 4.6.1 ends a ticket after seven days.
-pub const TICKET_KEY_LIFE_MS_MAX: u64 = 3 * 24 * 3_600_000;
 /// Maximum time after a signature for which tickets continue a TLS 1.3 session, unless ticket keys live longer.
 pub const SESSION_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// By default, one of this many handshakes is traced.
-pub const TRACE_ONE_IN: NonZeroU32 = NonZeroU32::new(1000).expect("it is not zero");
 /// Maximum number of certificates of one name: one for each kind of key.
 pub const CERTIFICATES_MAX: usize = 3;
 /// Maximum number of certificates in a chain.
@@ -100,6 +55,3 @@ pub const PROXY_BYTES_MAX: usize = 1024;
 pub const DEMO_HEAD_BYTES_MAX: usize = 8 * 1024;
 /// At most one log line about failed handshakes in this time; the counters see all of them.
 pub const LOG_EVERY: Duration = Duration::from_secs(1);
-
-const _: () = assert!(HELLO_TIME_MS <= HANDSHAKE_TIME_MS);
-const _: () = assert!(HANDSHAKE_TIME_MS <= BUDGET_MAX.as_millis() as u64);

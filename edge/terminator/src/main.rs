@@ -1,16 +1,26 @@
-//! `cinnabar terminate`: terminates visitors' TLS next to an edge node.
+//! `cinnabar-terminator`: terminates visitors' TLS next to an edge node.
+#![forbid(unsafe_code)]
 
 use std::num::NonZero;
+use std::process::ExitCode;
 
-use cinnabar_terminator::{TerminatorConfig, run_process};
+use cinnabar_runtime::Allocator;
+use cinnabar_runtime::cli::{self, ConfigArgs};
 
-use super::VERSION;
-use super::error::CliError;
-use super::store::{Process, load, process_error};
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
-/// Runs a terminator until it is stopped. It creates its runtime itself: as root it first becomes another user.
-pub fn terminate(process: &Process) -> Result<(), CliError> {
-    let conf: TerminatorConfig = load(process)?;
-    let threads = std::thread::available_parallelism().map_or(2, NonZero::get);
-    run_process(conf, VERSION, threads).map_err(process_error)
+/// Terminates TLS. This machine's edge node makes the signatures.
+#[derive(clap::Parser)]
+#[command(name = "cinnabar-terminator", version)]
+struct Terminator {
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+fn main() -> ExitCode {
+    cli::main(|command: Terminator, _| {
+        let threads = std::thread::available_parallelism().map_or(2, NonZero::get);
+        cinnabar_terminator::run_process(command.config.load()?, env!("CARGO_PKG_VERSION"), threads)
+    })
 }

@@ -1,4 +1,4 @@
-//! The keys of `cinnabar keyserver`, by SKI: from the files of a folder, or on a PKCS #11 token.
+//! The keys of the key server, by SKI: from the files of a folder, or on a PKCS #11 token.
 //!
 //! Invariant: a file that cannot be used stops the start, so that no key is missing unnoticed.
 
@@ -6,22 +6,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::Path;
 
-use aws_lc_rs::rsa;
-use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
-};
 use bytes::Bytes;
-use cinnabar_edge_api::keyless::{ErrorCode, KeyKind, Operation, Ski};
+use cinnabar_keyless::{ErrorCode, KeyKind, Operation, SigningKey, Ski};
 use cinnabar_runtime::pki::PEM_BYTES_MAX;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::{ProcessError, file};
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
-use zeroize::Zeroizing;
 
-use super::pkcs11::{self, TokenKey};
-use crate::limits::keyserver::PIN_BYTES_MAX;
-use crate::signer::SigningKey;
+use crate::limits::PIN_BYTES_MAX;
+use crate::pkcs11::{self, TokenKey};
 
 enum Key {
     Memory(SigningKey),
@@ -43,10 +35,9 @@ impl Keys {
         for entry in std::fs::read_dir(folder).map_err(|error| unusable(folder, error))? {
             let path = entry.map_err(|error| unusable(folder, error))?.path();
             if path.extension().is_some_and(|ending| ending == "key") {
-                let found = parse(Zeroizing::new(read(&path)?).secret_der());
-                let unsupported = || unusable(&path, "not RSA of 2048 to 8192 bits, P-256, P-384 or Ed25519");
-                let (ski, kind, key) = found.ok_or_else(unsupported)?;
-                keys.insert(ski, (kind, key));
+                let pem = file::read_private(&path, PEM_BYTES_MAX).map_err(|error| unusable(&path, error))?;
+                let key = SigningKey::from_pem(&pem).map_err(|error| unusable(&path, error))?;
+                keys.insert(Ski::of_public_key(key.public_key()), (key.kind(), Key::Memory(key)));
             }
         }
         if keys.is_empty() { Err(unusable(folder, "has no file *.key")) } else { Ok(Self(keys)) }
@@ -70,7 +61,7 @@ impl Keys {
     }
 
     /// Signs. Blocks.
-    pub(super) fn sign(&self, ski: Ski, operation: &Operation) -> Result<Bytes, ErrorCode> {
+    pub fn sign(&self, ski: Ski, operation: &Operation) -> Result<Bytes, ErrorCode> {
         let (kind, key) = self.0.get(&ski).ok_or(ErrorCode::KeyNotFound)?;
         let (scheme, input) = operation.for_key(*kind)?;
         let signature = match key {
@@ -81,28 +72,7 @@ impl Keys {
     }
 }
 
-/// Parses PKCS #8, PKCS #1 or SEC 1.
-fn parse(der: &[u8]) -> Option<(Ski, KeyKind, Key)> {
-    let ecdsa = |algorithm| EcdsaKeyPair::from_private_key_der(algorithm, der).ok();
-    let (kind, key) = if let Some(key) = ecdsa(&ECDSA_P256_SHA256_ASN1_SIGNING) {
-        (KeyKind::P256, SigningKey::P256(key))
-    } else if let Some(key) = ecdsa(&ECDSA_P384_SHA384_ASN1_SIGNING) {
-        (KeyKind::P384, SigningKey::P384(key))
-    } else if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
-        (KeyKind::Ed25519, SigningKey::Ed25519(key))
-    } else {
-        (KeyKind::Rsa, SigningKey::Rsa(rsa::KeyPair::from_pkcs8(der).or_else(|_| rsa::KeyPair::from_der(der)).ok()?))
-    };
-    Some((Ski::of_public_key(key.public_key()), kind, Key::Memory(key)))
-}
-
-/// Reads a PEM private key.
-pub(super) fn read(path: &Path) -> Result<PrivateKeyDer<'static>, ProcessError> {
-    let pem = file::read_private(path, PEM_BYTES_MAX).map_err(|error| unusable(path, error))?;
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable(path, "no PEM private key without a passphrase"))
-}
-
 /// The error for a file that cannot be used.
-pub(super) fn unusable(path: &Path, problem: impl Display) -> ProcessError {
+pub fn unusable(path: &Path, problem: impl Display) -> ProcessError {
     config(format!("{}: {problem}", path.display()))
 }

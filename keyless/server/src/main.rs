@@ -1,21 +1,32 @@
-//! `cinnabar keyserver`: signs for edge nodes with keys that stay with their owner.
+//! `cinnabar-keyserver`: a small server of the Keyless protocol, which a customer runs next to its keys.
+//!
+//! Flow: a client completes mutual TLS 1.2 or 1.3 with [`server`], and then requests signatures. [`keys`] finds the key
+//! by its SKI, in a directory or on a PKCS #11 token ([`pkcs11`]).
+//! Invariant: this program links neither the store nor the encryption, and no other program links `cryptoki`.
+#![forbid(unsafe_code)]
+
+mod keys;
+mod limits;
+mod pkcs11;
+mod server;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
-use cinnabar_edge::keyserver::keys::Keys;
-use cinnabar_edge::keyserver::{self, TlsPaths};
 use cinnabar_runtime::process::{config, failed};
-use cinnabar_runtime::telemetry;
-use cinnabar_runtime::{Env, LogFormat, ProcessError, Shutdown};
+use cinnabar_runtime::{Allocator, Env, LogFormat, ProcessError, Shutdown, cli, memory, telemetry};
 
-use super::connect::block_on;
-use super::error::CliError;
-use super::store::process_error;
+use crate::keys::Keys;
+use crate::server::TlsPaths;
 
-/// `cinnabar keyserver`
-#[derive(clap::Args)]
-pub struct Keyserver {
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+/// Signs for edge nodes with keys that stay with their owner.
+#[derive(clap::Parser)]
+#[command(name = "cinnabar-keyserver", version)]
+struct Keyserver {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:2407")]
     listen: SocketAddr,
@@ -45,9 +56,13 @@ pub struct Keyserver {
     log: String,
 }
 
-/// Runs a key server until it is stopped.
-pub fn run(command: Keyserver) -> Result<(), CliError> {
-    block_on(async { serve(command).await.map_err(process_error) })
+fn main() -> ExitCode {
+    cli::main(|command: Keyserver, _| {
+        // Before the first key is read.
+        let _ = memory::protect();
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        runtime.map_err(failed)?.block_on(serve(command))
+    })
 }
 
 async fn serve(command: Keyserver) -> Result<(), ProcessError> {
@@ -61,8 +76,7 @@ async fn serve(command: Keyserver) -> Result<(), ProcessError> {
     telemetry::init_log(LogFormat::default(), &log).map_err(|error| config(format!("--log: {error}")))?;
     let shutdown = Shutdown::from_signals().map_err(failed)?;
     let listener = Env::system().net.listen(listen).map_err(|error| config(format!("--listen {listen}: {error}")))?;
-    keyserver::serve(listener, tls, keys, shutdown.clone()).await;
+    server::serve(listener, tls, keys, shutdown.clone()).await;
     let _ = shutdown.drain().await;
-    telemetry::end_log();
     Ok(())
 }

@@ -8,8 +8,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cinnabar_edge_api::keyless::{KeyKind, Ski};
 use cinnabar_edge_api::{Hash, Input, Scheme};
+use cinnabar_keyless::{KeyKind, Ski};
 use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
 use cryptoki::error::Error;
 use cryptoki::mechanism::rsa::{PkcsMgfType, PkcsPssParams};
@@ -42,13 +42,13 @@ struct Token {
 }
 
 /// A private key on a token.
-pub(super) struct TokenKey {
+pub struct TokenKey {
     token: Arc<Token>,
     handle: ObjectHandle,
 }
 
 /// Logs in, and returns the token's key pairs: at least one.
-pub(super) fn open(module: &Path, label: &str, pin: &str) -> Result<Vec<(Ski, KeyKind, TokenKey)>, String> {
+pub fn open(module: &Path, label: &str, pin: &str) -> Result<Vec<(Ski, KeyKind, TokenKey)>, String> {
     let failed = |step: &'static str| move |error: Error| format!("cannot {step}: {error}");
     let library = Pkcs11::new(module).map_err(failed("load it"))?;
     library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).map_err(failed("initialise it"))?;
@@ -99,7 +99,7 @@ fn identify(numbers: &[Attribute]) -> Option<(Ski, KeyKind)> {
 
 impl TokenKey {
     /// Signs a digest; none if the token fails. Blocks.
-    pub(super) fn sign(&self, scheme: Scheme, input: &Input) -> Option<Vec<u8>> {
+    pub fn sign(&self, scheme: Scheme, input: &Input) -> Option<Vec<u8>> {
         let Input::Digest(digest) = input else { return None };
         let (number, hash_alg, mgf) = match scheme.hash() {
             Hash::Sha256 => (1, MechanismType::SHA256, PkcsMgfType::MGF1_SHA256),

@@ -1,37 +1,34 @@
-//! `cinnabar keyserver`: a small server of the Keyless protocol, which a customer runs next to its keys.
+//! The listener of the key server, and its connections.
 //!
-//! Flow: a client completes mutual TLS 1.2 or 1.3, and then requests signatures. [`keys`] finds the key by its SKI, in
-//! a folder or on a PKCS #11 token.
 //! Invariant: only clients of the configured CA get signatures. Nothing is decrypted, and there is no raw RSA.
 //! Handshakes, connections and open requests are counted for each source address.
 
-pub mod keys;
-mod pkcs11;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_edge_api::keyless::{self, ErrorCode, Limits, Request};
+use cinnabar_keyless::{ErrorCode, Limits, Request};
+use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::pki::PEM_BYTES_MAX;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::threads::{self, blocking};
 use cinnabar_runtime::{Admission, Permit, ProcessError, Shutdown, Source, descriptors, file};
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use self::keys::Keys;
-use crate::limits::keyserver::{
-    ACCEPT_PAUSE, CONNECTION_OPEN_MAX, CONNECTIONS_MAX, CONNECTIONS_PER_SOURCE_MAX, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
+use crate::keys::{self, Keys};
+use crate::limits::{
+    CONNECTION_OPEN_MAX, CONNECTIONS_MAX, CONNECTIONS_PER_SOURCE_MAX, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HANDSHAKES_PER_SOURCE_MAX, IDLE, OPEN_MAX, OPEN_PER_SOURCE_MAX, SIGN_TIMEOUT, THREADS_MIN, WRITE_TIMEOUT,
 };
 
@@ -60,7 +57,7 @@ impl TlsPaths {
         let clients = clients.map_err(|error| keys::unusable(&self.client_ca, error))?;
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let builder = builder.map_err(config)?.with_client_cert_verifier(clients);
-        let tls = builder.with_single_cert(certificates(&self.certificate)?, keys::read(&self.key)?);
+        let tls = builder.with_single_cert(certificates(&self.certificate)?, private_key(&self.key)?);
         let mut tls = tls.map_err(|error| keys::unusable(&self.certificate, error))?;
         (tls.session_storage, tls.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         Ok(tls)
@@ -71,6 +68,11 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ProcessErro
     let pem = file::read_bounded(path, PEM_BYTES_MAX).map_err(|error| keys::unusable(path, error))?;
     let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().ok();
     found.filter(|found| !found.is_empty()).ok_or_else(|| keys::unusable(path, "no PEM certificate"))
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, ProcessError> {
+    let pem = file::read_private(path, PEM_BYTES_MAX).map_err(|error| keys::unusable(path, error))?;
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| keys::unusable(path, "no PEM private key without a passphrase"))
 }
 
 struct Server {
@@ -96,16 +98,8 @@ pub async fn serve(listener: BoxListener, tls: ServerConfig, keys: Keys, shutdow
         shutdown: shutdown.clone(),
     });
     let handshakes = Admission::new(HANDSHAKES_MAX, HANDSHAKES_PER_SOURCE_MAX);
-    while let Some(accepted) = shutdown.run_or_stop(listener.accept()).await {
-        match accepted {
-            Ok((socket, peer)) => {
-                shutdown.spawn(server.clone().connection(socket, peer, handshakes.admit(peer.ip().into())));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
+    while let Some((socket, peer)) = shutdown.run_or_stop(next_connection("keyless", || listener.accept())).await {
+        shutdown.spawn(server.clone().connection(socket, peer, handshakes.admit(peer.ip().into())));
     }
 }
 
@@ -130,7 +124,7 @@ impl Server {
             self.answer(peer, request)
         };
         tokio::select! {
-            _ = keyless::serve(stream, limits, self.shutdown.wait(), handler) => {}
+            _ = cinnabar_keyless::serve(stream, limits, self.shutdown.wait(), handler) => {}
             () = permit.revoked() => {}
         }
     }

@@ -1,7 +1,7 @@
 //! A closed loop: each of a number of clients asks, waits for the answer and asks again, until time is up.
 //!
-//! Invariant: an operation counts only with its answer; one that failed is an error, never a fast operation. Also part
-//! of `tests/harness`, so that every system that is compared meets the same loop.
+//! Invariant: an operation counts only with its answer; one that failed is an error, never a fast operation. Every
+//! system that is compared meets the same loop.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -384,13 +384,14 @@ pub fn names(list: &Json) -> BTreeSet<String> {
 impl Edge {
     fn new(rig: &Rig, id: &'static str) -> Self {
         let dir = rig.folder.join(id);
-        let program = |role: &str, file: &str| {
-            let args = [Path::new(role), Path::new("--config"), &dir.join(file)].map(Path::to_owned);
-            Program::cinnabar(&format!("{id}-{role}"), args, rig.folder.path())
+        let program = |program: &str, command: &[&str], role: &str| {
+            let config = dir.join(format!("{role}.toml")).display().to_string();
+            let args = [command, &["--config", &config]].concat();
+            Program::built(program, &format!("{id}-{role}"), args, rig.folder.path())
         };
         let [visitors, store, signer] = [free_address(), free_address(), free_address()];
         let [admin, terminator_admin] = [free_address(), free_address()];
-        let programs = [program("edge", "edge.toml"), program("terminate", "terminate.toml")];
+        let programs = [program("cinnabar", &["edge"], "edge"), program("cinnabar-terminator", &[], "terminate")];
         let children = [None, None];
         Self { id, visitors, store, signer, admin, terminator_admin, programs, children, dir }
     }

@@ -24,8 +24,6 @@
 
 pub mod authority;
 pub mod client;
-/// The same loop as in `cinnabar kv bench`, which must not depend on this crate.
-#[path = "../../../cli/src/commands/bench/load.rs"]
 pub mod closed_loop;
 pub mod cluster;
 pub mod deadline;

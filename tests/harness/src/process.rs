@@ -102,9 +102,12 @@ pub struct Program {
 impl Program {
     /// The binary under test with these arguments; its log is in `folder`.
     pub fn cinnabar<A: AsRef<OsStr>>(name: &str, args: impl IntoIterator<Item = A>, folder: &Path) -> Self {
-        let command = [PathBuf::from(&BINARY)];
-        let command = command.into_iter().chain(args.into_iter().map(|arg| PathBuf::from(arg.as_ref()))).collect();
-        Self { name: name.to_owned(), command, env: Vec::new(), log: folder.join(format!("{name}.log")) }
+        Self::built("cinnabar", name, args, folder)
+    }
+
+    /// A program of this workspace with these arguments; its log is in `dir`.
+    pub fn built<A: AsRef<OsStr>>(program: &str, name: &str, args: impl IntoIterator<Item = A>, dir: &Path) -> Self {
+        Self { name: name.to_owned(), ..Self::other(&built(program), args, dir.join(format!("{name}.log"))) }
     }
 
     /// Another program.

@@ -52,10 +52,7 @@ fn systemd_understands_every_unit() {
         assert!(["Type=notify\n", "WatchdogSec=", "LimitCORE=0\n"].iter().all(|line| text.contains(line)));
         let unit = folder.path().join(path.file_name().unwrap());
         // The check of a unit fails if its program is not installed.
-        let text = text
-            .replace("/usr/bin/cinnabar-authority ", "/bin/true ")
-            .replace("/usr/bin/cinnabar-issuer ", "/bin/true ")
-            .replace("/usr/bin/cinnabar ", "/bin/true ");
+        let text = text.replace("=/usr/bin/cinnabar", "=/bin/true cinnabar");
         fs::write(&unit, text).unwrap();
         units.push(unit);
     }

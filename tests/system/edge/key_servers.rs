@@ -1,4 +1,4 @@
-//! A customer keeps its key on `cinnabar keyserver`: in a folder, or on a PKCS #11 token.
+//! A customer keeps its key on `cinnabar-keyserver`: in a folder, or on a PKCS #11 token.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use cinnabar_edge::dialler::verifies;
-use cinnabar_edge_api::keyless::{Client, Operation, Ski};
 use cinnabar_edge_api::{Input, Scheme};
+use cinnabar_keyless::{Client, Operation, Ski, verifies};
 use cinnabar_runtime::{Env, file};
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls::pki_types::pem::PemObject;
@@ -19,7 +18,7 @@ use serde_json::Value;
 use super::rig::{EdgeRig, READY_MAX, ZONE};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::ports::{Folder, free_address};
-use cinnabar_harness::process::{Child, Program, installed, run, skipped};
+use cinnabar_harness::process::{Child, Program, built, installed, run, skipped};
 
 const NAME: &str = "home.shop.example";
 const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
@@ -54,8 +53,8 @@ impl Home {
         let [certificate, key, client] = ["server.pem", "server.key", "client.pem"].map(|name| self.path(name));
         let tls = ["--certificate", &certificate, "--key-file", &key, "--client-ca", &client];
         let (listen, name) = (address.to_string(), format!("keyserver-{}", address.port()));
-        let args = [&["keyserver", "--listen", &listen], &tls[..], keys].concat();
-        let mut program = Program::cinnabar(&name, args, self.0.path());
+        let args = [&["--listen", &listen], &tls[..], keys].concat();
+        let mut program = Program::built("cinnabar-keyserver", &name, args, self.0.path());
         program.env.push(("SOFTHSM2_CONF".to_owned(), self.path("softhsm.conf")));
         let mut child = program.start();
         child.await_line("listening", READY_MAX);
@@ -125,6 +124,18 @@ fn visitors_are_served_while_one_address_of_the_key_server_answers() {
 
     servers[0] = start(0);
     rig.await_served(NAME);
+}
+
+#[test]
+fn the_key_server_and_the_terminator_name_a_missing_file_and_exit_with_64() {
+    let missing = "/missing/file";
+    let tls = ["--certificate", missing, "--key-file", missing, "--client-ca", missing, "--keys", missing];
+    for (program, args) in [("cinnabar-keyserver", &tls[..]), ("cinnabar-terminator", &["--config", missing])] {
+        let output = Command::new(built(program)).args(args).args(["-o", "json"]).output().unwrap();
+        let error: Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(64), "{error}");
+        assert!(error["error"]["message"].as_str().unwrap().contains(missing), "{error}");
+    }
 }
 
 #[tokio::test]

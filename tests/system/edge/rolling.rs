@@ -73,17 +73,14 @@ fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
     // From here on this test runs both processes itself.
     rig.edge_mut("fra").kill_9();
     let (rig, edge) = (&rig, rig.edge("fra"));
-    let program = |name: &str, role: &str, more: &[&str]| {
-        let config = edge.dir.join(format!("{role}.toml")).display().to_string();
-        Program::cinnabar(name, [&[role, "--config", &config], more].concat(), &edge.dir)
-    };
-    let node = program("fra-node", "edge", &[]);
+    let [node, config] = ["edge.toml", "terminate.toml"].map(|file| edge.dir.join(file).display().to_string());
+    let node = Program::cinnabar("fra-node", ["edge", "--config", &node], &edge.dir);
     // As described in docs/upgrading.md: two services with different administrative addresses.
     let terminators = ["a", "b"].map(|name| {
         let admin = free_address();
         let sets = [format!("admin_listen={admin}"), "limits.handshake_time=30s".to_owned()];
-        let more = ["--set", &sets[0], "--set", &sets[1]];
-        (program(&format!("fra-terminate-{name}"), "terminate", &more), admin)
+        let args = ["--config", &config, "--set", &sets[0], "--set", &sets[1]];
+        (Program::built("cinnabar-terminator", &format!("fra-terminate-{name}"), args, &edge.dir), admin)
     });
     let node_is_ready = || {
         eventually(READY_MAX, "the edge node is ready", || edge.readiness().filter(|answer| answer.status == 200));

@@ -1,4 +1,4 @@
-//! `cinnabar abe bench`: cost of the operations on this machine.
+//! Cost of the operations of the encryption on this machine: `make bench`.
 //!
 //! Single thread; each figure is the least processor time over a number of runs, because on a shared machine longer
 //! times include other processes' work. Unit costs are measured in the same run, so that ratios hold where absolute
@@ -10,20 +10,19 @@ use std::hint::black_box;
 use cinnabar_abe::danger::units::Units;
 use cinnabar_abe::limits::Limits;
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, Policy, PublicKey, SystemSecretKey, setup};
-use cinnabar_runtime::allocator;
-use clap::Args;
+use cinnabar_harness::{Fallible, machine};
+use cinnabar_runtime::{Allocator, allocator};
+use clap::Parser;
 use getrandom::SysRng;
 use rand_core::UnwrapErr;
-use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value, json};
 
-use super::system_rng;
-use crate::commands::error::CliError;
-use crate::commands::report::{self, Format};
+/// It counts the memory of a decryption.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
-/// Least and most runs of a figure.
-const RUNS_MIN: usize = 20;
-const RUNS_MAX: usize = 10_000;
+/// Least runs of a figure.
+const RUNS_MIN: u16 = 20;
 /// Unit costs are microseconds: each run repeats one this often.
 const UNIT_REPEATS: u32 = 10;
 /// Decryptions and the reading of policies are short: they run this many times as often, so that their minimum is as
@@ -31,17 +30,23 @@ const UNIT_REPEATS: u32 = 10;
 const SHORT_RUNS_FACTOR: usize = 10;
 const PLAINTEXT: &[u8] = &[7; 32];
 
-/// Arguments of `bench`.
-#[derive(Args)]
-pub struct BenchArgs {
+/// Measures the operations of the encryption.
+#[derive(Parser)]
+struct Args {
     /// Runs of each figure; the least is reported.
-    #[arg(long, default_value_t = RUNS_MIN as u64, value_parser = clap::value_parser!(u64).range(RUNS_MIN as u64..=RUNS_MAX as u64))]
-    runs: u64,
+    #[arg(long, default_value_t = RUNS_MIN, value_parser = clap::value_parser!(u16).range(i64::from(RUNS_MIN)..))]
+    runs: u16,
+    /// Print JSON in place of a table.
+    #[arg(long)]
+    json: bool,
+    /// Argument that cargo passes to every benchmark.
+    #[arg(long, hide = true)]
+    bench: bool,
 }
 
-/// Runs the benchmark and prints it.
-pub fn run(args: &BenchArgs, format: Format) -> Result<(), CliError> {
-    let runs = usize::try_from(args.runs).unwrap_or(RUNS_MAX);
+fn main() -> Fallible<()> {
+    let args = Args::parse();
+    let runs = usize::from(args.runs);
     let before = units(runs);
     let mut bench = Bench::new(runs)?;
     let mut ops = Map::new();
@@ -54,26 +59,23 @@ pub fn run(args: &BenchArgs, format: Format) -> Result<(), CliError> {
     let units = least_of(&before, &units(runs));
     let and50 = &ops["and50"];
     let result = json!({
-        "cpu": cpu(),
-        "commit": env!("CINNABAR_COMMIT"),
+        "cpu": machine::cpu_model(),
+        "commit": machine::commit()?,
         "runs": runs,
         "ops": ops,
         "units_us": units,
         "bounds_ms": bounds(&units),
         "ratio": { "decrypt_and50_over_floor": number(and50, "decrypt_over_floor") },
     });
-    match format {
-        Format::Json => report::print(format, &result, None),
-        Format::Text => report::print_text(&table(&result)),
-    }
+    print!("{}", if args.json { format!("{result}\n") } else { table(&result) });
+    Ok(())
 }
 
 // === Measuring ===
 
 /// Processor time of this thread in seconds.
 fn cpu_seconds() -> f64 {
-    let now = clock_gettime(ClockId::ThreadCPUTime);
-    now.tv_sec as f64 + now.tv_nsec as f64 * 1e-9
+    machine::thread_ns() as f64 * 1e-9
 }
 
 /// The least processor time of `run` in milliseconds; `prepare` is not counted.
@@ -199,19 +201,17 @@ struct Bench {
 }
 
 impl Bench {
-    fn new(runs: usize) -> Result<Self, CliError> {
-        let mut rng = system_rng()?;
-        let (public, secret) = setup(&mut rng).map_err(CliError::abe("setup"))?;
+    fn new(runs: usize) -> Fallible<Self> {
+        let mut rng = UnwrapErr(SysRng);
+        let (public, secret) = setup(&mut rng)?;
         Ok(Self { runs, units: Units::new(), rng, public, secret })
     }
 
     /// All figures of one policy: `conditions` distinct labels, joined by `and`, or by `and` and `or` in turn.
-    fn operation(&mut self, conditions: usize, mixed: bool) -> Result<Value, CliError> {
-        let failed = || CliError::abe("benchmark");
+    fn operation(&mut self, conditions: usize, mixed: bool) -> Fallible<Value> {
         let text = policy_text(conditions, mixed);
-        let policy = Policy::parse(&text).map_err(|error| failed()(error.into()))?;
-        let attributes =
-            Attributes::new((0..conditions).map(|i| (format!("k{i}"), format!("v{i}")))).map_err(failed())?;
+        let policy = Policy::parse(&text)?;
+        let attributes = Attributes::new((0..conditions).map(|i| (format!("k{i}"), format!("v{i}"))))?;
 
         let (public_bytes, secret_bytes) = (self.public.to_bytes(), self.secret.to_bytes());
         let read_public = || PublicKey::from_bytes(&public_bytes).expect("a key that was just written");
@@ -277,13 +277,6 @@ fn policy_text(conditions: usize, mixed: bool) -> String {
 }
 
 // === Printing ===
-
-/// The processor's name as the system gives it.
-fn cpu() -> String {
-    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
-    model.map_or("unknown", |(_, name)| name.trim()).to_owned()
-}
 
 fn table(result: &Value) -> String {
     let text = |field: &str| result[field].as_str().unwrap_or_default().to_owned();

@@ -1,32 +1,36 @@
-//! `cinnabar kv bench`: speed of a running cluster, measured by its own clients.
+//! Speed of the writes of a running cluster, measured by its own clients: `make bench-puts`.
 //!
-//! The comparison with other systems, which starts other processes, is `make bench-kv` (`tools/bench/benches/kv`).
+//! The comparison with other systems, which starts its own processes, is `make bench-kv`.
 
-mod load;
-
+use std::path::PathBuf;
 use std::time::Duration;
 
-use cinnabar_kv_api::{Client, Key, Op, WriteOutcome};
-use clap::Subcommand;
+use cinnabar_harness::{Fallible, closed_loop as load};
+use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, Key, Op, Target, WriteOutcome};
+use cinnabar_runtime::{Env, Tls, TlsFiles};
+use clap::Parser;
 use serde_json::json;
-
-use super::connect::Connect;
-use super::error::CliError;
-use super::report::{Format, print};
 
 /// Time before the measured one: connections, caches.
 const WARM_UP: Duration = Duration::from_secs(1);
+/// Timeout of one put.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `cinnabar kv bench ...`
-#[derive(Subcommand)]
-pub enum Command {
-    /// Put values in a closed loop. They stay in the cluster, under the prefix.
-    Puts(Puts),
-}
-
-/// Arguments of `puts`.
-#[derive(clap::Args)]
-pub struct Puts {
+/// Puts values in a closed loop. They stay in the cluster, under the prefix.
+#[derive(Parser)]
+struct Puts {
+    /// Voters; more than one are tried in turn.
+    #[arg(long, env = "CINNABAR_SERVER", value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    server: Vec<String>,
+    /// Certificate of the cluster's CA.
+    #[arg(long, env = "CINNABAR_CA", value_name = "FILE")]
+    ca: PathBuf,
+    /// An operator's certificate.
+    #[arg(long, env = "CINNABAR_CERT", value_name = "FILE")]
+    cert: PathBuf,
+    /// Its private key.
+    #[arg(long, env = "CINNABAR_KEY", value_name = "FILE")]
+    key: PathBuf,
     /// Puts in flight at once.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     clients: u64,
@@ -45,12 +49,20 @@ pub struct Puts {
     /// Duration in seconds, after one second of warm-up.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
+    /// Argument that cargo passes to every benchmark.
+    #[arg(long, hide = true)]
+    bench: bool,
 }
 
-/// Runs it.
-pub async fn run(command: Command, connect: &Connect, format: Format) -> Result<(), CliError> {
-    let Command::Puts(puts) = command;
-    let clients = (0..puts.connections).map(|_| connect.client()).collect::<Result<Vec<Client>, _>>()?;
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Fallible<()> {
+    let puts = Puts::parse();
+    let tls = Tls::load_client(&TlsFiles { ca: puts.ca, cert: puts.cert, key: puts.key }, Env::system().clock)?;
+    let client = |_| {
+        let target = Target::Tcp { addresses: puts.server.clone(), tls: tls.clone(), roles: COPY_ROLES };
+        Client::new(ClientConfig { target, env: Env::system(), deadline: TIMEOUT })
+    };
+    let clients = (0..puts.connections).map(client).collect::<Result<Vec<Client>, _>>()?;
     let asked = clients[0].status().await?;
     let value = load::value(usize::try_from(puts.value_bytes).unwrap_or(usize::MAX));
     let (prefix, keys) = (puts.prefix.clone(), puts.keys);
@@ -74,7 +86,7 @@ pub async fn run(command: Command, connect: &Connect, format: Format) -> Result<
     let measured = move |client, done: u64| measured(client, done + (1 << 32));
     let load = load::closed_loop(loops, Duration::from_secs(puts.seconds), measured).await;
     if load.operations() == 0 {
-        return Err(CliError::Unreachable(load.problem.unwrap_or_else(|| "no put was answered".to_owned())));
+        return Err(load.problem.unwrap_or_else(|| "no put was answered".to_owned()).into());
     }
     let mut report = json!({
         "node": asked.node,
@@ -90,5 +102,6 @@ pub async fn run(command: Command, connect: &Connect, format: Format) -> Result<
     if let Some(problem) = load.problem {
         report["first_error"] = problem.into();
     }
-    print(format, &report, None)
+    println!("{report:#}");
+    Ok(())
 }

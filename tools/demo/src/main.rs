@@ -1,4 +1,4 @@
-//! `cinnabar-demo`: a demonstration of the whole system on loopback. `cinnabar demo` starts it.
+//! `cinnabar-demo`: a demonstration of the whole system on loopback. `make demo` starts it.
 //!
 //! Flow: [`world`] starts everything with the kit; [`customer`] uploads two certificates; [`steps`] visits every data
 //! centre, shows refused requests, attacks the key on a machine that must not open it, stops a data centre, revokes a
@@ -33,7 +33,7 @@ use world::World;
 
 /// The whole system at work on this machine.
 #[derive(Parser)]
-#[command(name = "cinnabar-demo", bin_name = "cinnabar demo")]
+#[command(name = "cinnabar-demo")]
 enum Demo {
     /// Start everything, show the main job, and leave it running.
     Up {

@@ -184,7 +184,7 @@ impl World {
             let socket = self.rig.edge("nrt").dir.join("resp.sock");
             lines.push(format!("redis-cli -s {} GET sni/{}", quoted(&socket), customer::HOST));
         }
-        lines.push(format!("cinnabar demo down --dir {}", quoted(&self.dir)));
+        lines.push(format!("cinnabar-demo down --dir {}", quoted(&self.dir)));
         for line in lines {
             say(format!("  {line}"))?;
             // A person types the first command first, which reads this file.

@@ -4,19 +4,12 @@
 //! both in place of the key. If the policy's key or the certificate changes in between, all of this is repeated.
 //! Invariant: no request contains the key in clear, and a key of another certificate is not sent at all.
 
-use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
-use aws_lc_rs::rsa;
-use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair};
 use base64ct::{Base64, Encoding};
 use cinnabar_authority_api::http::{SealedKeyUpload, SealingRequest, SecretText, UploadRequest};
 use cinnabar_authority_api::sealing::Offer;
+use cinnabar_keyless::SigningKey;
 use cinnabar_runtime::env::SystemRng;
 use hyper::Method;
-use rustls::SignatureScheme;
-use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::sign::Signer;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -28,13 +21,6 @@ use crate::commands::error::{CliError, failed};
 
 /// Most offers that one upload requests.
 const OFFERS_MAX: u32 = 3;
-/// The scheme of the proof for each kind of key.
-const SCHEMES: [SignatureScheme; 4] = [
-    SignatureScheme::ECDSA_NISTP256_SHA256,
-    SignatureScheme::ECDSA_NISTP384_SHA384,
-    SignatureScheme::RSA_PKCS1_SHA256,
-    SignatureScheme::ED25519,
-];
 
 /// Options for sealing a key.
 #[derive(clap::Args)]
@@ -138,27 +124,20 @@ struct Key {
     pkcs8: Zeroizing<Vec<u8>>,
     /// SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
     fingerprint: String,
-    signer: Box<dyn Signer>,
+    signer: SigningKey,
 }
 
 impl Key {
     /// A dry run seals zeros: the machines of a policy that was only previewed could open its bytes.
     fn read(pem: &str, dry_run: bool) -> Result<Self, CliError> {
-        let unusable = || {
-            let message = "--key-file: not an unencrypted PEM key of RSA, P-256, P-384 or Ed25519";
-            CliError::Usage(message.to_owned())
-        };
-        let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unusable())?;
-        let key = any_supported_type(&der).map_err(|_| unusable())?;
-        let mut pkcs8 = Zeroizing::new(to_pkcs8(&der).ok_or_else(unusable)?);
+        let signer = SigningKey::from_pem(pem.as_bytes());
+        let signer = signer.map_err(|error| CliError::Usage(format!("--key-file: {error}")))?;
+        let mut pkcs8 = signer.to_pkcs8().map_err(failed)?;
         if dry_run {
             pkcs8.fill(0);
         }
-        Ok(Self {
-            pkcs8,
-            fingerprint: hex::encode(Sha256::digest(key.public_key().ok_or_else(unusable)?.as_ref())),
-            signer: key.choose_scheme(&SCHEMES).ok_or_else(unusable)?,
-        })
+        let fingerprint = hex::encode(Sha256::digest(signer.public_key_der().map_err(failed)?));
+        Ok(Self { pkcs8, fingerprint, signer })
     }
 
     /// The field `sealed_key` for an offer.
@@ -176,26 +155,9 @@ impl Key {
             );
         }
         let wrapped = offer.wrap(&SystemRng, &self.pkcs8).map_err(failed)?;
-        let proof = self.signer.sign(&offer.message(&wrapped)).map_err(failed)?;
+        let proof = self.signer.prove(&offer.message(&wrapped)).map_err(failed)?;
         let (wrapped, proof) = (Base64::encode_string(wrapped.as_bytes()), Base64::encode_string(&proof));
         Ok(SealedKeyUpload { ticket: offer.ticket.clone(), policy_key: offer.policy_key.clone(), wrapped, proof })
-    }
-}
-
-/// Converts a key to PKCS #8, the only format that edge nodes read.
-fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Option<Vec<u8>> {
-    let der = key.secret_der();
-    match key {
-        PrivateKeyDer::Pkcs1(_) => {
-            let pkcs8: Pkcs8V1Der<'_> = rsa::KeyPair::from_der(der).ok()?.as_der().ok()?;
-            Some(pkcs8.as_ref().to_vec())
-        }
-        PrivateKeyDer::Sec1(_) => {
-            let curves = [&ECDSA_P256_SHA256_ASN1_SIGNING, &ECDSA_P384_SHA384_ASN1_SIGNING];
-            let pair = curves.into_iter().find_map(|curve| EcdsaKeyPair::from_private_key_der(curve, der).ok())?;
-            Some(pair.to_pkcs8v1().ok()?.as_ref().to_vec())
-        }
-        _ => Some(der.to_vec()),
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_edge_api::keyless::{Client, ClientError, ErrorCode, Operation, Selector};
+use cinnabar_keyless::{Client, ClientError, ErrorCode, Operation, Selector};
 use cinnabar_runtime::{Env, file, local};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

@@ -8,7 +8,6 @@ use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, RSA_PSS_2048_8192_SHA256, UnparsedPublicKey,
 };
 use bytes::Bytes;
-use cinnabar_authority_api::records::KeyType;
 use cinnabar_runtime::env::SystemClock;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -66,8 +65,8 @@ impl Bench {
         Self {
             gate,
             signer,
-            rsa: Arc::new(SigningKey::from_pkcs8(rsa.as_ref(), KeyType::Rsa(2048)).unwrap()),
-            p256: Arc::new(SigningKey::from_pkcs8(p256.unwrap().as_ref(), KeyType::P256).unwrap()),
+            rsa: Arc::new(SigningKey::from_pkcs8(rsa.as_ref()).unwrap()),
+            p256: Arc::new(SigningKey::from_pkcs8(p256.unwrap().as_ref()).unwrap()),
         }
     }
 
@@ -206,7 +205,7 @@ async fn a_peer_is_served_on_its_thread_only_with_a_permit_and_after_waiting_loc
 fn a_key_that_cannot_sign_is_no_fault_of_the_machine() {
     // Its factor p is a product of two primes. Its owner can prove possession with the real factors, and seal this.
     let pkcs8 = include_bytes!("../../../testdata/rsa-composite-factor.der");
-    let key = Arc::new(SigningKey::from_pkcs8(pkcs8, KeyType::Rsa(2048)).unwrap());
+    let key = Arc::new(SigningKey::from_pkcs8(pkcs8).unwrap());
     let (scheme, input) = (Scheme::RsaPssRsaeSha256, Input::Message(Bytes::from_static(b"handshake")));
     let work = Work { key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
     assert_eq!(work.sign().unwrap_err().code, RefusalCode::UnknownCertificate);

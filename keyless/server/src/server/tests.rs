@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use cinnabar_edge_api::keyless::{Client, Header, Message, Operation, Ski, opcode};
 use cinnabar_edge_api::{Input, Scheme};
+use cinnabar_keyless::{Client, Header, Message, Operation, Ski, opcode, verifies};
 use cinnabar_runtime::Env;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -14,19 +14,18 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::*;
-use crate::dialler::verifies;
 
 /// The name of the key server.
-pub const NAME: &str = "keys.shop.example";
+const NAME: &str = "keys.shop.example";
 
 /// A self-signed certificate with its key.
-pub struct Credential {
-    pub certificate: rcgen::Certificate,
-    pub key: KeyPair,
+struct Credential {
+    certificate: rcgen::Certificate,
+    key: KeyPair,
 }
 
 impl Credential {
-    pub fn new(names: &[&str]) -> Self {
+    fn new(names: &[&str]) -> Self {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let key = KeyPair::generate().unwrap();
         Self { certificate: CertificateParams::new(names).unwrap().self_signed(&key).unwrap(), key }
@@ -34,14 +33,14 @@ impl Credential {
 }
 
 /// A customer's files: the key server's own certificate, the client that it trusts, and keys.
-pub struct Home {
+struct Home {
     folder: tempfile::TempDir,
-    pub server: Credential,
-    pub client: Credential,
+    server: Credential,
+    client: Credential,
 }
 
 impl Home {
-    pub fn new(keys: &[&KeyPair]) -> Self {
+    fn new(keys: &[&KeyPair]) -> Self {
         let (server, client) = (Credential::new(&[NAME, "127.0.0.1"]), Credential::new(&["edge.example"]));
         let home = Self { folder: tempfile::tempdir().unwrap(), server, client };
         keys.iter().enumerate().for_each(|(n, key)| drop(home.write(&format!("{n}.key"), &key.serialize_pem())));
@@ -54,7 +53,7 @@ impl Home {
         path
     }
 
-    pub fn tls(&self) -> ServerConfig {
+    fn tls(&self) -> ServerConfig {
         let paths = TlsPaths {
             certificate: self.write("server.pem", &self.server.certificate.pem()),
             key: self.write("server-key.pem", &self.server.key.serialize_pem()),
@@ -64,7 +63,7 @@ impl Home {
     }
 
     /// Starts a key server, which ends with the test.
-    pub fn start(&self) -> SocketAddr {
+    fn start(&self) -> SocketAddr {
         let (listener, address) = listen();
         tokio::spawn(serve(listener, self.tls(), Keys::of_folder(self.folder.path()).unwrap(), Shutdown::new()));
         address
@@ -92,7 +91,7 @@ impl Home {
     }
 }
 
-pub fn listen() -> (BoxListener, SocketAddr) {
+fn listen() -> (BoxListener, SocketAddr) {
     let listener = Env::system().net.listen(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -165,5 +164,5 @@ fn a_folder_with_an_unusable_key_is_refused_and_the_file_named() {
     let problem = || Keys::of_folder(home.folder.path()).unwrap_err().message;
     assert!(problem().ends_with("has no file *.key"));
     home.write("shop.key", &home.server.certificate.pem());
-    assert!(problem().ends_with("shop.key: no PEM private key without a passphrase"), "{}", problem());
+    assert!(problem().contains("shop.key: ") && problem().ends_with("without a passphrase"), "{}", problem());
 }

@@ -58,8 +58,8 @@ impl Terminator {
         );
         let file = material.folder.join("terminate.toml");
         fs::write(&file, text)?;
-        let args = [Path::new("terminate"), Path::new("--config"), &file];
-        let mut process = Program::cinnabar("terminator", args, &material.folder).start();
+        let args = [Path::new("--config"), &file];
+        let mut process = Program::built("cinnabar-terminator", "terminator", args, &material.folder).start();
         let begun = Instant::now();
         while !is_ready(&admin).await {
             if begun.elapsed() > READY_MAX || process.ended().is_some() {

@@ -152,7 +152,7 @@ impl Material {
             valid_s: (0, u64::MAX),
             key_server: None,
         });
-        let key = Arc::new(SigningKey::from_pkcs8(&file("pk8")?, key_type)?);
+        let key = Arc::new(SigningKey::from_pkcs8(&file("pk8")?)?);
         let scheme = if rsa { Scheme::RsaPssRsaeSha256 } else { Scheme::EcdsaSecp256r1Sha256 };
         Ok(Customer { hostname, held_by, shown, key, view, scheme })
     }

@@ -8,7 +8,6 @@ use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKey, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
-use cinnabar_authority_api::records::KeyType;
 use cinnabar_edge::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
 use cinnabar_edge_api::{Input, Refusal, Scheme};
 use cinnabar_harness::machine::cpus;
@@ -87,8 +86,8 @@ pub fn keys() -> Fallible<[(&'static str, Scheme, Arc<SigningKey>); 2]> {
     let rsa = AsDer::<Pkcs8V1Der<'_>>::as_der(&rsa)?;
     let p256 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new())?;
     Ok([
-        ("RSA-2048", Scheme::RsaPssRsaeSha256, Arc::new(SigningKey::from_pkcs8(rsa.as_ref(), KeyType::Rsa(2048))?)),
-        ("P-256", Scheme::EcdsaSecp256r1Sha256, Arc::new(SigningKey::from_pkcs8(p256.as_ref(), KeyType::P256)?)),
+        ("RSA-2048", Scheme::RsaPssRsaeSha256, Arc::new(SigningKey::from_pkcs8(rsa.as_ref())?)),
+        ("P-256", Scheme::EcdsaSecp256r1Sha256, Arc::new(SigningKey::from_pkcs8(p256.as_ref())?)),
     ])
 }
 

@@ -3,12 +3,11 @@
 //! Invariant: no message repeats any part of a private key; parts of a certificate in a message are short and
 //! printable. Blocks and lines are counted from 1, as people count.
 
+use cinnabar_keyless::key::parse::{ParseError, RSA_BITS_MIN};
 use cinnabar_runtime::timestamp::rfc3339;
 
 use crate::input::hostname::HostnameError;
-use crate::limits::{
-    CHAIN_BYTES_MAX, CHAIN_CERTIFICATES_MAX, HOSTNAMES_MAX, PEM_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MIN, RSA_EXPONENT_MIN,
-};
+use crate::limits::{CHAIN_BYTES_MAX, CHAIN_CERTIFICATES_MAX, HOSTNAMES_MAX, PEM_BYTES_MAX};
 use crate::problem::{Code, Problem, pointer};
 
 /// A field of the upload.
@@ -295,14 +294,12 @@ impl CertificateError {
         }
     }
 
-    pub(super) fn rsa_too_large(field: Field, bits: usize) -> Self {
-        Self::UnsupportedKey { field, kind: format!("RSA of {bits} bits, and at most {RSA_BITS_MAX} are supported") }
-    }
-
-    pub(super) fn rsa_exponent(field: Field) -> Self {
-        Self::UnsupportedKey {
-            field,
-            kind: format!("RSA with a public exponent that is even, below {RSA_EXPONENT_MIN} or very large"),
+    /// The error for a field whose key the parser refused.
+    pub(super) fn of_key(field: Field, error: ParseError) -> Self {
+        match error {
+            ParseError::Malformed(problem) => Self::KeyMalformed(problem),
+            ParseError::Unsupported(kind) => Self::UnsupportedKey { field, kind },
+            ParseError::TooSmall(bits) => Self::KeyTooSmall { field, bits },
         }
     }
 }

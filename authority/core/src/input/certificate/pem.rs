@@ -5,6 +5,7 @@
 //! are wiped, because a private key passes through them; the decoding time does not depend on the bytes.
 
 use base64ct::{Base64, Encoding};
+use cinnabar_keyless::key::KeyFormat;
 use zeroize::Zeroizing;
 
 use super::error::{CertificateError, Field};
@@ -23,17 +24,6 @@ const KEY_BLOCKS_MAX: usize = 2;
 
 const ESCAPED: &str = "the line breaks arrived as the two characters `\\` and `n`: escape the text once, not twice";
 const ONE_LINE: &str = "keep the line breaks of the PEM text";
-
-/// Format of a private key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyFormat {
-    /// RFC 5958, any type of key.
-    Pkcs8,
-    /// RFC 8017, RSA.
-    Pkcs1,
-    /// RFC 5915, elliptic curves.
-    Sec1,
-}
 
 /// A decoded block.
 struct Block<'a> {
