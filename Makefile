@@ -181,7 +181,7 @@ sim-planted: ## plant defects under the simulator and see that it finds each aga
 
 siege: ## honest users under denial-of-service attacks: make siege ATTACK=silent (a quiet machine)
 	$(BUILD)
-	SIEGE=$(SECONDS_EACH) ATTACK="$(ATTACK)" $(CLUSTER) $(STORM_ARGS) siege
+	DOS_SECONDS=$(SECONDS_EACH) ATTACK="$(ATTACK)" $(CLUSTER) $(STORM_ARGS) dos::
 
 .PHONY: sim-world
 sim-world: ## experiments with the whole world, as a page: var/world.html (docs/simulation.md)

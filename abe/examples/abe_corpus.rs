@@ -1,4 +1,4 @@
-//! Writes the fuzzers' first corpus from the vectors: `abe_corpus FOLDER` fills `FOLDER/<target>/`.
+//! Writes the fuzzers' first corpus from the vectors: `abe_corpus DIR` fills `DIR/<target>/`.
 
 use std::fs;
 use std::path::Path;
@@ -6,24 +6,24 @@ use std::path::Path;
 use serde_json::Value;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = std::env::args().nth(1).ok_or("usage: abe_corpus FOLDER")?;
-    let folder = Path::new(&folder);
+    let directory = std::env::args().nth(1).ok_or("usage: abe_corpus DIR")?;
+    let directory = Path::new(&directory);
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     for name in ["basic", "dsl", "large", "legacy", "malformed"] {
         let file: Value = serde_json::from_slice(&fs::read(testdata.join(name).with_extension("json"))?)?;
         for (target, field) in [("public_key", "public_key"), ("system_secret_key", "system_secret_key")] {
-            save(folder, target, name, hex(&file[field]))?;
+            save(directory, target, name, hex(&file[field]))?;
         }
         for key in entries(&file["attribute_keys"]) {
-            save(folder, "attribute_key", &format!("{name}-{}", key["id"]), hex(&key["attribute_key"]))?;
+            save(directory, "attribute_key", &format!("{name}-{}", key["id"]), hex(&key["attribute_key"]))?;
         }
         for case in entries(&file["cases"]).iter().chain(entries(&file["malformed"])) {
-            save(folder, "ciphertext", &format!("{name}-{}", case["id"]), hex(&case["ciphertext"]))?;
-            save(folder, "policy", &format!("{name}-{}", case["id"]), text(&case["policy"]))?;
+            save(directory, "ciphertext", &format!("{name}-{}", case["id"]), hex(&case["ciphertext"]))?;
+            save(directory, "policy", &format!("{name}-{}", case["id"]), text(&case["policy"]))?;
         }
         for list in ["valid", "accepted_by_circl_with_trailing_tokens_ignored", "invalid"] {
             for (n, case) in entries(&file[list]).iter().enumerate() {
-                save(folder, "policy", &format!("{name}-{list}-{n}"), text(&case["input"]))?;
+                save(directory, "policy", &format!("{name}-{list}-{n}"), text(&case["input"]))?;
             }
         }
     }
@@ -31,12 +31,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (name, length) in [("shortest", 49), ("longer", 300)] {
         let mut wrapped = vec![9; length];
         wrapped[0] = 1;
-        save(folder, "wrapped_key", name, Some(wrapped))?;
+        save(directory, "wrapped_key", name, Some(wrapped))?;
     }
-    save(folder, "sealed_file", "both-kinds", Some(sealed_file()))?;
+    save(directory, "sealed_file", "both-kinds", Some(sealed_file()))?;
     // One change of each kind to each ciphertext.
     for n in 0..15 {
-        save(folder, "changed_ciphertext", &n.to_string(), Some(vec![n % 3, n / 3, 0, 3, 1]))?;
+        save(directory, "changed_ciphertext", &n.to_string(), Some(vec![n % 3, n / 3, 0, 3, 1]))?;
     }
     Ok(())
 }
@@ -68,9 +68,9 @@ fn text(value: &Value) -> Option<Vec<u8>> {
     Some(value.as_str()?.as_bytes().to_vec())
 }
 
-fn save(folder: &Path, target: &str, name: &str, bytes: Option<Vec<u8>>) -> std::io::Result<()> {
+fn save(directory: &Path, target: &str, name: &str, bytes: Option<Vec<u8>>) -> std::io::Result<()> {
     let Some(bytes) = bytes else { return Ok(()) };
-    let folder = folder.join(target);
-    fs::create_dir_all(&folder)?;
-    fs::write(folder.join(name.replace('"', "")), bytes)
+    let directory = directory.join(target);
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join(name.replace('"', "")), bytes)
 }

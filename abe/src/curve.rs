@@ -1,6 +1,6 @@
 //! BLS12-381 as the scheme uses it: scalars, G1, G2, GT and the sums of products over them.
 //!
-//! [`ffi`] is the door to blst and the only unsafe code; [`msm`] builds the constant-time products of points and
+//! [`ffi`] is the interface to blst and the only unsafe code; [`msm`] builds the constant-time products of points and
 //! secret scalars that encryption and key generation spend their time in.
 pub(crate) mod ffi;
 mod gt;

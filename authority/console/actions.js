@@ -14,7 +14,7 @@ function done(...message) {
   dispatchEvent(new Event('changed'));
 }
 
-/** `emptied` is the machine's data centre, if it has no other live machine. */
+/** `emptied` is the machine's data center, if it has no other live machine. */
 export function revoke(machine, emptied) {
   const reason = h('input', { required: true, placeholder: 'such as: stolen' });
   const call = (fields) => api('POST', '/v1/machines:revoke', { machines: [machine], ...fields });
@@ -77,7 +77,7 @@ export function drain(center) {
   const call = (fields) => api('POST', '/v1/data_centers:drain', { data_center: center, ...fields });
   confirmAction({
     title: `Drain ${center}?`,
-    label: 'Drain data centre',
+    label: 'Drain data center',
     async assess() {
       const { machines, effects } = await call({ dry_run: true, force: true });
       const text = `Its ${count(machines, 'machine')} will get no new requests until you take it back.`;
@@ -145,7 +145,7 @@ function restrictionEffect(answer) {
     ),
     firstRows('Slower regions', ['Slower region', 'Keys#', 'Median#', 'p95#'], slower),
     answer.few_holders.length > 0 && [
-      h('h3', 'Held by fewer data centres than advised'),
+      h('h3', 'Held by fewer data centers than advised'),
       effectTable(answer.few_holders),
     ],
   ];
@@ -168,7 +168,7 @@ function effectTable(effects) {
 /** The sentence to agree to, if keys would lose their last holder. */
 function outage(effects) {
   const keys = effects.filter(({ after }) => after === 0).reduce((sum, effect) => sum + effect.keys, 0);
-  return keys > 0 && `I accept that no data centre can use ${count(keys, 'key')}. Their sites go offline.`;
+  return keys > 0 && `I accept that no data center can use ${count(keys, 'key')}. Their sites go offline.`;
 }
 
 function firstRows(name, columns, rows) {

@@ -47,7 +47,7 @@ export async function getAll(address, field) {
   return Object.assign(items, { isPartial: Boolean(page.next) });
 }
 
-/** Template tag for addresses. A value cannot leave its segment, even if it comes from a stranger's link. */
+/** Template tag for addresses. A value cannot leave its segment, even if it comes from an untrusted link. */
 export function path(parts, ...values) {
   const segment = (value) => {
     if (/^\.*$/.test(value)) throw new Problem({ detail: `\`${value}\` is not a valid name.` });

@@ -9,7 +9,7 @@ export async function auditLog() {
   let [entries, filter] = [[], ''];
   const content = h('div.audit');
   function draw() {
-    const text = ({ actor, act, subject, details }) => [actor, act, subject, ...Object.values(details)].join(' ');
+    const text = ({ actor, action, subject, details }) => [actor, action, subject, ...Object.values(details)].join(' ');
     const rows = entries.filter((entry) => text(entry).toLowerCase().includes(filter)).map(row);
     const columns = ['Line#', 'Time', 'Action', 'Subject', 'Actor'];
     render(content, rows.length > 0 ? table('Audit log', columns, rows) : empty('No line matches.'));
@@ -29,13 +29,13 @@ export async function auditLog() {
   return { element: h('div.stack', top, card(null, content, check)), refresh };
 }
 
-function row({ seq, time_ms: at, actor, act, subject, details }) {
+function row({ seq, time_ms: at, actor, action, subject, details }) {
   const more = Object.entries(details)
     .filter(([, text]) => text)
     .map(([name, text]) => `${name}: ${text}`)
     .join(' · ');
   const about = [shortened('code', subject), more && shortened('small', more)];
-  return [seq, h('time', utc(at, 19)), h('strong', act), about, shortened('span', actor)];
+  return [seq, h('time', utc(at, 19)), h('strong', action), about, shortened('span', actor)];
 }
 
 /** Shows the first digits of ids and hashes, as the command line does. The whole text is the tooltip. */

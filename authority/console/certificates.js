@@ -108,9 +108,9 @@ export async function certificatePage({ parameters: { zone = '', id = '' } }) {
   return { element: h('div.stack', top, policyForm(editor, { last, label: 'Save changes', save })), refresh };
 }
 
-const holders = ({ holders: { count: some, of } }) => `${some} of ${count(of, 'data centre')} can open the key.`;
+const holders = ({ holders: { count: some, of } }) => `${some} of ${count(of, 'data center')} can open the key.`;
 
-/** The API's note about data centres that may have copied a key. */
+/** The API's note about data centers that may have copied a key. */
 export const formerHolders = (before) => h('span.caution', sentence(before.note), ` (${listed(before.could_open)})`);
 
 function details(certificate) {

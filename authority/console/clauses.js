@@ -1,10 +1,10 @@
-// Changes the text of a policy so that it includes or excludes one data centre.
+// Changes the text of a policy so that it includes or excludes one data center.
 //
 // Invariant: this file does not evaluate policies. It proposes texts, and the authority says who would hold the key.
 
 import { checkPolicy } from './api.js';
 
-/** The text with the opposite result for only this data centre. `holders` are those of `text`. */
+/** The text with the opposite result for only this data center. `holders` are those of `text`. */
 export async function toggled(text, id, holders) {
   const excludes = holders.includes(id);
   const wanted = excludes ? holders.filter((holder) => holder !== id) : [...holders, id];
@@ -30,7 +30,7 @@ function withClause(text, id, excludes) {
 function withoutClause(text, id, excludes) {
   const [joint, clause] = excludes ? ['or', `dc:\\s*${id}\\b`] : ['and', `not\\s+dc:\\s*${id}\\b`];
   const alone = excludes ? '' : `|^${clause}$`;
-  // In `a or dc: fra and b`, the data centre belongs to `b`.
+  // In `a or dc: fra and b`, the data center belongs to `b`.
   const end = excludes ? '(?!\\s+and\\b)' : '';
   const rest = text.replace(new RegExp(`\\s+${joint}\\s+${clause}${end}|^${clause}\\s+${joint}\\s+${alone}`), '');
   return rest === text ? text : rest.replace(/^\(([^()]*)\)$/, '$1');

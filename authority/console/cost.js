@@ -1,4 +1,4 @@
-// The cost of a policy, from the answer of `policies:check`: waits, losses, and the role of each data centre.
+// The cost of a policy, from the answer of `policies:check`: waits, losses, and the role of each data center.
 
 import { h } from './dom.js';
 import { badge, card, empty, facts, table } from './widgets.js';
@@ -8,7 +8,7 @@ const slowest = (check) => Math.max(0, ...check.details.routes.map((route) => ro
 
 /** The cost in one sentence. */
 export function brief(check) {
-  const held = `Held by ${number(check.holders.count)} of ${count(check.holders.of, 'data centre')}.`;
+  const held = `Held by ${number(check.holders.count)} of ${count(check.holders.of, 'data center')}.`;
   return slowest(check) > 0 ? `${held} Up to ${signedMs(slowest(check))} elsewhere.` : held;
 }
 
@@ -18,13 +18,13 @@ export function summary(check, today) {
   const countries = (of) => (of.countries.length > 5 ? number(of.countries.length) : of.countries.join(', '));
   const was = (text) => today && h('small', `saved: ${text}`);
   const survived = (of) =>
-    of.any_one_country ? 'any country' : of.any_one_data_center ? 'any data centre' : 'nothing';
+    of.any_one_country ? 'any country' : of.any_one_data_center ? 'any data center' : 'nothing';
   return facts(
-    ['Holders', `${number(holders.count)} of ${count(holders.of, 'data centre')}`, was(today?.holders.count)],
+    ['Holders', `${number(holders.count)} of ${count(holders.of, 'data center')}`, was(today?.holders.count)],
     ['Countries', countries(holders), today && was(countries(today.holders))],
     ['Longest added wait', signedMs(slowest(check)), today && was(signedMs(slowest(today)))],
     ['Survives the loss of', survived(survives), today && was(survived(today.survives))],
-    latency.unknown > 0 && ['Not counted', `${count(latency.unknown, 'data centre')} without a position`],
+    latency.unknown > 0 && ['Not counted', `${count(latency.unknown, 'data center')} without a position`],
   );
 }
 
@@ -71,22 +71,22 @@ export function losses({ details }, centers) {
   const name = (loss, n) => [n > 0 && ' or ', loss.kind === 'country' ? country(loss.name) : h('code', loss.name)];
   const rows = worstFirst.map((same) => [same.map(name), same[0].holders_left, consequence(same[0])]);
   const columns = ['Lost', 'Holders left#', 'Effect'];
-  return card('If a data centre or a country is lost', h('div.tall', table('Losses', columns, rows)));
+  return card('If a data center or a country is lost', h('div.tall', table('Losses', columns, rows)));
 }
 
 function consequence({ holders_left: left, moved, worst_ms: worst }) {
   if (left === 0) return badge('bad', 'The key cannot be used anywhere');
-  if (moved === 0) return h('span.quiet', 'No other data centre is affected');
-  return `${count(moved, 'data centre asks', 'data centres ask')} another holder, up to ${signedMs(worst)}`;
+  if (moved === 0) return h('span.quiet', 'No other data center is affected');
+  return `${count(moved, 'data center asks', 'data centers ask')} another holder, up to ${signedMs(worst)}`;
 }
 
-/** The job of a data centre in words. */
+/** The job of a data center in words. */
 export function role(holds, route) {
   if (holds) return 'holds the key';
   return route ? `asks ${route.to}, ${ms(route.ms)} ${route.measured ? 'measured' : 'estimated'}` : 'asks a holder';
 }
 
-/** The facts of the map as a table, with a box for each data centre that does what a click on the map does. */
+/** The facts of the map as a table, with a box for each data center that does what a click on the map does. */
 export function dataCenters(points, onPick) {
   const box = ({ id, pressed }) => {
     const onclick = (event) => (event.preventDefault(), onPick(id));
@@ -99,5 +99,5 @@ export function dataCenters(points, onPick) {
     [point.role, ' ', point.silent && badge('bad', 'silent')],
   ]);
   const columns = ['Holds the key', 'Country', 'Regions', 'Role'];
-  return card('Every data centre', h('div.tall', table('Data centres', columns, rows)));
+  return card('Every data center', h('div.tall', table('Data centers', columns, rows)));
 }

@@ -23,7 +23,7 @@ export class PolicyEditor {
   #result = {};
   /** The last check that succeeded. It stays on the screen, faded, while the text has an error. */
   #shown = null;
-  /** The data centre on which a click had no effect, and the text at that time. */
+  /** The data center on which a click had no effect, and the text at that time. */
   #unchangeable = {};
   #turn = 0;
   #clicks = Promise.resolve();
@@ -107,7 +107,7 @@ export class PolicyEditor {
   /** The holders of the checked text; `undefined` if the text has no meaning. */
   #holders() {
     const { check, problem } = this.#result;
-    return problem?.code === 'no-data-centre' ? [] : check?.holders.data_centers;
+    return problem?.code === 'no-data-center' ? [] : check?.holders.data_centers;
   }
 
   /** Clicks are handled one after the other, because each builds on the text of the one before. */
@@ -155,7 +155,7 @@ export class PolicyEditor {
       ['route', 'nearest holder'],
     ];
     const silent = points.some((point) => point.silent) && ['silent', 'does not report'];
-    render(this.#legend, legend(...symbols, silent, ['tip', 'Click a data centre to include or exclude it.']));
+    render(this.#legend, legend(...symbols, silent, ['tip', 'Click a data center to include or exclude it.']));
     const shown = this.#shown;
     render(this.#summary, shown && summary(shown, today));
     const all = dataCenters(points, (id) => this.#pick(id));
@@ -165,7 +165,7 @@ export class PolicyEditor {
   }
 }
 
-/** The data centres with their roles, for the map and the table. */
+/** The data centers with their roles, for the map and the table. */
 function describe(centers, holders, routes) {
   const routeOf = new Map(routes.map((route) => [route.from, route]));
   return centers.map((center) => {
@@ -186,7 +186,7 @@ function warnings(check) {
   ];
 }
 
-/** The warning about data centres that hold the stored key, and would not hold it under the checked policy. */
+/** The warning about data centers that hold the stored key, and would not hold it under the checked policy. */
 function formerHolders(check, today) {
   const former = today.holders.data_centers.filter((id) => !check.holders.data_centers.includes(id));
   const text =

@@ -14,7 +14,7 @@ const FILE_BYTES_MAX = 1 << 20;
 export function policyForm(editor, { first, last, label, save }) {
   const errors = h('div', { role: 'alert' });
   const agreed = h('input', { type: 'checkbox' });
-  const agreement = checkbox(agreed, 'I accept that fewer data centres hold this key than advised.');
+  const agreement = checkbox(agreed, 'I accept that fewer data centers hold this key than advised.');
   let agreedText = null;
   agreement.hidden = true;
   editor.onChecked = (check) => {

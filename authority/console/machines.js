@@ -1,4 +1,4 @@
-// Data centres and their machines, with the actions drain and revoke.
+// Data centers and their machines, with the actions drain and revoke.
 
 import { drain, revoke, rotationNote, undrain } from './actions.js';
 import { get, getAll } from './api.js';
@@ -53,7 +53,7 @@ export async function machineList({ session, parameters }) {
     'div.stack',
     heading(
       'Machines',
-      'Revoke a machine that is lost. Drain a data centre for maintenance. Both show their effect first.',
+      'Revoke a machine that is lost. Drain a data center for maintenance. Both show their effect first.',
       search,
     ),
     !session.may.includes('revoke') &&
@@ -83,7 +83,7 @@ function machineTable(machines, onRevoke) {
       report ? time(report.at_ms) : h('span.quiet', 'none'),
       onRevoke && !revoked && action('Revoke', id, onRevoke, true),
     ]);
-  const columns = ['Machine', 'Data centre', 'State', 'Generation#', 'Last report', 'Action#'];
+  const columns = ['Machine', 'Data center', 'State', 'Generation#', 'Last report', 'Action#'];
   return card(
     'Machines',
     h('div.machines', rows.length > 0 ? table('Machines', columns, rows) : empty('No machine matches.')),
@@ -98,5 +98,5 @@ function centerTable(centers, draining) {
     draining.has(id) ? badge('warning', 'draining') : silent ? badge('bad', 'silent') : share(live, machines),
     draining.has(id) ? action('Take back', id, undrain) : live > 0 && action('Drain', id, drain),
   ]);
-  return card('Data centres', table('Data centres', ['Data centre', 'Live', 'Action#'], rows));
+  return card('Data centers', table('Data centers', ['Data center', 'Live', 'Action#'], rows));
 }

@@ -1,4 +1,4 @@
-// The map: data centres as labelled points on a backdrop of land, and lines between them.
+// The map: data centers as labelled points on a backdrop of land, and lines between them.
 //
 // Countries are never shaded: small ones are missing from the outlines, and others have parts on other continents.
 // Shape and colour both carry meaning, and a table on the same page has the same facts.
@@ -11,17 +11,17 @@ import { signedMs } from './words.js';
 
 /** Room for one label in pixels, without the width of its text. It is large enough for a finger. */
 const LABEL = { width: 26, character: 7, height: 26 };
-/** Share of the map that labels may cover. With more data centres, the map shows dots until the user zooms in. */
+/** Share of the map that labels may cover. With more data centers, the map shows dots until the user zooms in. */
 const LABELS_SHARE_MAX = 0.25;
 const SPREAD_ROUNDS_MAX = 200;
-/** Distance of the outermost data centres from the edge, in pixels. */
+/** Distance of the outermost data centers from the edge, in pixels. */
 const MARGIN = 44;
 /** Smallest width that the map shows, in its own units. */
 const SPAN_MIN = WORLD_WIDTH / 10;
 
 /**
  * Creates a map. `show(points, routes)` draws it.
- * - A point is a data centre of `/v1/map` with `state` (`holds`, `asks` or `unknown`), `label` and perhaps `pressed`.
+ * - A point is a data center of `/v1/map` with `state` (`holds`, `asks` or `unknown`), `label` and perhaps `pressed`.
  * - A route has `from`, `to` and `ms`.
  */
 export function worldMap(onPick) {
@@ -85,7 +85,7 @@ function fit(points, { width, height }) {
   return { scale, x: (width - (left + right) * scale) / 2, y: (height - (top + bottom) * scale) / 2 };
 }
 
-/** A point in pixels: its true position `at`, and the centre of its label. */
+/** A point in pixels: its true position `at`, and the center of its label. */
 function spot(point, view) {
   const { x, y } = project(point);
   const at = { x: view.x + x * view.scale, y: view.y + y * view.scale };
@@ -125,7 +125,7 @@ function backdrop(view, { width, height }, spots, routes) {
   );
 }
 
-/** The round trip under the label of a data centre, if there is room for it. */
+/** The round trip under the label of a data center, if there is room for it. */
 function delay(from, roundTrip, spots) {
   const y = from.y + LABEL.height - 2;
   const isInTheWay = (other) =>

@@ -1,4 +1,4 @@
-// The operators' first page: standing warnings, the data centres, and the canaries.
+// The operators' first page: standing warnings, the data centers, and the canaries.
 
 import { rotationNote } from './actions.js';
 import { get } from './api.js';
@@ -36,7 +36,7 @@ export async function overview() {
     ),
     h(
       'div.columns.even',
-      card(null, map.head('Data centres'), map.element, symbols),
+      card(null, map.head('Data centers'), map.element, symbols),
       h('div.stack', card(null, figures), card('Standing warnings', warnings)),
     ),
     card(
@@ -59,7 +59,7 @@ function totals(centers, { machines, silent }, { generation }, { total }) {
   const others = centers.length - equipped.length;
   return facts(
     [
-      'Data centres that serve',
+      'Data centers that serve',
       `${number(serving.length)} of ${number(equipped.length)}`,
       others > 0 && h('small', `and ${number(others)} without machines`),
     ],

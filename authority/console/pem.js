@@ -1,19 +1,19 @@
 // The field for a certificate and its key, and the call that stores them.
 //
-// Invariant: if the browser can seal the key, no request contains it in clear. The page never shows the key.
+// Invariant: if the browser can prewrap the key, no request contains it in clear. The page never shows the key.
 
 import { Problem, api, path } from './api.js';
 import { h, render } from './dom.js';
 import { dropField } from './form.js';
-import { canSeal, sealUpload } from './seal.js';
+import { canPrewrap, prewrapUpload } from './prewrap.js';
 import { button } from './widgets.js';
 
 const KEYS = /-----BEGIN [A-Z ]*PRIVATE KEY-----[^]*?-----END [A-Z ]*PRIVATE KEY-----/g;
 const CERTIFICATES = /-----BEGIN CERTIFICATE-----[^]*?-----END CERTIFICATE-----/g;
 /** The DER of the extension basicConstraints with `cA` set. It only sorts files: the authority checks the chain. */
 const CA_MARK = /\x06\x03\x55\x1d\x13(\x01\x01[^])?\x04[^]\x30[^]\x01\x01\xff/;
-/** Attempts to seal, if the policy's key is replaced during the upload. */
-const SEAL_TRIES_MAX = 3;
+/** Attempts to prewrap, if the policy's key is replaced during the upload. */
+const PREWRAP_TRIES_MAX = 3;
 
 /** A field for a certificate without a key. Nothing else of the file reaches `take`. */
 export function certificateFile(take) {
@@ -45,7 +45,7 @@ function joined(...files) {
  * certificates of CAs form the chain, in the order of their arrival.
  */
 export async function pemFiles(label) {
-  const seals = await canSeal();
+  const prewraps = await canPrewrap();
   const chosen = { certificate: null, chain: null, key: null };
   const list = h('div', { role: 'status' });
   function draw() {
@@ -89,17 +89,18 @@ export async function pemFiles(label) {
     const [certificatePem, keyPem] = [joined(chosen.certificate, chosen.chain), chosen.key?.pem];
     const address = path`/v1/zones/${zone}/certificates` + (id ? path`/${id}` : '');
     const send = (key) => api(id ? 'PUT' : 'POST', address, { ...fields, certificate: certificatePem, ...key });
-    if (!keyPem || !seals) return send({ private_key: keyPem });
+    if (!keyPem || !prewraps) return send({ private_key: keyPem });
     for (let n = 1; ; n++) {
       try {
-        return await send(await sealUpload({ api, zone, policy: fields.policy, certificatePem, keyPem, id }));
+        return await send(await prewrapUpload({ api, zone, policy: fields.policy, certificatePem, keyPem, id }));
       } catch (problem) {
-        if (n === SEAL_TRIES_MAX || problem.code !== 'conflict' || problem.pointer !== '/sealed_key') throw problem;
+        const isOutdated = problem.code === 'conflict' && problem.pointer === '/prewrapped_key';
+        if (n === PREWRAP_TRIES_MAX || !isOutdated) throw problem;
       }
     }
   }
 
-  const protection = seals
+  const protection = prewraps
     ? 'PEM files. The key is encrypted in this browser, and is not sent in clear.'
     : 'PEM files. This browser cannot encrypt the key, so the authority encrypts it when it arrives.';
   return { element: [dropField(label, take, { multiple: true }), list, h('small', protection)], store };

@@ -12,7 +12,7 @@ const TONES = { ok: 'good', silent: 'bad', revoked: 'plain' };
 export function replication() {
   return liveView(async () => {
     const nodes = await getAll('/v1/nodes', 'nodes');
-    const columns = ['Node', 'Role', 'Data centre', 'Fed by', 'Health', 'Entries behind#', 'Lag#'];
+    const columns = ['Node', 'Role', 'Data center', 'Fed by', 'Health', 'Entries behind#', 'Lag#'];
     return [
       heading('Replication', 'Each node copies the store from the node above it.'),
       partialNote(nodes),

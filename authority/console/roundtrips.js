@@ -1,4 +1,4 @@
-// The measured round trips between data centres as a matrix, coloured by their deviation from the expected ones.
+// The measured round trips between data centers as a matrix, coloured by their deviation from the expected ones.
 
 import { getAll } from './api.js';
 import { h, render } from './dom.js';
@@ -15,7 +15,7 @@ const LEVELS = [
 ];
 /** Smaller deviations are noise, also between neighbours. */
 const DEVIATION_MS_MIN = 10;
-/** Orders of the rows besides the one by a column. No data centre has such an id. */
+/** Orders of the rows besides the one by a column. No data center has such an id. */
 const [BY_NAME, BY_DEVIATION] = ['From', 'Largest deviation'];
 
 const deviation = (pair) => (pair.expected_ms == null ? 0 : pair.ms - pair.expected_ms);
@@ -37,7 +37,7 @@ export async function roundTrips() {
     draw();
   }
   await refresh();
-  const search = filterField('Filter by data centre', (text) => ((filter = text), draw()));
+  const search = filterField('Filter by data center', (text) => ((filter = text), draw()));
   const top = heading(
     'Round trips',
     'In milliseconds, as machines measure them. Click a column to sort by it.',
@@ -83,7 +83,7 @@ function matrix(pairs, order, sort) {
   );
   const most = Math.max(rows.length, targets.length);
   const rest =
-    most > SIDE_MAX && h('p.footnote', `${SIDE_MAX} of ${number(most)} data centres. Sort or filter for others.`);
+    most > SIDE_MAX && h('p.footnote', `${SIDE_MAX} of ${number(most)} data centers. Sort or filter for others.`);
   return [scrolling('Round trips', grid), rest];
 }
 

@@ -45,7 +45,7 @@ export async function secretPage(context) {
       throw new Problem({ detail: 'A secret with this name exists.', hint: 'Open it in the list to replace it.' });
     }
     const { holders } = await api('PUT', address, { ...fields, secret: value.base64() });
-    navigate(link('secrets', { zone }), `Stored. ${count(holders.count, 'data centre')} can open ${name.value}.`);
+    navigate(link('secrets', { zone }), `Stored. ${count(holders.count, 'data center')} can open ${name.value}.`);
   }
   const first = h(
     'div.stack.tight',

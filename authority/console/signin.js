@@ -12,7 +12,7 @@ export function signInPage({ link, reason, onSignedIn }) {
     return h('form.stack', { onsubmit: submitting(errors, signIn) }, children);
   };
   const token = h('input', { type: 'password', required: true, autocomplete: 'off' });
-  // A link needs a click, so that a stranger's link cannot replace a session unnoticed.
+  // A link needs a click, so that an untrusted link cannot replace a session unnoticed.
   const byLink =
     link &&
     form(

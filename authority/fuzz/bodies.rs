@@ -15,7 +15,7 @@ use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{DataCenterId, RecordKey, Schema, Verifier};
 use cinnabar_authority_core::customers::tokens::PresentedToken;
 use cinnabar_authority_core::input::certificate;
-use cinnabar_custody::calls::{CALL_BYTES_MAX, Call, VERSION};
+use cinnabar_key_storage::calls::{CALL_BYTES_MAX, Call, VERSION};
 use cinnabar_runtime::{ClusterId, codec};
 
 /// The cluster of the golden records.

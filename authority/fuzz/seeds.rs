@@ -10,7 +10,7 @@ use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::records::{FORMAT, PolicyIdField, PolicyRef, TokenScope};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
 use cinnabar_authority_core::customers::tokens::mint;
-use cinnabar_custody::calls::{CaAct, Call, VERSION};
+use cinnabar_key_storage::calls::{CaAction, Call, VERSION};
 use cinnabar_runtime::{Env, codec};
 
 use crate::bodies;
@@ -25,13 +25,13 @@ const POLICIES: [&str; 4] = [
     "not (dc: fra or dc: ams) and tier: highest or not not Country: de",
 ];
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).to_owned()
 }
 
 /// The golden records of every format, without their signatures.
 fn records() -> Vec<Vec<u8>> {
-    let golden = folder().join("api/testdata/records");
+    let golden = directory().join("api/testdata/records");
     let files = (1..=FORMAT).flat_map(|format| fs::read_dir(golden.join(format.to_string())).expect("golden records"));
     let mut seeds = Vec::new();
     for file in files {
@@ -50,7 +50,7 @@ fn keys() -> Vec<Vec<u8>> {
 }
 
 fn uploads() -> Vec<Vec<u8>> {
-    let read = |name: &str| fs::read(folder().join("testdata").join(name)).expect("a test certificate");
+    let read = |name: &str| fs::read(directory().join("testdata").join(name)).expect("a test certificate");
     let pair =
         |name: &str| [read(&format!("{name}.pem")), vec![bodies::BETWEEN], read(&format!("{name}.key"))].concat();
     vec![pair("rsa2048"), pair("p256"), pair("p384")]
@@ -87,7 +87,7 @@ fn calls() -> Vec<Vec<u8>> {
         Call::RenewCertificate { certificate: vec![3; 9], request: vec![4; 9] },
         Call::TakeStore { store: "000102030405060708090a0b0c0d0e0f".parse().expect("a store's id") },
         Call::MakeCa { fresh: true },
-        Call::UseCa { certificate_pem: "CERTIFICATE".to_owned(), act: CaAct::Use { keep_last: true } },
+        Call::UseCa { certificate_pem: "CERTIFICATE".to_owned(), action: CaAction::Use { keep_last: true } },
     ];
     assert!(calls.iter().map(Call::name).eq(Call::NAMES), "all of them");
     calls.iter().map(|call| codec::encode(VERSION, call)).collect()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{Mode, SchemaRecord, State, System};
 use cinnabar_authority_api::{Generation, Schema, SchemaVersion};
-use cinnabar_custody::directory::KeyDirectory;
+use cinnabar_key_storage::directory::KeyDirectory;
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::{Env, ProcessError, Tls};
 
@@ -40,7 +40,7 @@ pub struct App {
     /// Accepts uploads.
     pub uploads: Arc<Uploads>,
     /// The public files and the sealed record-signing key.
-    pub custody: Arc<KeyDirectory>,
+    pub key_storage: Arc<KeyDirectory>,
     /// Does all work that needs a system secret key.
     pub issuer: Arc<Issuer>,
     /// Wraps customers' keys again.
@@ -64,15 +64,15 @@ pub struct App {
 
 /// Writes generation 1 and the schema into a store that lacks them. Also writes a changed schema if it is `confirmed`.
 pub(crate) async fn put_what_is_missing(app: &App, schema: &Schema, confirmed: bool) -> Result<(), ProcessError> {
-    let public = app.custody.system_public(Generation::FIRST).map_err(failed)?;
-    let (mode, public_key) = (app.custody.mode(), bytes::Bytes::from(public.to_bytes()));
-    let written = app.publisher.transact(|directory| {
+    let public = app.key_storage.system_public(Generation::FIRST).map_err(failed)?;
+    let (mode, public_key) = (app.key_storage.mode(), bytes::Bytes::from(public.to_bytes()));
+    let written = app.publisher.transact(|record_index| {
         let mut plan = Plan::new();
-        if directory.systems().is_empty() {
+        if record_index.systems().is_empty() {
             let (generation, public_key, state) = (Generation::FIRST, public_key.clone(), State::Active);
             plan.put(System { generation, public_key, state, mode });
         }
-        match directory.schema() {
+        match record_index.schema() {
             None => drop(plan.put(SchemaRecord { version: SchemaVersion::FIRST, schema: schema.clone() })),
             Some((_, old)) if old == schema || !confirmed => {}
             Some((version, _)) => {
@@ -80,7 +80,7 @@ pub(crate) async fn put_what_is_missing(app: &App, schema: &Schema, confirmed: b
                 plan.put(SchemaRecord { version, schema: schema.clone() });
             }
         }
-        Ok::<_, ProcessError>((plan, directory.mode()))
+        Ok::<_, ProcessError>((plan, record_index.mode()))
     });
     let (stored, index) = written.await?;
     if stored.is_some_and(|stored| stored != mode) {

@@ -1,8 +1,8 @@
-//! A production system from one plan: its sealed keys, and a folder for each host with all files of its processes.
+//! A production system from one plan: its sealed keys, and a directory for each host with all files of its processes.
 //!
 //! Flow: `cinnabar-authority bootstrap` reads the plan ([`plan`]), runs `cinnabar-issuer`, which creates the system's
-//! secrets and issues every certificate, and writes the folders ([`hosts`]). Invariant: this process never has the CA's
-//! key or a system secret key. The folder appears complete or not at all, and nothing is overwritten.
+//! secrets and issues every certificate, and writes the directories ([`hosts`]). Invariant: this process never has the
+//! CA's key or a system secret key. The directory appears complete or not at all, and nothing is overwritten.
 
 pub mod hosts;
 pub mod plan;
@@ -15,18 +15,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use cinnabar_abe::seal::OperatorPublicKey;
-use cinnabar_custody::control::{CertificateSpec, IssuedPem};
-use cinnabar_custody::creation::{self, Creation};
-use cinnabar_custody::opening::EncodedSecret;
-use cinnabar_custody::passphrase::{PassphraseArgs, Source};
+use cinnabar_key_storage::control::{CertificateSpec, IssuedPem};
+use cinnabar_key_storage::creation::{self, Creation};
+use cinnabar_key_storage::opening::EncodedSecret;
+use cinnabar_key_storage::passphrase::{PassphraseArgs, Source};
 use cinnabar_runtime::file::{PRIVATE, PUBLIC};
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::{Env, NodeName, ProcessError, Role, file};
 use clap::Args;
 use serde_json::{Value, json};
 
-use self::hosts::{HostFolder, in_tree, machines, put};
-use self::plan::{Folder, Host, HostRole, MACHINES, OPERATORS, Plan, Port};
+use self::hosts::{HostDirectory, in_tree, machines, put};
+use self::plan::{Directory, Host, HostRole, MACHINES, OPERATORS, Plan, Port};
 use self::web::{WEB_DAYS, WebCertificate};
 
 /// An example plan.
@@ -44,7 +44,7 @@ pub struct Bootstrap {
     /// The plan (TOML); docs/production.md explains it.
     #[arg(value_name = "PLAN", required_unless_present = "example")]
     plan: Option<PathBuf>,
-    /// New folder for the result, with one folder for each host.
+    /// New directory for the result, with one directory for each host.
     #[arg(long, value_name = "DIR", required_unless_present = "example")]
     out: Option<PathBuf>,
     /// Print an example plan.
@@ -66,7 +66,7 @@ pub struct Bootstrap {
 /// [`ProcessError`], with exit code 64 for a fault in the plan; no files are left behind.
 pub fn run(command: &Bootstrap) -> Result<Value, ProcessError> {
     let (Some(path), Some(out)) = (&command.plan, &command.out) else {
-        return Err(ProcessError { message: "name the plan, and the new folder with --out".to_owned(), code: 2 });
+        return Err(ProcessError { message: "name the plan, and the new directory with --out".to_owned(), code: 2 });
     };
     let env = Env::system();
     let plan = Plan::read(path).map_err(config)?;
@@ -85,7 +85,7 @@ pub fn run(command: &Bootstrap) -> Result<Value, ProcessError> {
     draft.place()?;
     Ok(json!({
         "cluster": plan.cluster.to_string(),
-        "folder": out.display().to_string(),
+        "directory": out.display().to_string(),
         "hosts": plan.hosts().len(),
         "operators": plan.operators().len(),
         "next_steps": steps,
@@ -96,13 +96,13 @@ fn refuse_if_there(out: &Path) -> Result<(), ProcessError> {
     match out.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(format!("{}: {error}", out.display()))),
-        Ok(_) => Err(failed(format!("{}: already exists; name a new folder", out.display()))),
+        Ok(_) => Err(failed(format!("{}: already exists; name a new directory", out.display()))),
     }
 }
 
-// === The new folder ===
+// === The new directory ===
 
-/// The new folder under a temporary name until it is complete. Dropping an incomplete one removes it.
+/// The new directory under a temporary name until it is complete. Dropping an incomplete one removes it.
 struct Draft<'a> {
     path: PathBuf,
     out: &'a Path,
@@ -128,7 +128,7 @@ impl<'a> Draft<'a> {
 
 impl Drop for Draft<'_> {
     fn drop(&mut self) {
-        // After a success, this folder no longer exists.
+        // After a success, this directory no longer exists.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
@@ -149,8 +149,8 @@ impl<'a> System<'a> {
             command.system_passphrase_file.clone().map(|path| Source::File(path).read("the system secret keys"));
         let other = other.transpose().map_err(failed)?;
         let host = plan.authority_host();
-        let dir = in_tree(&out.join(host.name().as_str()), &plan.path(host, Folder::State).join("authority"));
-        file::make_folder(dir.parent().unwrap_or(&dir), file::PASSABLE).map_err(failed)?;
+        let dir = in_tree(&out.join(host.name().as_str()), &plan.path(host, Directory::State).join("authority"));
+        file::make_directory(dir.parent().unwrap_or(&dir), file::PASSABLE).map_err(failed)?;
         let mut subjects = Vec::new();
         for host in plan.hosts() {
             subjects.extend(roles(host).into_iter().map(|(_, role)| (role, host.name().clone())));
@@ -188,24 +188,24 @@ impl<'a> System<'a> {
     }
 
     fn write_host(&self, host: &Host, web: &WebCertificate) -> Result<(), String> {
-        let folder = HostFolder { plan: self.plan, host, folder: self.out.join(host.name().as_str()) };
+        let directory = HostDirectory { plan: self.plan, host, directory: self.out.join(host.name().as_str()) };
         let roles = roles(host);
         for (_, role) in &roles {
-            folder.add(*role, self.issued(*role, host.name())?)?;
+            directory.add(*role, self.issued(*role, host.name())?)?;
         }
         if host.has(HostRole::Authority) {
-            folder.add_authority(web)?;
+            directory.add_authority(web)?;
         }
-        folder.finish(&roles.iter().map(|(role, _)| *role).collect::<Vec<_>>())
+        directory.finish(&roles.iter().map(|(role, _)| *role).collect::<Vec<_>>())
     }
 
-    /// Writes a folder for `CINNABAR_HOME`: a certificate, and the context that uses it.
+    /// Writes a directory for `CINNABAR_HOME`: a certificate, and the context that uses it.
     fn write_operator(&self, name: &NodeName) -> Result<(), String> {
-        let (plan, folder) = (self.plan, self.out.join(OPERATORS).join(name.as_str()));
+        let (plan, directory) = (self.plan, self.out.join(OPERATORS).join(name.as_str()));
         let issued = self.issued(Role::Operator, name)?;
-        put(&folder.join("ca.pem"), &issued.ca, PUBLIC)?;
-        put(&folder.join("operator.pem"), &issued.certificate, PUBLIC)?;
-        put(&folder.join("operator.key"), issued.key.expose(), PRIVATE)?;
+        put(&directory.join("ca.pem"), &issued.ca, PUBLIC)?;
+        put(&directory.join("operator.pem"), &issued.certificate, PUBLIC)?;
+        put(&directory.join("operator.key"), issued.key.expose(), PRIVATE)?;
         let voters = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter));
         let replicas = plan.with(HostRole::Replica).map(|host| plan.at(host, Port::Replica));
         let context = json!({
@@ -217,7 +217,7 @@ impl<'a> System<'a> {
         });
         let cluster = plan.cluster.as_str();
         let contexts = json!({ "current": cluster, "contexts": { cluster: context } });
-        put(&folder.join("contexts.json"), format!("{contexts:#}\n"), PRIVATE)
+        put(&directory.join("contexts.json"), format!("{contexts:#}\n"), PRIVATE)
     }
 }
 
@@ -243,7 +243,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     let whole = std::path::absolute(out).unwrap_or_else(|_| out.to_owned());
     let whole = whole.to_string_lossy().replace('\'', r"'\''");
     let first = &plan.operators()[0];
-    let mut text = format!("Next steps, in the new folder:\n     cd '{whole}'\n");
+    let mut text = format!("Next steps, in the new directory:\n     cd '{whole}'\n");
     text += "1. Install the hosts. They need the package `cinnabar`; the authority also needs `cinnabar-authority`.\n";
     for host in plan.hosts() {
         let (name, address) = (host.name(), host.address());
@@ -256,7 +256,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     );
     text += &format!("     cinnabar cluster init {}\n     cinnabar status\n", voters.join(" "));
     let host = plan.authority_host();
-    let keys = plan.path(host, Folder::State).join("authority");
+    let keys = plan.path(host, Directory::State).join("authority");
     let machine = plan.inventory().machine.first().map_or("MACHINE".to_owned(), |machine| machine.id.to_string());
     text += &format!("3. Enrol each machine; for example {machine}, if that is also its hostname.\n");
     text += &format!("     ssh -t root@{} cinnabar-issuer unseal --dir {} --for 1h\n", host.address(), keys.display());
@@ -264,7 +264,7 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     text += &format!("     scp -rp {MACHINES} {machine}.token root@{machine}:\n");
     text += &format!("     ssh root@{machine} sh {MACHINES}/install {machine}.token\n");
     text += &format!(
-        "Give each operator their folder from `{OPERATORS}`, then delete this copy: it contains private keys.\n"
+        "Give each operator their directory from `{OPERATORS}`, then delete this copy: it contains private keys.\n"
     );
     if has_own_ca {
         let url = plan.url();
@@ -278,9 +278,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_steps_keep_file_modes_and_quote_folders_and_ipv6_addresses() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("plan.toml");
+    fn the_steps_keep_file_modes_and_quote_directories_and_ipv6_addresses() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("plan.toml");
         fs::write(&path, EXAMPLE.replace("core-2.example.com", "2001:db8::2")).unwrap();
         let text = steps(&Plan::read(&path).unwrap(), Path::new("/bob's hosts"), false);
         for command in [

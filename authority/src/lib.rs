@@ -15,4 +15,4 @@ pub use cinnabar_authority_core::{
     acme, canaries, config, customers, fleet, input, issuer, limits, machines, metrics, records, restore, rotation,
     watch, words,
 };
-pub use cinnabar_custody::{audit, digest};
+pub use cinnabar_key_storage::{audit, digest};

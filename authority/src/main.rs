@@ -1,7 +1,7 @@
 //! `cinnabar-authority`: the binary of the central authority. It is separate, so that edge nodes contain none of its
 //! code.
 //!
-//! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 no authority is running in this folder, 64 error in the
+//! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 no authority is running in this directory, 64 error in the
 //! configuration.
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
@@ -16,9 +16,9 @@ use cinnabar_authority::bootstrap::{self, Bootstrap};
 use cinnabar_authority::config::AuthorityConfig;
 use cinnabar_authority::process;
 use cinnabar_authority_api::records::FORMAT;
-use cinnabar_custody::control::{self, Request};
-use cinnabar_custody::folders;
-use cinnabar_custody::start::ProcessArgs;
+use cinnabar_key_storage::control::{self, Request};
+use cinnabar_key_storage::directories;
+use cinnabar_key_storage::start::ProcessArgs;
 use cinnabar_runtime::cli::{self, ConfigArgs, EXIT_UNREACHABLE};
 use cinnabar_runtime::process::failed;
 use cinnabar_runtime::{Allocator, Env, ProcessError, memory};
@@ -39,13 +39,13 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Create a production system from one plan: its sealed keys, and a folder for each host with all of its files.
+    /// Create a production system from one plan: its sealed keys, and a directory for each host with all of its files.
     Bootstrap(Bootstrap),
     /// Serve machines, operators and customers.
     Serve(ProcessArgs),
     /// Show the state of the running authority.
     Status {
-        /// Folder with the sealed keys.
+        /// Directory with the sealed keys.
         #[arg(long)]
         dir: PathBuf,
     },
@@ -60,7 +60,7 @@ enum Command {
         /// The audit log.
         #[arg(long, value_name = "FILE", required_unless_present = "dir")]
         file: Option<PathBuf>,
-        /// Folder with the sealed keys, to verify the audit logs in it.
+        /// Directory with the sealed keys, to verify the audit logs in it.
         #[arg(long)]
         dir: Option<PathBuf>,
         /// A head of the log that was recorded earlier, `seq:hash`.
@@ -80,8 +80,10 @@ fn run(command: Command) -> Result<Value, ProcessError> {
         Command::Bootstrap(command) if command.example => cli::print(bootstrap::EXAMPLE).map(|()| Value::Null),
         Command::Bootstrap(command) => bootstrap::run(&command),
         Command::Serve(args) => serve(&args),
-        Command::Status { dir } => match control::report(&folders::serve(&dir), &Request::Status) {
-            Err(error) if error.code == EXIT_UNREACHABLE => control::report(&folders::issuer(&dir), &Request::Status),
+        Command::Status { dir } => match control::report(&directories::serve(&dir), &Request::Status) {
+            Err(error) if error.code == EXIT_UNREACHABLE => {
+                control::report(&directories::issuer(&dir), &Request::Status)
+            }
             answer => answer,
         },
         Command::CheckInventory { config } => {
@@ -99,9 +101,10 @@ fn run(command: Command) -> Result<Value, ProcessError> {
 
 /// Verifies one log, or those of both processes. In the second case, the anchor belongs to the log of `serve`.
 fn audit_verify(file: Option<PathBuf>, dir: Option<&Path>, anchor: Option<&AuditHead>) -> Result<Value, ProcessError> {
-    let issuers = dir.map(|dir| folders::issuer(dir).join(AUDIT_FILE)).filter(|path| path.exists());
+    let issuers = dir.map(|dir| directories::issuer(dir).join(AUDIT_FILE)).filter(|path| path.exists());
     // A system that has never served only has the issuer's log.
-    let serves = dir.map(|dir| folders::serve(dir).join(AUDIT_FILE)).filter(|path| path.exists() || issuers.is_none());
+    let serves =
+        dir.map(|dir| directories::serve(dir).join(AUDIT_FILE)).filter(|path| path.exists() || issuers.is_none());
     let file = file.or(serves).or_else(|| issuers.clone()).unwrap_or_default();
     let verified = audit::verify(&file, anchor).map_err(failed)?;
     let mut report = json!({ "cluster": verified.cluster, "head": verified.head.to_string(), "cuts": verified.cuts });

@@ -14,10 +14,10 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
-use cinnabar_custody::control::Control;
-use cinnabar_custody::directory::{Opener, Secret};
-use cinnabar_custody::remote::Remote;
-use cinnabar_custody::start::{cores, finish, open_folder, until_shutdown};
+use cinnabar_key_storage::control::Control;
+use cinnabar_key_storage::directory::{Opener, Secret};
+use cinnabar_key_storage::remote::Remote;
+use cinnabar_key_storage::start::{cores, finish, open_directory, until_shutdown};
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::health::{self, Health};
@@ -37,7 +37,7 @@ use crate::acme::{self, Acme};
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
 use crate::app::{App, Build, put_what_is_missing};
-use crate::audit::{Audit, acts};
+use crate::audit::{Audit, actions};
 use crate::canaries::Canaries;
 use crate::config::{AuthorityConfig, VOTERS_MAX};
 use crate::customers::policies::Policies;
@@ -58,9 +58,9 @@ use crate::limits::{
 use crate::machines::heal::Healer;
 use crate::machines::{self, Machines};
 use crate::metrics;
-use crate::records::directory::Directory;
 use crate::records::follow::{Follower, Progress};
 use crate::records::publisher::Publisher;
+use crate::records::record_index::RecordIndex;
 use crate::records::signers::Signers;
 use crate::records::store_guard::StoreGuard;
 use crate::records::{head, revoked, serving};
@@ -80,11 +80,11 @@ use crate::watch::webhook::Webhook;
 /// Maximum duration of one call to the store, retries included.
 const STORE_DEADLINE: Duration = Duration::from_secs(10);
 /// Wait for the store, at a start, before each warning about it.
-const STORE_PATIENCE: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of the check for the first signed head.
 const HEAD_POLL: Duration = Duration::from_millis(20);
 /// Interval at which tokens of revoked certificates are ended.
-const REVOKED_LOOK: Duration = Duration::from_secs(10);
+const REVOKED_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum age of a voter's last checkpoint while the authority reports that it is ready.
 const STORE_SILENT_MAX: Duration = Duration::from_secs(10);
 
@@ -128,7 +128,7 @@ pub async fn serve_seen(
     let machines = machines_port(inventory.machines().count(), conf.handshakes_per_source);
     descriptors::raise(machines.descriptors() + customers);
     let local = open_local(&conf, &env)?;
-    let records = local.custody.records(Opener::Passphrase(&passphrase)).map_err(failed)?;
+    let records = local.key_storage.records(Opener::Passphrase(&passphrase)).map_err(failed)?;
     drop(passphrase);
     let guard = Arc::new(StoreGuard::open(&conf.data_dir).map_err(config)?);
     metrics::describe();
@@ -141,7 +141,7 @@ pub async fn serve_seen(
     let control = Control::bind(&conf.data_dir).map_err(failed)?;
     shutdown.spawn(control.serve(local.clone(), shutdown.clone()));
     shutdown.spawn(tls.clone().watch(shutdown.clone()));
-    let ca = Arc::new(Certifier::new(local.issuer.clone(), local.custody.clone()).map_err(failed)?);
+    let ca = Arc::new(Certifier::new(local.issuer.clone(), local.key_storage.clone()).map_err(failed)?);
     let renewals = renew_certificates(&ca, &tls, &local.audit, &env, &shutdown);
     let ports = Ports::bind(&conf, &env)?;
     let https = ports.customers.as_ref().map(|(_, https)| https.clone());
@@ -181,16 +181,20 @@ async fn bootstrap(
     }
 }
 
-/// Opens this process's folder, in which the issuer's keys must not be, and its audit log.
+/// Opens this process's directory, in which the issuer's keys must not be, and its audit log.
 fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> {
-    let (custody, audit) = open_folder(&conf.data_dir, env)?;
-    if *custody.cluster() != conf.cluster {
-        return Err(config(format!("cluster: is {}, the keys in data_dir are of {}", conf.cluster, custody.cluster())));
+    let (key_storage, audit) = open_directory(&conf.data_dir, env)?;
+    if *key_storage.cluster() != conf.cluster {
+        return Err(config(format!(
+            "cluster: is {}, the keys in data_dir are of {}",
+            conf.cluster,
+            key_storage.cluster()
+        )));
     }
-    if custody.has(Secret::Ca) || !custody.generations().map_err(config)?.is_empty() {
-        return Err(config("data_dir: the issuer's keys are here: name the folder `serve` that `init` made"));
+    if key_storage.has(Secret::Ca) || !key_storage.generations().map_err(config)?.is_empty() {
+        return Err(config("data_dir: the issuer's keys are here: name the directory `serve` that `init` made"));
     }
-    Ok(Local { custody, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone() })
+    Ok(Local { key_storage, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone() })
 }
 
 /// Serves probes and metrics: to this machine, and to scrapers on other machines.
@@ -224,7 +228,7 @@ async fn until_asked(app: &Arc<App>, asked: &Shutdown, hangup: &mut Hangup, http
 /// Waits until the store has a signed head, which changes of zones need, and applies changes that were made to the
 /// files while no process ran.
 async fn prepare(app: &Arc<App>) {
-    while app.publisher.directory().read().head().is_none() && app.publisher.guard().check().is_ok() {
+    while app.publisher.record_index().read().head().is_none() && app.publisher.guard().check().is_ok() {
         tokio::time::sleep(HEAD_POLL).await;
     }
     catch_up(app).await;
@@ -239,7 +243,7 @@ fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, s
     let healer = Healer { publisher, audit, inventory: app.inventory.clone(), clock: app.env.clock.clone() };
     let healed = healer.run();
     let looked = gauges::run(app.clone());
-    let resumed = acts::resume(app.audit.clone());
+    let resumed = actions::resume(app.audit.clone());
     let issuer = app.issuer.clone();
     until_shutdown(shutdown, async move {
         tokio::select! {
@@ -262,21 +266,21 @@ fn assemble(
     guard: Arc<StoreGuard>,
     record_format: u8,
 ) -> Result<Arc<App>, ProcessError> {
-    let (Local { custody, audit, issuer: keys, env }, cores) = (local, cores());
+    let (Local { key_storage, audit, issuer: keys, env }, cores) = (local, cores());
     let cluster = conf.cluster.clone();
     let target = Target::Tcp { addresses: conf.voters.clone(), tls: tls.clone(), roles: VOTER_ROLES };
     let client = Client::new(ClientConfig { target, env: env.clone(), deadline: STORE_DEADLINE }).map_err(failed)?;
-    let verifier = Verifier::knowing(cluster.clone(), custody.signers()).reading(record_format);
-    let directory = Arc::new(RwLock::new(Directory::new(verifier).obeying(tls.revocations().clone())));
-    let publisher = Publisher::new(client, directory.clone(), cluster.clone(), records, env.clone()).guarded(guard);
+    let verifier = Verifier::knowing(cluster.clone(), key_storage.signers()).reading(record_format);
+    let record_index = Arc::new(RwLock::new(RecordIndex::new(verifier).obeying(tls.revocations().clone())));
+    let publisher = Publisher::new(client, record_index.clone(), cluster.clone(), records, env.clone()).guarded(guard);
     let publisher = Arc::new(publisher);
     // The records may name this key already, if an earlier start was interrupted.
-    if let Some(next) = custody.next_records().map_err(failed)? {
+    if let Some(next) = key_storage.next_records().map_err(failed)? {
         publisher.add_record_key(Arc::new(next));
     }
     let (inventory, measured) = (Arc::new(ArcSwap::from_pointee(inventory)), Arc::<ArcSwap<RoundTrips>>::default());
     let (rng, seen) = (env.rng.clone(), measured.clone());
-    let policies = Arc::new(Policies::new(cluster.clone(), directory, inventory.clone(), seen, rng));
+    let policies = Arc::new(Policies::new(cluster.clone(), record_index, inventory.clone(), seen, rng));
     let issuer =
         Issuer { publisher: publisher.clone(), keys, audit: audit.clone(), env: env.clone(), cores: cores.clone() };
     let issuer = Arc::new(issuer);
@@ -294,7 +298,7 @@ fn assemble(
         publisher,
         policies,
         uploads,
-        custody,
+        key_storage,
         issuer,
         wrapping,
         audit,
@@ -342,7 +346,7 @@ fn serve_callers(
     shutdown: &Shutdown,
 ) -> Result<(), ProcessError> {
     let reports = Arc::new(Reports::new(app.env.clock.clone(), app.measured.clone()));
-    let raised = format::run(app.publisher.directory().clone(), reports.clone(), app.record_format);
+    let raised = format::run(app.publisher.record_index().clone(), reports.clone(), app.record_format);
     until_shutdown(shutdown, raised);
     let publisher = app.publisher.clone();
     until_shutdown(shutdown, async move { serving::run(&publisher).await });
@@ -368,8 +372,8 @@ fn serve_callers(
     let api = Api::new(app.uploads.clone(), zones, Some(machines.clone()));
     keep_certificates(&api, &reports, ports.acme, shutdown);
     let _ = (api.rotations.set(rotations), api.shutdown.set(shutdown.clone()));
-    let (publisher, custody) = (app.publisher.clone(), app.custody.clone());
-    let signers = Arc::new(Signers::new(publisher, custody, app.audit.clone(), app.env.clone()));
+    let (publisher, key_storage) = (app.publisher.clone(), app.key_storage.clone());
+    let signers = Arc::new(Signers::new(publisher, key_storage, app.audit.clone(), app.env.clone()));
     let _ = api.signers.set(signers.clone());
     until_shutdown(shutdown, signers.run());
     let cluster_ca = replace_ca(app, ca, &renewals, &reports, shutdown)?;
@@ -466,9 +470,12 @@ fn renew_certificates(
 async fn end_revoked(zones: Arc<Zones>) {
     loop {
         if let Err(problem) = zones.end_revoked().await {
-            tracing::warn!(problem = problem.detail(), "tokens of a revoked certificate could not be ended yet");
+            tracing::warn!(
+                problem = problem.detail(),
+                "failed to revoke the tokens of a revoked certificate; retrying"
+            );
         }
-        tokio::time::sleep(REVOKED_LOOK).await;
+        tokio::time::sleep(REVOKED_POLL_INTERVAL).await;
     }
 }
 
@@ -478,7 +485,7 @@ fn follow(app: &Arc<App>, shutdown: &Shutdown) -> watch::Receiver<Option<Progres
         client: app.publisher.client().clone(),
         tls: app.tls.clone(),
         env: app.env.clone(),
-        directory: app.publisher.directory().clone(),
+        record_index: app.publisher.record_index().clone(),
         guard: app.publisher.guard().clone(),
         progress,
     };
@@ -494,7 +501,7 @@ async fn wait_for_store(mut progress: watch::Receiver<Option<Progress>>) {
     let known = progress.wait_for(Option::is_some);
     tokio::pin!(known);
     loop {
-        match tokio::time::timeout(STORE_PATIENCE, &mut known).await {
+        match tokio::time::timeout(STORE_TIMEOUT, &mut known).await {
             Ok(_) => return,
             Err(_) => tracing::warn!("still waiting for a voter of the store"),
         }
@@ -532,8 +539,8 @@ fn check_health(app: &Arc<App>, health: &Health, progress: watch::Receiver<Optio
     });
     let publisher = app.publisher.clone();
     health.check_ready("system", move || {
-        let directory = publisher.directory().read();
-        let active = directory.active_system().ok_or("no generation of the system is active")?;
+        let record_index = publisher.record_index().read();
+        let active = record_index.active_system().ok_or("no generation of the system is active")?;
         Ok(format!("generation {}", active.generation))
     });
 }

@@ -14,11 +14,12 @@ pub mod browser;
 pub mod callers;
 mod certificates;
 mod clients;
+mod cloudflare;
+pub mod cloudflare_types;
 mod cluster_ca;
 pub mod connections;
 mod console;
 mod exposed;
-mod facade;
 pub mod https;
 pub mod machine_service;
 mod machines;
@@ -34,7 +35,6 @@ mod rotation;
 pub mod routes;
 mod secrets;
 mod sessions;
-pub mod shapes;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -54,7 +54,7 @@ use tokio::sync::oneshot;
 use tracing::{Instrument, Span, field};
 use zeroize::Zeroizing;
 
-use self::answers::{Answer, Refusal, Style};
+use self::answers::{Answer, Rejection, Style};
 use self::bodies::{Bodies, Unread};
 use self::callers::{Caller, Client, Failure, Kind};
 use self::connections::Authentication;
@@ -206,7 +206,7 @@ async fn answer(api: Arc<Api>, request: extract::Request) -> Response {
     let work = tokio::spawn(serve(api, parts, body, found, client).instrument(span.clone()));
     let outcome = match work.await {
         Ok(outcome) => outcome,
-        Err(error) => Err(Refusal::from(span.in_scope(|| internal("a handler was aborted", &error)))),
+        Err(error) => Err(Rejection::from(span.in_scope(|| internal("a handler was aborted", &error)))),
     };
     let response = answers::response(outcome, style, &id, head);
     let status = response.status().as_u16();
@@ -219,20 +219,20 @@ async fn answer(api: Arc<Api>, request: extract::Request) -> Response {
     response
 }
 
-/// Handles a request, or returns the reason for its refusal.
+/// Handles a request, or returns the reason for its rejection.
 async fn serve(
     api: Arc<Api>,
     parts: Parts,
     body: Body,
     found: RouteMatch,
     client: oneshot::Sender<()>,
-) -> Result<Answer, Refusal> {
+) -> Result<Answer, Rejection> {
     let body = Unread::new(&parts, body);
     let (route, named) = match found {
         RouteMatch::Route(route, named) => (route, named),
         RouteMatch::WrongMethod(allow) => {
             let detail = format!("This path allows {allow}.");
-            return Err(Refusal::from(Problem::new(Code::MethodNotAllowed, detail)).allow(allow));
+            return Err(Rejection::from(Problem::new(Code::MethodNotAllowed, detail)).allow(allow));
         }
         RouteMatch::Nothing => {
             let nothing = || Problem::new(Code::NotFound, "There is no such path.").into();
@@ -277,14 +277,14 @@ async fn serve(
     let (peer, headers) = (peer.cloned(), parts.headers);
     let request = Request { api: api.clone(), caller, session, headers, peer, named, query, body };
     let answered = (route.handler)(request).await;
-    match (answered.map_err(Refusal::from), reader) {
+    match (answered.map_err(Rejection::from), reader) {
         (Ok(answer), Some(client @ Client::Operator(_))) => answer.counted(&api.unread_by_operators, &client),
         (Ok(answer), Some(client)) => answer.counted(&api.unread, &client),
         // An invalid token in the body counts as a failure, like one in the headers.
-        (Err(refusal), _) if refusal.problem().code() == Code::Unauthenticated => {
+        (Err(rejection), _) if rejection.problem().code() == Code::Unauthenticated => {
             metrics::count_failure();
             api.rates.failed(source)?;
-            Err(refusal)
+            Err(rejection)
         }
         (answered, _) => answered,
     }
@@ -296,7 +296,7 @@ fn admit(
     route: &Route,
     named: &PathNames,
     parts: &Parts,
-) -> Result<(Caller, Option<Arc<Session>>), Refusal> {
+) -> Result<(Caller, Option<Arc<Session>>), Rejection> {
     let (headers, peer) = (&parts.headers, parts.extensions.get::<PeerInfo>());
     let is_browser = browser::is_browser(headers);
     if is_browser && route.id != "openApi" {
@@ -315,7 +315,8 @@ fn admit(
         Ok(identified) => identified,
         Err(Failure) => {
             metrics::count_failure();
-            // A page learns of its session's end by the 401, whatever strangers at its address have tried.
+            // A page learns of its session's end by the 401, whatever unauthenticated clients at its address have
+            // tried.
             if !is_browser {
                 api.rates.failed(peer.and_then(|peer| peer.peer_addr).map(|address| address.ip()))?;
             }
@@ -335,7 +336,7 @@ fn admit(
             Err(refused.hint("Use the command line.").into())
         }
         // Another customer's zone looks like one that does not exist.
-        Caller::Zone(holder) if named.zone.as_ref().is_some_and(|zone| *zone != holder.zone.as_str()) => {
+        Caller::Zone(token) if named.zone.as_ref().is_some_and(|zone| *zone != token.zone.as_str()) => {
             Err(not_found("zone").into())
         }
         _ => Ok((caller, session)),
@@ -348,21 +349,21 @@ fn actor(caller: &Caller, session: Option<&Session>) -> String {
 }
 
 /// Subtracts the cost of the call from the minute's limit of its zone or provisioner.
-fn spend(api: &Api, route: &Route, caller: &Caller) -> Result<(), Refusal> {
-    let holder = match caller {
-        Caller::Zone(holder) => holder,
+fn spend(api: &Api, route: &Route, caller: &Caller) -> Result<(), Rejection> {
+    let token = match caller {
+        Caller::Zone(token) => token,
         Caller::Provisioner(provisioner) => return api.rates.provision(&provisioner.certificate.name),
         _ => return Ok(()),
     };
     match route.cost {
-        Cost::Read => api.rates.read(&holder.zone),
-        Cost::Check => api.rates.check(&holder.zone),
+        Cost::Read => api.rates.read(&token.zone),
+        Cost::Check => api.rates.check(&token.zone),
         Cost::Change => {
             let per_minute = {
-                let directory = api.uploads.publisher.directory().read();
-                directory.zones().get(&holder.zone).map_or(0, |zone| zone.limits.changes_per_minute)
+                let record_index = api.uploads.publisher.record_index().read();
+                record_index.zones().get(&token.zone).map_or(0, |zone| zone.limits.changes_per_minute)
             };
-            api.rates.change(&holder.zone, per_minute)
+            api.rates.change(&token.zone, per_minute)
         }
     }
 }

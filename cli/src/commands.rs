@@ -104,11 +104,11 @@ enum Command {
     Zone(Remote<zone::Zone>),
     /// Create, list and revoke tokens of customers and operators.
     Token(Remote<zone::Token>),
-    /// Add, list and remove clients of the Keyless door.
+    /// Add, list and remove clients of the Keyless listener.
     Client(Remote<client::Client>),
     /// Create enrolment tokens for machines, list machines, and revoke them.
     Machine(Remote<inventory::Machine>),
-    /// Drain data centres, and end a drain.
+    /// Drain data centers, and end a drain.
     Dc(Remote<inventory::DataCenter>),
     /// Show and check the attribute schema.
     Schema(Remote<inventory::Schema>),

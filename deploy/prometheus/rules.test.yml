@@ -89,7 +89,7 @@ tests:
           - exp_labels: { severity: ticket, profile: eu }
             exp_annotations:
               summary: 2 machines get no signatures under the profile eu.
-              action: "`cinnabar status --profiles` names the policy and the worst data centres. See docs/canaries.md."
+              action: "`cinnabar status --profiles` names the policy and the worst data centers. See docs/canaries.md."
 
   - name: signatures from afar take twice as long as they did all day
     interval: 1m
@@ -132,7 +132,7 @@ tests:
           - exp_labels: { severity: page, instance: a }
             exp_annotations:
               summary: a cannot write its audit log and refuses every change.
-              action: Make room on its disk. It goes on by itself.
+              action: Free space on its disk. It goes on by itself.
       - alertname: CinnabarPolicyWithoutHolders
         eval_time: 20m
         exp_alerts:

@@ -39,7 +39,7 @@ groups:
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} has heard nothing new for {{ $value | humanizeDuration }}."
+          summary: "{{ $labels.instance }} has received no update for {{ $value | humanizeDuration }}."
           action: It serves what it has. Look at its network and at its upstreams.
 
       - alert: CinnabarDiskFull
@@ -47,7 +47,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is nearly full."
-          action: Make room under `data_dir`. It goes on by itself.
+          action: Free disk space under `data_dir`. It goes on by itself.
 
       - alert: CinnabarDiskFilling
         # Covers only the store's growth: add a node exporter's alert for the whole disk.
@@ -89,7 +89,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value }} machines get no signatures under the profile {{ $labels.profile }}."
-          action: "`cinnabar status --profiles` names the policy and the worst data centres. See docs/canaries.md."
+          action: "`cinnabar status --profiles` names the policy and the worst data centers. See docs/canaries.md."
 
       - alert: CinnabarRemoteSignaturesSlow
         # An attempt should take a round trip and little more. The median of the day stands for the round trip.
@@ -134,7 +134,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log and refuses every change."
-          action: Make room on its disk. It goes on by itself.
+          action: Free space on its disk. It goes on by itself.
 
       - alert: CinnabarPolicyWithoutHolders
         expr: max(cinnabar_authority_policies_without_holders) > 0

@@ -28,17 +28,18 @@ use crate::adapter::Adapter;
 use crate::canary::history::History;
 use crate::canary::{Prober, Sign};
 use crate::config::EdgeConfig;
-use crate::dialler::Dialler;
-use crate::dialler::addresses::{Sockets, system_resolver};
-use crate::directory::{Directory, DirectoryParams, Staleness};
 use crate::distance::{Distances, DistantNet};
-use crate::door::{Door, Listeners};
 use crate::identity::{Identity, KeyFile, Pins, Sealing, TlsKey, believed, follow_enrolment, pin};
+use crate::keyless_listener::{KeylessListener, Listeners};
 use crate::keyring::{Keyring, MachineKeys};
+use crate::keyserver_client::KeyServerClient;
+use crate::keyserver_client::addresses::{Sockets, system_resolver};
 use crate::limits::{
-    DOOR_CONNECTIONS_MAX, DOOR_HANDSHAKES_MAX, LINK_SOCKETS_MAX, LOOK_EVERY, PEER_CONNECTIONS_MAX, PLACE_LOOK_EVERY,
+    LINK_SOCKETS_MAX, LISTENER_CONNECTIONS_MAX, LISTENER_HANDSHAKES_MAX, PEER_CONNECTIONS_MAX, POLL_INTERVAL,
+    STARTUP_POLL_INTERVAL,
 };
 use crate::metrics;
+use crate::record_index::{RecordIndex, RecordIndexParams, Staleness};
 use crate::reports::{Reports, UpstreamPath};
 use crate::router::{Router, RouterConfig};
 use crate::server::agent::{AgentParams, AgentService};
@@ -56,7 +57,7 @@ pub struct Running {
     /// The node of the embedded copy.
     pub node: Arc<Node>,
     /// The verified records.
-    pub directory: Directory,
+    pub record_index: RecordIndex,
     /// This machine's attribute keys.
     pub keys: MachineKeys,
     /// The keys that the attribute keys open.
@@ -99,22 +100,22 @@ pub async fn run_seen(
     protected.log();
     descriptors::raise(descriptors_needed(&conf));
     let me = who(&conf, &pins, replica.tls())?;
-    let directory = open_directory(&conf, &pins, &replica, &env, me).await?;
+    let record_index = open_record_index(&conf, &pins, &replica, &env, me).await?;
     let keys = MachineKeys::default();
-    let keyring = Keyring::new(directory.clone(), keys.clone());
+    let keyring = Keyring::new(record_index.clone(), keys.clone());
     let node = replica.node().clone();
-    show(Running { node, directory: directory.clone(), keys: keys.clone(), keyring: keyring.clone() });
+    show(Running { node, record_index: record_index.clone(), keys: keys.clone(), keyring: keyring.clone() });
     let channel = replica.tls().channel(&conf.authority.address, &[Role::Authority], None, env.net.clone());
     let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
 
-    let (routing, canaries) = start_signing(&conf, &replica, &env, &directory, &keyring, version)?;
-    let _ = begun.set((directory.clone(), keyring.clone()));
+    let (routing, canaries) = start_signing(&conf, &replica, &env, &record_index, &keyring, version)?;
+    let _ = begun.set((record_index.clone(), keyring.clone()));
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
-    shutdown.spawn(directory.clone().run(shutdown.clone()));
+    shutdown.spawn(record_index.clone().run(shutdown.clone()));
     shutdown.spawn(keyring.clone().run(shutdown.clone()));
     let identity = Identity {
-        directory: directory.clone(),
+        record_index: record_index.clone(),
         keys,
         file: KeyFile::new(&conf.replica.data_dir, sealing, env.rng.clone()),
         authority: authority.clone(),
@@ -128,7 +129,7 @@ pub async fn run_seen(
     shutdown.spawn(follower.run(vec![conf.authority.address.clone()], env.clone(), shutdown.clone()));
     let reports = Reports {
         authority,
-        directory: directory.clone(),
+        record_index: record_index.clone(),
         keyring: keyring.clone(),
         address: conf.address(),
         version: version.to_owned(),
@@ -138,7 +139,7 @@ pub async fn run_seen(
         clock: env.clock.clone(),
     };
     shutdown.spawn(reports.run(shutdown.clone()));
-    shutdown.spawn(look(conf, directory, keyring, replica.node().clone(), shutdown.clone()));
+    shutdown.spawn(look(conf, record_index, keyring, replica.node().clone(), shutdown.clone()));
     let ended = replica.run().await;
     drop(key);
     ended
@@ -155,7 +156,7 @@ fn start_signing(
     conf: &EdgeConfig,
     replica: &EmbeddedReplica,
     env: &Env,
-    directory: &Directory,
+    record_index: &RecordIndex,
     keyring: &Keyring,
     version: &str,
 ) -> Result<(Routing, Arc<History>), ProcessError> {
@@ -165,7 +166,7 @@ fn start_signing(
     let here = SigningSetup {
         distances: load_distances(conf)?,
         env: env.clone(),
-        directory: directory.clone(),
+        record_index: record_index.clone(),
         keyring: keyring.clone(),
         replica: replica.replica().clone(),
         tls: replica.tls().clone(),
@@ -178,9 +179,9 @@ fn start_signing(
     let peers = env.net.listen(conf.signer.listen);
     let peers = peers.map_err(|error| config(format!("signer.listen: {}: {error}", conf.signer.listen)))?;
     let local = bind_local(&conf.local.socket)?;
-    let door = Listeners::bind(&conf.keyless, directory, env)?;
+    let listener = Listeners::bind(&conf.keyless, record_index, env)?;
     replica.shutdown().spawn(async move {
-        if let Err(error) = here.start(peers, local, door).await {
+        if let Err(error) = here.start(peers, local, listener).await {
             tracing::error!(error = %error.message, "exiting");
             threads::exit(i32::from(error.code));
         }
@@ -190,9 +191,10 @@ fn start_signing(
 
 /// Maximum number of file descriptors for connections.
 fn descriptors_needed(conf: &EdgeConfig) -> usize {
-    let door = conf.keyless.files().ok().flatten().map_or(0, |_| DOOR_HANDSHAKES_MAX + DOOR_CONNECTIONS_MAX);
+    let listener =
+        conf.keyless.files().ok().flatten().map_or(0, |_| LISTENER_HANDSHAKES_MAX + LISTENER_CONNECTIONS_MAX);
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + door
+    2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + listener
 }
 
 /// Trusts a new CA of the cluster as soon as the authority's records name it.
@@ -224,16 +226,16 @@ fn who(conf: &EdgeConfig, pins: &Pins, tls: &Tls) -> Result<MachineId, ProcessEr
     Ok(pins.machine.clone())
 }
 
-async fn open_directory(
+async fn open_record_index(
     conf: &EdgeConfig,
     pins: &Pins,
     replica: &EmbeddedReplica,
     env: &Env,
     me: MachineId,
-) -> Result<Directory, ProcessError> {
+) -> Result<RecordIndex, ProcessError> {
     let key = pins.record_key().map_err(|problem| config(format!("{}: {problem}", conf.trust().display())))?;
     let log = replica.log().clone();
-    let params = DirectoryParams {
+    let params = RecordIndexParams {
         verifier: Verifier::new(pins.cluster.clone(), key),
         local: replica.local().clone(),
         chain: Box::new(move |index| log.head_at(index)),
@@ -241,7 +243,7 @@ async fn open_directory(
         me,
         dir: (!conf.replica.in_memory).then(|| conf.replica.data_dir.clone()),
     };
-    blocking(move || Directory::open(params)).await.map_err(failed)?.map_err(failed)
+    blocking(move || RecordIndex::open(params)).await.map_err(failed)?.map_err(failed)
 }
 
 /// Refuses settings that are allowed in demonstrations only.
@@ -260,43 +262,43 @@ fn refuse_demo_only(conf: &EdgeConfig) -> Result<(), ProcessError> {
 }
 
 /// Records and keys, as soon as they are loaded.
-type LoadedState = Arc<OnceLock<(Directory, Keyring)>>;
+type LoadedState = Arc<OnceLock<(RecordIndex, Keyring)>>;
 
 fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
     const READING: &str = "the copy's records are being read";
     let known = begun.clone();
     health.check_ready("records", move || {
-        let directory = &known.get().ok_or(READING)?.0;
-        let remark = directory.alarms(&limits).join("; ");
-        if directory.trust().may_sign_local() { Ok(remark) } else { Err(remark) }
+        let record_index = &known.get().ok_or(READING)?.0;
+        let remark = record_index.alarms(&limits).join("; ");
+        if record_index.trust().may_sign_local() { Ok(remark) } else { Err(remark) }
     });
     let known = begun.clone();
     health.check_ready("policies", move || {
         let keyring = &known.get().ok_or(READING)?.1;
         let open = keyring.open_policies();
-        if keyring.has_looked() { Ok(format!("{open} open")) } else { Err(format!("{open} open, more pending")) }
+        if keyring.initial_scan_done() { Ok(format!("{open} open")) } else { Err(format!("{open} open, more pending")) }
     });
 }
 
 /// Updates the gauges and this machine's labels in the store's status.
-async fn look(conf: EdgeConfig, directory: Directory, keyring: Keyring, node: Arc<Node>, shutdown: Shutdown) {
+async fn look(conf: EdgeConfig, record_index: RecordIndex, keyring: Keyring, node: Arc<Node>, shutdown: Shutdown) {
     let limits = conf.staleness();
     loop {
-        let trust = directory.trust();
-        metrics::look(trust.head_age_ms, trust.is_trusted(), directory.refused(), keyring.open_policies());
-        let own = directory.machine(directory.me());
+        let trust = record_index.trust();
+        metrics::look(trust.head_age_ms, trust.is_trusted(), record_index.refused(), keyring.open_policies());
+        let own = record_index.machine(record_index.me());
         metrics::draining(own.is_some_and(|own| own.machine.state == MachineState::Draining));
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [
-            ("data_center", directory.data_center().map(|center| center.to_string()).unwrap_or_default()),
-            ("country", directory.country().unwrap_or_default()),
+            ("data_center", record_index.data_center().map(|center| center.to_string()).unwrap_or_default()),
+            ("country", record_index.country().unwrap_or_default()),
             ("generation", keyring.generation().to_string()),
             ("proven_generation", keyring.proven_generation().to_string()),
             ("health", word.to_owned()),
-            ("alarms", directory.alarms(&limits).join("; ")),
+            ("alarms", record_index.alarms(&limits).join("; ")),
         ];
         node.labels.lock().extend(labels.map(|(name, value)| (name.to_owned(), value)));
-        let Some(()) = shutdown.run_or_stop(tokio::time::sleep(LOOK_EVERY)).await else { return };
+        let Some(()) = shutdown.run_or_stop(tokio::time::sleep(POLL_INTERVAL)).await else { return };
     }
 }
 
@@ -307,7 +309,7 @@ fn load_distances(conf: &EdgeConfig) -> Result<Option<Arc<Distances>>, ProcessEr
     Ok(Some(Arc::new(read)))
 }
 
-/// Every user who can reach the socket's folder may connect: the services check the user id.
+/// Every user who can reach the socket's directory may connect: the services check the user id.
 fn bind_local(path: &Path) -> Result<LocalListener, ProcessError> {
     bind(path, Some(0o666)).map_err(|error| config(format!("local.socket: {}: {error}", path.display())))
 }
@@ -317,17 +319,17 @@ fn bind_local(path: &Path) -> Result<LocalListener, ProcessError> {
 /// The router, as soon as signing has started.
 type Routing = Arc<OnceLock<Arc<Router>>>;
 
-/// The data centre in which this machine signs; none until its record is known and the keys of an earlier process are
+/// The data center in which this machine signs; none until its record is known and the keys of an earlier process are
 /// loaded.
-pub(crate) fn signs_in(directory: &Directory, keyring: &Keyring) -> Option<DataCenterId> {
-    directory.data_center().filter(|_| keyring.is_settled())
+pub(crate) fn signs_in(record_index: &RecordIndex, keyring: &Keyring) -> Option<DataCenterId> {
+    record_index.data_center().filter(|_| keyring.is_settled())
 }
 
-/// Everything that signing needs except this machine's data centre, which its record names.
+/// Everything that signing needs except this machine's data center, which its record names.
 struct SigningSetup {
     conf: EdgeConfig,
     env: Env,
-    directory: Directory,
+    record_index: RecordIndex,
     keyring: Keyring,
     replica: Arc<Replica>,
     tls: Arc<Tls>,
@@ -339,16 +341,16 @@ struct SigningSetup {
 }
 
 impl SigningSetup {
-    /// Waits until this machine's data centre and keys are known, and signs from then on.
+    /// Waits until this machine's data center and keys are known, and signs from then on.
     async fn start(
         self,
         peers: BoxListener,
         local: LocalListener,
-        door: Option<Listeners>,
+        listener: Option<Listeners>,
     ) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
         let mut metrics = SignMetrics::new();
-        let traced = Service { name: "cinnabar-edge", machine: Some(self.directory.me().to_string()) };
+        let traced = Service { name: "cinnabar-edge", machine: Some(self.record_index.me().to_string()) };
         metrics.tracer = Tracer::start(self.conf.trace_collector, traced, &self.env);
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
         self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
@@ -356,7 +358,7 @@ impl SigningSetup {
         let _ = self.routing.set(router.clone());
         self.probe_canaries(service.clone());
         let agent = AgentService::server(AgentParams {
-            directory: self.directory.clone(),
+            record_index: self.record_index.clone(),
             keyring: self.keyring.clone(),
             router,
             sign: service.clone(),
@@ -368,15 +370,21 @@ impl SigningSetup {
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
         });
-        if let Some(listeners) = door {
-            let door = Door::new(self.directory.clone(), data_center.clone(), service.clone(), self.env.clock.clone());
-            self.shutdown.spawn(door.run(listeners, self.shutdown.clone()));
+        if let Some(listeners) = listener {
+            let listener = KeylessListener::new(
+                self.record_index.clone(),
+                data_center.clone(),
+                service.clone(),
+                self.env.clock.clone(),
+            );
+            self.shutdown.spawn(listener.run(listeners, self.shutdown.clone()));
         }
-        let tickets = Tickets::new(self.directory.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
+        let tickets =
+            Tickets::new(self.record_index.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
         self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
         let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());
         let grpc = Grpc::new(signer(service.clone())).add_service(agent).add_service(tickets.clone());
-        tracing::info!(machine = %self.directory.me(), %data_center, "signing");
+        tracing::info!(machine = %self.record_index.me(), %data_center, "signing");
         let stop = self.shutdown.clone();
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
         let local = serve_local(grpc, local, listed, metrics.clone(), stop.clone());
@@ -391,33 +399,33 @@ impl SigningSetup {
             let service = service.clone();
             Box::pin(async move { service.sign_canary(request).await })
         });
-        let (directory, history, env) = (self.directory.clone(), self.canaries.clone(), self.env.clone());
-        self.shutdown.spawn(Prober { directory, sign, history, env }.run(self.shutdown.clone()));
+        let (record_index, history, env) = (self.record_index.clone(), self.canaries.clone(), self.env.clone());
+        self.shutdown.spawn(Prober { record_index, sign, history, env }.run(self.shutdown.clone()));
     }
 
-    /// Waits until signing may begin, and returns this machine's data centre; none at a shutdown. Refuses settings that
+    /// Waits until signing may begin, and returns this machine's data center; none at a shutdown. Refuses settings that
     /// are allowed in demonstrations only.
     async fn placed(&self) -> Result<Option<DataCenterId>, ProcessError> {
         loop {
-            let trust = self.directory.trust();
+            let trust = self.record_index.trust();
             if trust.is_trusted() {
                 if !trust.demo {
                     refuse_demo_only(&self.conf)?;
                 }
-                if let Some(data_center) = signs_in(&self.directory, &self.keyring) {
+                if let Some(data_center) = signs_in(&self.record_index, &self.keyring) {
                     return Ok(Some(data_center));
                 }
             }
-            let Some(()) = self.shutdown.run_or_stop(tokio::time::sleep(PLACE_LOOK_EVERY)).await else {
+            let Some(()) = self.shutdown.run_or_stop(tokio::time::sleep(STARTUP_POLL_INTERVAL)).await else {
                 return Ok(None);
             };
         }
     }
 
-    fn dialler(&self) -> Dialler {
-        let (allowed, is_demo) = (&self.conf.router.key_server_networks, self.directory.trust().demo);
+    fn keyserver_client(&self) -> KeyServerClient {
+        let (allowed, is_demo) = (&self.conf.router.key_server_networks, self.record_index.trust().demo);
         let sockets = Sockets::new(self.env.clone(), system_resolver(), allowed, is_demo);
-        Dialler::new(self.directory.clone(), self.keyring.clone(), sockets, self.shutdown.clone())
+        KeyServerClient::new(self.record_index.clone(), self.keyring.clone(), sockets, self.shutdown.clone())
     }
 
     fn signer(
@@ -433,15 +441,15 @@ impl SigningSetup {
             }
             None => self.env.clone(),
         };
-        let adapter = Adapter::new(self.directory.clone(), self.keyring.clone(), self.conf.staleness());
-        let adapter = Arc::new(adapter.dialling(self.dialler()));
+        let adapter = Adapter::new(self.record_index.clone(), self.keyring.clone(), self.conf.staleness());
+        let adapter = Arc::new(adapter.with_keyserver_client(self.keyserver_client()));
         let times = RouterConfig {
             deadline: self.conf.router.deadline.as_duration(),
             attempt_timeout: self.conf.router.attempt.as_duration(),
             pod_size: self.conf.router.pod_size,
             ..RouterConfig::default()
         };
-        let me = self.directory.me().clone();
+        let me = self.record_index.me().clone();
         let router = Router::new(
             times,
             me.clone(),

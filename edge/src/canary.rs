@@ -19,23 +19,23 @@ use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::canary::{self, Profile};
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest};
 use cinnabar_runtime::{Env, Shutdown};
 use futures::future::{BoxFuture, join_all};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use self::history::History;
-use crate::directory::{CertRef, Directory, Unusable};
-use crate::limits::{CANARY_EVERY, CANARY_JITTER, CANARY_LOOK_EVERY, CANARY_SPREAD_PER_MACHINE, CANARY_TIMEOUT};
+use crate::limits::{CANARY_INTERVAL, CANARY_JITTER, CANARY_POLL_INTERVAL, CANARY_SPREAD_PER_MACHINE, CANARY_TIMEOUT};
+use crate::record_index::{CertRef, RecordIndex, Unusable};
 
 /// Requests a signature in the same way as a service of this machine.
-pub type Sign = Box<dyn Fn(SignRequest) -> BoxFuture<'static, Result<Signature, Refusal>> + Send + Sync>;
+pub type Sign = Box<dyn Fn(SignRequest) -> BoxFuture<'static, Result<Signature, Rejection>> + Send + Sync>;
 
 /// Probes the canaries.
 pub struct Prober {
     /// The records.
-    pub directory: Directory,
+    pub record_index: RecordIndex,
     /// The source of signatures.
     pub sign: Sign,
     /// The counts of the last 31 days.
@@ -48,7 +48,7 @@ pub struct Prober {
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     #[error("the signature of {0} does not fit the certificate's public key")]
     Invalid(String),
 }
@@ -82,31 +82,32 @@ impl Prober {
         let result = match self.find(profile) {
             Ok(None) => {
                 *watched = Watched::default();
-                return CANARY_LOOK_EVERY;
+                return CANARY_POLL_INTERVAL;
             }
             Ok(Some(cert)) if watched.id.as_ref() != Some(&cert.cert.id) => {
                 *watched = Watched { id: Some(cert.cert.id.clone()), is_failing: false };
                 metrics::start(profile);
                 // The holders need a moment to get a new canary, too, and not all machines may ask them at once.
-                let machines = u32::try_from(self.directory.machines()).unwrap_or(u32::MAX);
-                return CANARY_LOOK_EVERY + self.part_of((CANARY_SPREAD_PER_MACHINE * machines).min(CANARY_EVERY));
+                let machines = u32::try_from(self.record_index.machines()).unwrap_or(u32::MAX);
+                return CANARY_POLL_INTERVAL
+                    + self.part_of((CANARY_SPREAD_PER_MACHINE * machines).min(CANARY_INTERVAL));
             }
             Ok(Some(cert)) => match self.probe(&cert).await {
                 // The canary was deleted during the probe.
-                Err(_) if matches!(self.find(profile), Ok(None)) => return CANARY_LOOK_EVERY,
+                Err(_) if matches!(self.find(profile), Ok(None)) => return CANARY_POLL_INTERVAL,
                 result => result,
             },
             // No record is usable, so it is not known whether this profile has a canary.
-            Err(error) if watched.id.is_none() && !error.is_refusal() => return CANARY_LOOK_EVERY,
-            Err(error) => Err(Refusal::from(error).into()),
+            Err(error) if watched.id.is_none() && !error.is_rejection() => return CANARY_POLL_INTERVAL,
+            Err(error) => Err(Rejection::from(error).into()),
         };
         self.count(profile, watched, &result, self.env.clock.now().saturating_duration_since(begun));
-        CANARY_EVERY - CANARY_JITTER + self.part_of(2 * CANARY_JITTER)
+        CANARY_INTERVAL - CANARY_JITTER + self.part_of(2 * CANARY_JITTER)
     }
 
     /// The canary that serves a profile's name; none if the authority keeps none.
     fn find(&self, profile: Profile) -> Result<Option<CertRef>, Unusable> {
-        match self.directory.serving(&profile.hostname()) {
+        match self.record_index.serving(&profile.hostname()) {
             Ok(found) => Ok(found.into_iter().map(|(_, cert)| cert).find(|cert| canary::is_zone(&cert.cert.zone))),
             Err(Unusable::Unknown | Unusable::Ended) => Ok(None),
             Err(error) => Err(error),
@@ -116,7 +117,10 @@ impl Prober {
     /// Requests the signature of a new transcript, and verifies it.
     async fn probe(&self, cert: &CertRef) -> Result<Signature, Failure> {
         let mut transcript = [0; 32];
-        self.env.rng.fill(&mut transcript).map_err(|error| Refusal::new(RefusalCode::Internal, error.to_string()))?;
+        self.env
+            .rng
+            .fill(&mut transcript)
+            .map_err(|error| Rejection::new(RejectionCode::Internal, error.to_string()))?;
         let input = Input::certificate_verify(&transcript);
         let request = SignRequest {
             id: 0,
@@ -130,7 +134,7 @@ impl Prober {
             client: None,
         };
         let answer = tokio::time::timeout(CANARY_TIMEOUT, (self.sign)(request)).await;
-        let signature = answer.map_err(|_| Refusal::new(RefusalCode::Deadline, "no answer in time"))??;
+        let signature = answer.map_err(|_| Rejection::new(RejectionCode::Deadline, "no answer in time"))??;
         if verifies(cert, &input, &signature.signature) {
             Ok(signature)
         } else {
@@ -142,10 +146,10 @@ impl Prober {
         match result {
             Ok(signature) => {
                 // From the signed records: no peer can choose the value of a label.
-                let signer = signature.machine.parse().ok().and_then(|id| self.directory.machine(&id));
+                let signer = signature.machine.parse().ok().and_then(|id| self.record_index.machine(&id));
                 metrics::signed(profile, signer.as_ref().map(|signer| &signer.machine.data_center), took);
             }
-            Err(Failure::Refused(refusal)) => metrics::failed(profile, refusal.word()),
+            Err(Failure::Refused(rejection)) => metrics::failed(profile, rejection.word()),
             Err(Failure::Invalid(_)) => metrics::failed(profile, metrics::INVALID),
         }
         match (result, std::mem::replace(&mut watched.is_failing, result.is_err())) {

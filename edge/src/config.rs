@@ -8,9 +8,9 @@ use cinnabar_kv::config::ReplicaConfig;
 use cinnabar_runtime::config::{DurationMs, Invalid};
 use serde::{Deserialize, Serialize};
 
-use crate::dialler::addresses::Network;
-use crate::directory::Staleness;
+use crate::keyserver_client::addresses::Network;
 use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, POD_MACHINES_MAX, ROUTE_DEADLINE, UIDS_MAX};
+use crate::record_index::Staleness;
 
 /// Configuration of `cinnabar edge`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct EdgeConfig {
     pub signer: SignerConfig,
     /// The socket for the services of this machine.
     pub local: LocalConfig,
-    /// The door for clients of the Keyless protocol.
+    /// The listener for clients of the Keyless protocol.
     #[serde(default)]
     pub keyless: KeylessConfig,
     /// The identity of this machine.
@@ -52,7 +52,7 @@ pub struct SignerConfig {
     pub advertise: Option<String>,
 }
 
-/// `[keyless]`. The door is closed unless `listen` or `socket` is set.
+/// `[keyless]`. The listener is disabled unless `listen` or `socket` is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct KeylessConfig {
@@ -67,10 +67,10 @@ pub struct KeylessConfig {
 }
 
 impl KeylessConfig {
-    /// The files of certificate and key; none if the door is closed.
+    /// The files of certificate and key; none if the listener is disabled.
     ///
     /// # Errors
-    /// [`Invalid`] if the door is open and one of them is missing.
+    /// [`Invalid`] if the listener is enabled and one of them is missing.
     pub fn files(&self) -> Result<Option<(PathBuf, PathBuf)>, Invalid> {
         if self.listen.is_none() && self.socket.is_none() {
             return Ok(None);
@@ -102,8 +102,9 @@ pub struct LocalConfig {
 pub struct MachineConfig {
     /// The file with the pins that `cinnabar edge enrol` wrote. Default: `trust.toml` in `replica.data_dir`.
     pub trust: Option<PathBuf>,
-    /// The key that this machine's attribute keys are sealed to. Its file must not be on the disk of the data folder:
-    /// use a file on another mount, or one that systemd-creds decrypts with the TPM (under `$CREDENTIALS_DIRECTORY`).
+    /// The key that this machine's attribute keys are sealed to. Its file must not be on the disk of the data
+    /// directory: use a file on another mount, or one that systemd-creds decrypts with the TPM (under
+    /// `$CREDENTIALS_DIRECTORY`).
     pub sealing_key: Option<PathBuf>,
     /// Keep attribute keys in an unencrypted file. Refused unless the system is a demonstration.
     pub insecure_machine_key: bool,
@@ -142,10 +143,10 @@ pub struct RouterConfig {
     pub deadline: DurationMs,
     /// Maximum time for one attempt. A distant peer gets at least two round trips, and six over a new connection.
     pub attempt: DurationMs,
-    /// Most machines of this data centre that share their connections to others; 1 for direct connections. Default: 1
-    /// below 50 data centres, otherwise 32.
+    /// Most machines of this data center that share their connections to others; 1 for direct connections. Default: 1
+    /// below 50 data centers, otherwise 32.
     pub pod_size: Option<usize>,
-    /// Simulated distances to other data centres. Refused unless the system is a demonstration.
+    /// Simulated distances to other data centers. Refused unless the system is a demonstration.
     pub distance: Option<PathBuf>,
     /// Networks in which customers' key servers may be, in addition to public addresses. Every customer can make this
     /// machine connect to them.
@@ -186,7 +187,7 @@ impl EdgeConfig {
             (None, false) => {
                 return invalid(
                     "machine.sealing_key",
-                    "is missing: name a file that is not on the data folder's disk; `cinnabar edge enrol` makes it",
+                    "is missing: name a file that is not on the data directory's disk; `cinnabar edge enrol` makes it",
                 );
             }
             (Some(_), true) => {
@@ -199,7 +200,7 @@ impl EdgeConfig {
         {
             return invalid(
                 "machine.sealing_key",
-                "is inside replica.data_dir: whoever takes the folder would have the key too",
+                "is inside replica.data_dir: whoever takes the directory would have the key too",
             );
         }
         if !self.replica.renew_from.is_empty() {

@@ -1,10 +1,10 @@
-//! Simulated distance between data centres on one machine. For demonstrations only.
+//! Simulated distance between data centers on one machine. For demonstrations only.
 //!
 //! Flow: a connection that [`DistantNet`] dials goes through two pipes. Each pipe delays data by half of the round trip
-//! to the data centre at that address. Invariant: the order is kept, the data in transit is limited, and there is no
+//! to the data center at that address. Invariant: the order is kept, the data in transit is limited, and there is no
 //! delay for unknown addresses. A changed round trip applies to open connections from the next byte on.
 //!
-//! A proxy outside the process cannot do this simply. A delay belongs to a pair of data centres, but all nodes dial
+//! A proxy outside the process cannot do this simply. A delay belongs to a pair of data centers, but all nodes dial
 //! the one address in a peer's signed record, and `SetDistance` changes delays through the node's own socket.
 
 use std::collections::{BTreeMap, HashMap};
@@ -50,23 +50,23 @@ pub enum DistanceError {
     /// A round trip above the maximum.
     #[error("round trip to {data_center}: {micros} us, at most {}", DISTANCE_MAX.as_micros())]
     TooFar {
-        /// The data centre.
+        /// The data center.
         data_center: DataCenterId,
         /// The round trip, in microseconds.
         micros: u32,
     },
-    /// Too many data centres or addresses.
-    #[error("more than {DISTANCES_MAX} data centres or addresses")]
+    /// Too many data centers or addresses.
+    #[error("more than {DISTANCES_MAX} data centers or addresses")]
     TooMany,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Table {
-    /// Round trips from this data centre, in microseconds.
+    /// Round trips from this data center, in microseconds.
     #[serde(default)]
     round_trip_us: BTreeMap<DataCenterId, u32>,
-    /// Data centre of each address (`host:port`).
+    /// Data center of each address (`host:port`).
     #[serde(default)]
     addresses: HashMap<String, DataCenterId>,
 }
@@ -85,14 +85,14 @@ impl Table {
     }
 }
 
-/// Simulated round trips by address. This node's own data centre has no entry.
+/// Simulated round trips by address. This node's own data center has no entry.
 #[derive(Debug, Default)]
 pub struct Distances {
     table: RwLock<Table>,
 }
 
 impl Distances {
-    /// Reads a TOML file: `[round_trip_us]` by data centre, `[addresses]` with a data centre for each `host:port`.
+    /// Reads a TOML file: `[round_trip_us]` by data center, `[addresses]` with a data center for each `host:port`.
     ///
     /// # Errors
     /// [`DistanceError`].
@@ -104,7 +104,7 @@ impl Distances {
         Ok(Self { table: RwLock::new(table) })
     }
 
-    /// Sets the round trip to a data centre, in microseconds; also applies to open connections.
+    /// Sets the round trip to a data center, in microseconds; also applies to open connections.
     ///
     /// # Errors
     /// [`DistanceError::TooFar`], [`DistanceError::TooMany`].
@@ -120,7 +120,7 @@ impl Distances {
         Ok(())
     }
 
-    /// Assigns an address (`host:port`) to a data centre.
+    /// Assigns an address (`host:port`) to a data center.
     ///
     /// # Errors
     /// [`DistanceError::TooMany`].
@@ -304,8 +304,8 @@ mod tests {
 
     #[test]
     fn a_file_is_read_whole_or_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("distances.toml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("distances.toml");
         let load = |text: &str| {
             std::fs::write(&path, text).unwrap();
             Distances::load(&path)

@@ -24,7 +24,7 @@ use cinnabar_runtime::{Clock, ClusterId, random};
 use parking_lot::Mutex;
 use rcgen::PublicKeyData;
 
-use crate::directory::{Directory, DirectoryParams};
+use crate::record_index::{RecordIndex, RecordIndexParams};
 
 pub const NOW_MS: u64 = 1_800_000_000_000;
 /// The id of restored stores.
@@ -112,8 +112,8 @@ impl Store {
 
     /// Lets the machines with a copy of the old store follow this one: they load a snapshot of it.
     pub fn followed_by(self, old: &Self) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("snapshot");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("snapshot");
         self.local.open_dump(|_| ()).unwrap().0.write(&file, None).unwrap();
         old.local.install(&file).unwrap();
         *old.chain.lock() = std::mem::take(&mut *self.chain.lock());
@@ -214,15 +214,15 @@ impl Store {
         self.tip.index
     }
 
-    /// A directory for the copy in its current state.
-    pub fn directory(&self, dir: Option<&Path>) -> Directory {
-        self.directory_of("fra-1", dir)
+    /// A record index for the copy in its current state.
+    pub fn record_index(&self, dir: Option<&Path>) -> RecordIndex {
+        self.record_index_of("fra-1", dir)
     }
 
     /// The same for any machine.
-    pub fn directory_of(&self, me: &str, dir: Option<&Path>) -> Directory {
+    pub fn record_index_of(&self, me: &str, dir: Option<&Path>) -> RecordIndex {
         let chain = self.chain.clone();
-        Directory::open(DirectoryParams {
+        RecordIndex::open(RecordIndexParams {
             verifier: self.verifier(),
             local: self.local.clone(),
             chain: Box::new(move |index| chain.lock().get(&index).copied()),

@@ -32,9 +32,11 @@ use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use self::sealed::{InMemory, KeyFile, KeyFileError, Sealing, TLS_PURPOSE, TlsKey};
-use crate::directory::Directory;
 use crate::keyring::MachineKeys;
-use crate::limits::{IDENTITY_FILE_BYTES_MAX, IDENTITY_LOOK_MS, IDENTITY_PAUSE_MS_FIRST, IDENTITY_PAUSE_MS_MAX};
+use crate::limits::{
+    IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_MS_FIRST, IDENTITY_PAUSE_MS_MAX, IDENTITY_POLL_INTERVAL_MS,
+};
+use crate::record_index::RecordIndex;
 
 /// A certificate is renewed after this fraction of its lifetime: one seventh.
 const RENEW_PARTS: i64 = 7;
@@ -171,7 +173,7 @@ pub fn pin(trust: &Path, added: &[Vec<u8>], removed: &[Vec<u8>]) -> Result<(), S
 
 /// Loads the key that another enrolment of this machine writes, until the shutdown. `tls` reads the certificate itself.
 pub async fn follow_enrolment(key: Arc<TlsKey>, tls: Arc<Tls>, shutdown: Shutdown) {
-    let mut told = String::new();
+    let mut logged = String::new();
     while shutdown.run_or_stop(tokio::time::sleep(WATCH_INTERVAL)).await.is_some() {
         let (key, tls) = (key.clone(), tls.clone());
         let looked = blocking(move || {
@@ -183,17 +185,17 @@ pub async fn follow_enrolment(key: Arc<TlsKey>, tls: Arc<Tls>, shutdown: Shutdow
             Ok::<_, String>(())
         });
         let problem = looked.await.unwrap_or_else(|error| Err(error.to_string())).err().unwrap_or_default();
-        if !problem.is_empty() && problem != told {
+        if !problem.is_empty() && problem != logged {
             tracing::warn!(%problem, "cannot reload this machine's key");
         }
-        told = problem;
+        logged = problem;
     }
 }
 
 /// Keeps this machine's attribute keys and certificate up to date.
 pub struct Identity {
     /// The verified records.
-    pub directory: Directory,
+    pub record_index: RecordIndex,
     /// The attribute keys in memory.
     pub keys: MachineKeys,
     /// The file with the attribute keys.
@@ -232,7 +234,7 @@ impl Identity {
             let pause = match self.renew_if_due().await {
                 Ok(()) => {
                     backoff.reset();
-                    Duration::from_millis(IDENTITY_LOOK_MS)
+                    Duration::from_millis(IDENTITY_POLL_INTERVAL_MS)
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot renew this machine's certificate; retrying");

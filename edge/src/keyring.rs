@@ -31,15 +31,15 @@ use tokio::sync::Semaphore;
 
 pub use self::machine::{KeyRefused, MachineKeys};
 use self::proof::Proof;
-use crate::directory::{CertRef, Directory, PolicyView, Unusable};
-use crate::limits::{CUSTOMER_KEYS_MAX, DECRYPTIONS_WAITING_MAX, KEYS_WAITING_MAX, LOOKS_APART, POLICY_KEYS_MAX};
+use crate::limits::{CUSTOMER_KEYS_MAX, DECRYPTIONS_WAITING_MAX, KEYS_WAITING_MAX, POLICY_KEYS_MAX, SCAN_INTERVAL_MIN};
 use crate::metrics;
+use crate::record_index::{CertRef, PolicyView, RecordIndex, Unusable};
 use crate::signer::SigningKey;
 
 /// Maximum time between two searches for policies that this machine can open.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two checks at the start for records and keys.
-const FIRST_LOOK_EVERY: Duration = Duration::from_millis(20);
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reason why this machine does not have a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,16 +66,16 @@ pub enum KeyUnavailable {
     Busy,
 }
 
-impl From<KeyUnavailable> for cinnabar_edge_api::Refusal {
+impl From<KeyUnavailable> for cinnabar_edge_api::Rejection {
     fn from(error: KeyUnavailable) -> Self {
-        use cinnabar_edge_api::refusal::RefusalCode;
+        use cinnabar_edge_api::rejection::RejectionCode;
         let code = match error {
             KeyUnavailable::NotSatisfied | KeyUnavailable::NoKey | KeyUnavailable::NoCiphertext => {
-                RefusalCode::NotPermitted
+                RejectionCode::NotPermitted
             }
-            KeyUnavailable::Rejected(_) => RefusalCode::UnknownCertificate,
+            KeyUnavailable::Rejected(_) => RejectionCode::UnknownCertificate,
             KeyUnavailable::Record(error) => return error.into(),
-            KeyUnavailable::Busy => RefusalCode::Overloaded,
+            KeyUnavailable::Busy => RejectionCode::Overloaded,
         };
         Self::new(code, error.to_string())
     }
@@ -88,10 +88,10 @@ type PolicyKey = (PolicyRef, [u8; 32]);
 type CustomerKey = (ZoneId, CertId, u64, [u8; 32]);
 
 struct Shared {
-    directory: Directory,
+    record_index: RecordIndex,
     machine: MachineKeys,
     policies: Cache<PolicyKey, Arc<PolicySecretKey>>,
-    /// Failures are kept, too: a customer can seal any bytes, and must not occupy the threads with them.
+    /// Failures are kept, too: a customer can prewrap any bytes, and must not occupy the threads with them.
     customers: Cache<CustomerKey, (PolicyRef, Result<Arc<SigningKey>, KeyUnavailable>)>,
     /// Threads for the decryption of policy keys.
     decrypting: Threads,
@@ -121,10 +121,10 @@ struct Opening {
 
 impl Keyring {
     /// An empty keyring.
-    pub fn new(directory: Directory, machine: MachineKeys) -> Self {
+    pub fn new(record_index: RecordIndex, machine: MachineKeys) -> Self {
         Self {
             shared: Arc::new(Shared {
-                directory,
+                record_index,
                 machine,
                 policies: Cache::new(POLICY_KEYS_MAX),
                 customers: Cache::new(CUSTOMER_KEYS_MAX),
@@ -148,7 +148,7 @@ impl Keyring {
         let name = (record.zone.clone(), record.id.clone(), record.version(), record.spki_sha256);
         let opened = self.shared.customers.get_or_insert_async(&name, async {
             let secret = self.policy_key(&policy).await?;
-            let (cert, cluster) = (cert.clone(), self.shared.directory.cluster().clone());
+            let (cert, cluster) = (cert.clone(), self.shared.record_index.cluster().clone());
             let opened = self.shared.parsing.run(move || unwrap(&cert, &cluster, &secret)).await?;
             Ok::<_, KeyUnavailable>((policy.reference(), opened))
         });
@@ -160,12 +160,12 @@ impl Keyring {
     /// # Errors
     /// [`KeyUnavailable`].
     pub async fn secret(&self, zone: &ZoneId, name: &SecretName) -> Result<SecretBytes, KeyUnavailable> {
-        let record = self.shared.directory.secret(zone, name)?;
+        let record = self.shared.record_index.secret(zone, name)?;
         let policy = self.allowed(&record.policy)?;
         self.check_opens(&policy)?;
         let secret = self.policy_key(&policy).await?;
         let wrapped = WrappedSecret::from_bytes(&record.wrapped).map_err(rejected)?;
-        secret.unwrap(&record.context(self.shared.directory.cluster()), &wrapped).map_err(rejected)
+        secret.unwrap(&record.context(self.shared.record_index.cluster()), &wrapped).map_err(rejected)
     }
 
     /// Checks whether this machine may open a policy with its attributes; the error is the reason if not.
@@ -180,7 +180,7 @@ impl Keyring {
     /// The newest generation of which this machine has a usable key; 0 for none.
     pub fn generation(&self) -> u32 {
         let usable = |generation: &Generation| self.machine_key(*generation).is_ok();
-        self.shared.directory.generations().into_iter().rev().find(usable).map_or(0, Generation::get)
+        self.shared.record_index.generations().into_iter().rev().find(usable).map_or(0, Generation::get)
     }
 
     /// Number of policy keys in memory.
@@ -200,21 +200,21 @@ impl Keyring {
 
     /// The policy's record, unless its key is destroyed.
     fn allowed(&self, policy: &PolicyRef) -> Result<Arc<PolicyView>, KeyUnavailable> {
-        let view = self.shared.directory.policy(policy).ok_or(Unusable::Missing("policy's record"))?;
+        let view = self.shared.record_index.policy(policy).ok_or(Unusable::Missing("policy's record"))?;
         let usable = view.record.state.decrypts();
         if usable { Ok(view) } else { Err(Unusable::Missing("policy's key").into()) }
     }
 
     /// This machine's key of a generation, if its own signed record allows it.
     fn machine_key(&self, generation: Generation) -> Result<Arc<AttributeKey>, KeyUnavailable> {
-        let directory = &self.shared.directory;
-        let me = directory.machine(directory.me()).ok_or(KeyUnavailable::NoKey)?;
+        let record_index = &self.shared.record_index;
+        let me = record_index.machine(record_index.me()).ok_or(KeyUnavailable::NoKey)?;
         self.shared.machine.usable(generation, &me).map_err(|_| KeyUnavailable::NoKey)
     }
 
     /// The ways to open a policy, the newest generation first.
     fn openings(&self, policy: &PolicyView) -> impl Iterator<Item = Opening> {
-        self.shared.directory.live_generations().into_iter().filter_map(move |generation| {
+        self.shared.record_index.live_generations().into_iter().filter_map(move |generation| {
             let key = self.machine_key(generation).ok()?;
             policy.policy.is_satisfied_by(key.attributes()).then_some(Opening { key, generation })
         })
@@ -223,7 +223,7 @@ impl Keyring {
     /// Is there a way to open a policy? Costs no group operation.
     fn check_opens(&self, policy: &PolicyView) -> Result<(), KeyUnavailable> {
         let mut problem = KeyUnavailable::NoKey;
-        for generation in self.shared.directory.live_generations() {
+        for generation in self.shared.record_index.live_generations() {
             let Ok(key) = self.machine_key(generation) else { continue };
             if policy.policy.is_satisfied_by(key.attributes()) {
                 return Ok(());
@@ -261,13 +261,13 @@ impl Keyring {
     ) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
         let (shared, name) = (&self.shared, policy.reference());
         let Opening { key, generation } = opening;
-        let record = match shared.directory.ciphertext(&name, generation) {
+        let record = match shared.record_index.ciphertext(&name, generation) {
             Err(Unusable::Unknown | Unusable::Ended | Unusable::Missing(_)) => {
                 return Err(KeyUnavailable::NoCiphertext);
             }
             found => found?,
         };
-        let cluster = shared.directory.cluster().clone();
+        let cluster = shared.record_index.cluster().clone();
         let opening = shared.decrypting.run(move || {
             let ciphertext = Ciphertext::from_bytes(&record.ciphertext)?;
             let cluster = cluster.as_str().as_bytes();
@@ -288,7 +288,7 @@ impl Keyring {
 
     /// Opens the policies that this machine's attributes satisfy as they arrive, until the shutdown.
     pub async fn run(self, shutdown: Shutdown) {
-        let mut changes = self.shared.directory.watch();
+        let mut changes = self.shared.record_index.watch();
         let mut keys = self.shared.machine.watch();
         loop {
             changes.mark_unchanged();
@@ -297,24 +297,24 @@ impl Keyring {
             let Some(()) = shutdown.run_or_stop(self.open_all()).await else { return };
             self.shared.looked.fetch_or(could_look, Ordering::AcqRel);
             // Many records arrive during a change of generations: they are checked together.
-            let pause = if self.has_looked() { LOOKS_APART } else { Duration::ZERO };
+            let pause = if self.initial_scan_done() { SCAN_INTERVAL_MIN } else { Duration::ZERO };
             tokio::select! {
                 () = shutdown.wait() => return,
                 () = async { tokio::join!(self.prove(&changes), tokio::time::sleep(pause)); } => {}
             }
             tokio::select! {
                 () = shutdown.wait() => return,
-                () = self.until_it_could_look(), if !self.has_looked() => {}
+                () = self.until_it_could_look(), if !self.initial_scan_done() => {}
                 changed = changes.changed() => if changed.is_err() { return },
                 changed = keys.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Were all policies that this machine may open with its keys and records at the start opened once? Before that, a
     /// handshake may have to wait for its policy.
-    pub fn has_looked(&self) -> bool {
+    pub fn initial_scan_done(&self) -> bool {
         self.shared.looked.load(Ordering::Acquire)
     }
 
@@ -325,25 +325,25 @@ impl Keyring {
     }
 
     fn could_look(&self) -> bool {
-        self.is_settled() && self.shared.directory.trust().is_trusted()
+        self.is_settled() && self.shared.record_index.trust().is_trusted()
     }
 
     async fn until_it_could_look(&self) {
         while !self.could_look() {
-            tokio::time::sleep(FIRST_LOOK_EVERY).await;
+            tokio::time::sleep(FIRST_POLL_INTERVAL).await;
         }
     }
 
     /// Opens every policy that this machine may open and has not opened yet. Drops policy keys that it may no longer
     /// use, with the customers' keys under them, and the keys of replaced and deleted certificates.
     pub(crate) async fn open_all(&self) {
-        let policies = self.shared.directory.policies();
+        let policies = self.shared.record_index.policies();
         self.shared.policies.retain(|(held, key), _| {
-            let current = self.shared.directory.policy(held).is_some_and(|policy| policy.record.public_key == *key);
+            let current = self.shared.record_index.policy(held).is_some_and(|policy| policy.record.public_key == *key);
             current && self.could_open(held).is_ok()
         });
         self.shared.customers.retain(|(zone, id, version, _), (policy, _)| {
-            let current = self.shared.directory.cert(zone, id).is_ok_and(|cert| cert.cert.version() == *version);
+            let current = self.shared.record_index.cert(zone, id).is_ok_and(|cert| cert.cert.version() == *version);
             current && self.could_open(policy).is_ok()
         });
         let mut open = tokio::task::JoinSet::new();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-// === directory ===
+// === record index ===
 
 /// Verified certificates in memory; each has its chain, about 4 KiB.
 pub const CERTS_CACHED_MAX: usize = 16 * 1024;
@@ -40,7 +40,7 @@ pub const CUSTOMER_KEYS_MAX: usize = 16 * 1024;
 pub const DECRYPTIONS_WAITING_MAX: usize = 1024;
 /// Minimum time between two searches for policies that this machine can open. A request opens the policy that it needs
 /// without such a search.
-pub const LOOKS_APART: Duration = Duration::from_millis(500);
+pub const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Policy keys that are decrypted again at the same time after a change of generation. The number is small because
 /// requests have priority.
 pub const REOPENED_AT_ONCE: usize = 2;
@@ -53,18 +53,18 @@ pub const KEYS_WAITING_MAX: usize = 1024;
 // === canaries ===
 
 /// Average time between two probes of a profile.
-pub const CANARY_EVERY: Duration = Duration::from_secs(60);
+pub const CANARY_INTERVAL: Duration = Duration::from_secs(60);
 /// Largest difference from this average, in both directions.
 pub const CANARY_JITTER: Duration = Duration::from_secs(15);
 /// Time between two look-ups of a profile without a canary, and the shortest wait before the first probe of a canary.
-pub const CANARY_LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Machines spread their first probes of a canary over a period of at most [`CANARY_EVERY`]. This is its length per
+pub const CANARY_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Machines spread their first probes of a canary over a period of at most [`CANARY_INTERVAL`]. This is its length per
 /// machine of the system.
 pub const CANARY_SPREAD_PER_MACHINE: Duration = Duration::from_millis(20);
 /// Time after which a probe fails, even if the signer does not keep the request's own deadline.
 pub const CANARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two writes of the counts. A crash loses the counts since the last one.
-pub const CANARY_SAVE_EVERY: Duration = Duration::from_secs(600);
+pub const CANARY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 // === configuration ===
 
@@ -80,12 +80,12 @@ pub const IDENTITY_FILE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of the file with the attribute keys, in bytes: the largest sealed secret, and space for its recipient.
 pub const KEY_FILE_BYTES_MAX: usize = cinnabar_abe::limits::SEALED_SECRET_BYTES_MAX + 4096;
 /// Maximum time between two checks of keys and certificate, in milliseconds.
-pub const IDENTITY_LOOK_MS: u64 = 60_000;
+pub const IDENTITY_POLL_INTERVAL_MS: u64 = 60_000;
 /// First pause after the authority did not answer, in milliseconds.
 pub const IDENTITY_PAUSE_MS_FIRST: u64 = 500;
 /// Maximum pause after the authority did not answer, in milliseconds.
 pub const IDENTITY_PAUSE_MS_MAX: u64 = 30_000;
-const _: () = assert!(IDENTITY_PAUSE_MS_MAX < IDENTITY_LOOK_MS);
+const _: () = assert!(IDENTITY_PAUSE_MS_MAX < IDENTITY_POLL_INTERVAL_MS);
 /// Machines that can already open policies spread their requests for new attribute keys over a period. This is its
 /// length per machine of the system: an authority with one core makes the two keys of a machine in about this time.
 pub const KEYS_SPREAD_PER_MACHINE: Duration = Duration::from_millis(20);
@@ -126,20 +126,20 @@ pub const ROUTE_ATTEMPTS_MAX: usize = 3;
 pub const CONNECTIONS_PER_MACHINE: usize = 2;
 /// Number of open requests on a connection at which the next connection is used as well.
 pub const CONNECTION_LOADED: usize = 256;
-/// Machines of one data centre to which this node sends requests while they can be reached. Each node chooses its own.
+/// Machines of one data center to which this node sends requests while they can be reached. Each node chooses its own.
 pub const TARGETS_PER_DATA_CENTER: usize = 2;
-/// Machines of one data centre that are probed while some of them cannot be reached.
+/// Machines of one data center that are probed while some of them cannot be reached.
 pub const TARGETS_PROBED_MAX: usize = 4 * TARGETS_PER_DATA_CENTER;
-/// Nearest data centres to which connections are made in advance; to the others they are made on demand.
+/// Nearest data centers to which connections are made in advance; to the others they are made on demand.
 pub const NEAR_DATA_CENTERS: usize = 16;
 /// Connected machines in total. A new one replaces the one that has had no request for the longest time.
 pub const TARGETS_MAX: usize = 1024;
-/// Time without a request after which the connections to a data centre that is not near are closed.
+/// Time without a request after which the connections to a data center that is not near are closed.
 pub const TARGET_IDLE: Duration = Duration::from_secs(300);
-/// Data centres without a connection whose round trip is measured with each round of probes.
+/// Data centers without a connection whose round trip is measured with each round of probes.
 pub const SURVEYED_AT_ONCE: usize = 8;
-/// Time between two measurements of a data centre without a connection.
-pub const SURVEY_EVERY: Duration = Duration::from_secs(600);
+/// Time between two measurements of a data center without a connection.
+pub const SURVEY_INTERVAL: Duration = Duration::from_secs(600);
 /// The same after a failed measurement.
 pub const SURVEY_AGAIN: Duration = Duration::from_secs(30);
 /// Minimum time of an attempt, in round trips: silence for a shorter time does not show that a peer has failed.
@@ -156,7 +156,7 @@ pub const RETRY_WINDOW: Duration = Duration::from_secs(10);
 /// Retries that are always allowed in that time, even after few requests.
 pub const RETRIES_MIN: f64 = 100.0;
 /// Average time between two probes of a connection; the actual time is random, up to a quarter longer or shorter.
-pub const PROBE_EVERY: Duration = Duration::from_secs(2);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum wait for the answer to a probe, including the simulated distance.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Number of failed probes in a row after which a machine counts as unreachable.
@@ -169,15 +169,15 @@ pub const EJECT_FIRST: Duration = Duration::from_secs(5);
 pub const EJECT_MAX: Duration = Duration::from_secs(120);
 /// Weight of a new sample of the round trip.
 pub const EWMA_WEIGHT: f64 = 0.6;
-/// Time in which the effect of a slow request on the order of data centres falls to a third.
+/// Time in which the effect of a slow request on the order of data centers falls to a third.
 pub const PEAK_FADES: Duration = Duration::from_secs(5);
-/// Relative change of its time at which a data centre moves in the order.
+/// Relative change of its time at which a data center moves in the order.
 pub const MOVES_BY_SHARE: f64 = 0.1;
 /// Absolute change at which it moves, in microseconds.
 pub const MOVES_BY_US: f64 = 5_000.0;
 
 const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() <= ROUTE_DEADLINE.as_millis());
-// All near data centres fit twice, even if the maximum number of machines is probed in each.
+// All near data centers fit twice, even if the maximum number of machines is probed in each.
 const _: () = assert!(2 * NEAR_DATA_CENTERS * TARGETS_PROBED_MAX < TARGETS_MAX);
 const _: () = assert!(PROBE_TIMEOUT.as_millis() > cinnabar_edge_api::limits::DISTANCE_MAX.as_millis());
 
@@ -190,7 +190,7 @@ pub const TICKET_AHEAD_MS: u64 = 5 * 60 * 1000;
 /// Keys that are kept for each of the previous, the current and the next hour.
 pub const TICKET_KEYS_PER_HOUR_MAX: usize = cinnabar_edge_api::limits::TICKET_KEYS_MAX / 3;
 /// Interval at which a node with siblings checks whether one was revoked or has left.
-pub const ROSTER_LOOK_EVERY: Duration = Duration::from_millis(200);
+pub const ROSTER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two requests for a sibling's keys, and the first step of the pause after a change.
 pub const TICKET_FETCH_PAUSE_FIRST: Duration = Duration::from_millis(100);
 /// Last step of this pause while nothing changes.
@@ -202,9 +202,9 @@ pub const TICKET_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Machines in a pod.
 pub const POD_MACHINES_MAX: usize = 32;
-/// Number of data centres from which pods are the default.
+/// Number of data centers from which pods are the default.
 pub const PODS_FROM_DATA_CENTERS: usize = 50;
-/// Machines of a pod that connect to one data centre.
+/// Machines of a pod that connect to one data center.
 pub const OWNERS_PER_DATA_CENTER: usize = 2;
 /// An owner whose last probe took longer than this gets no requests.
 pub const OWNER_SLOW: Duration = Duration::from_millis(250);
@@ -216,15 +216,15 @@ pub const RELAYS_PER_SECOND: u32 = 500;
 pub const RELAYS_OPEN_PER_MACHINE_MAX: usize = 96;
 /// The same for all machines together.
 pub const RELAYS_OPEN_MAX: usize = POD_MACHINES_MAX * RELAYS_OPEN_PER_MACHINE_MAX;
-/// Time without a request after which direct connections to a data centre with usable owners are closed.
+/// Time without a request after which direct connections to a data center with usable owners are closed.
 pub const DIRECT_IDLE: Duration = Duration::from_secs(5);
 /// Requests for each hedge: a budget of 2 %.
 pub const REQUESTS_PER_HEDGE: u32 = 50;
 /// Unused hedges that are saved.
 pub const HEDGES_SAVED_MAX: u32 = 20;
-/// Percentile of a data centre's durations after which a request is hedged.
+/// Percentile of a data center's durations after which a request is hedged.
 pub const HEDGE_PERCENTILE: usize = 95;
-/// Recent durations that are kept for each data centre.
+/// Recent durations that are kept for each data center.
 pub const HEDGE_SAMPLES_MAX: usize = 200;
 /// Number of new durations after which the percentile is computed; also the fewest that have one.
 pub const HEDGE_SAMPLES_STEP: usize = 20;
@@ -236,18 +236,18 @@ const _: () = assert!(OWNER_MARGIN.as_millis() <= WAY_MAX.as_millis());
 
 // === Customers' key servers ===
 
-/// Machines of one data centre that connect to the key servers of one zone, for each policy.
-pub const DIALLERS_PER_DATA_CENTER: usize = 2;
+/// Machines of one data center that connect to the key servers of one zone, for each policy.
+pub const DIALERS_PER_DATA_CENTER: usize = 2;
 /// Pairs of zone and policy for which these machines are cached.
-pub const DIALLERS_CACHED_MAX: usize = 1024;
+pub const DIALERS_CACHED_MAX: usize = 1024;
 /// Key servers to which this machine is connected. A new one replaces the one that was not used for the longest time.
 pub const LINKS_MAX: usize = 1024;
 /// The same for one zone; more are refused.
 pub const LINKS_PER_ZONE_MAX: usize = 32;
 /// Connections to key servers.
 pub const LINK_SOCKETS_MAX: usize = LINKS_MAX * cinnabar_authority_api::limits::KEY_SERVER_ADDRESSES_MAX;
-/// Requests that wait for key servers; a new one ends the oldest. With those of a door, they leave every peer a quarter
-/// of its open requests.
+/// Requests that wait for key servers; a new one ends the oldest. With those of a Keyless listener, they leave every
+/// peer a quarter of its open requests.
 pub const KEY_SERVER_OPEN_MAX: usize = PEER_REQUESTS_OPEN_MAX / 4;
 /// The same for one zone; more are refused.
 pub const KEY_SERVER_OPEN_PER_ZONE_MAX: usize = 256;
@@ -256,10 +256,10 @@ pub const LINK_IDLE: Duration = Duration::from_secs(600);
 /// Maximum time for name look-up, TCP and TLS together.
 pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two pings of a connection.
-pub const LINK_PING_EVERY: Duration = Duration::from_secs(5);
+pub const LINK_PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum wait for the answer to a ping.
 pub const LINK_PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// First pause before an address that failed is dialled again.
+/// First pause before an address that failed is dialed again.
 pub const LINK_PAUSE_FIRST: Duration = Duration::from_millis(500);
 /// Maximum of this pause.
 pub const LINK_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -280,42 +280,43 @@ pub const LOOKUP_WAIT: Duration = Duration::from_millis(20);
 /// IP addresses of one name that are tried.
 pub const RESOLVED_MAX: usize = 3;
 
-// === The Keyless door ===
+// === The Keyless listener ===
 
 /// Handshakes in progress. A new one above this number ends the oldest.
-pub const DOOR_HANDSHAKES_MAX: usize = 512;
+pub const LISTENER_HANDSHAKES_MAX: usize = 512;
 /// The same for one address, or one user of the socket.
 pub const SOURCE_HANDSHAKES_MAX: usize = 32;
 /// New connections per second from all addresses.
-pub const DOOR_HANDSHAKES_PER_SECOND: u32 = 1000;
+pub const LISTENER_HANDSHAKES_PER_SECOND: u32 = 1000;
 /// New connections per second from one address, or one user of the socket.
 pub const SOURCE_HANDSHAKES_PER_SECOND: u32 = 100;
 /// Maximum time of a handshake.
-pub const DOOR_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LISTENER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections of clients. A new one above this number closes the one that has had no request for the longest time.
-pub const DOOR_CONNECTIONS_MAX: usize = 1024;
+pub const LISTENER_CONNECTIONS_MAX: usize = 1024;
 /// The same for one client.
 pub const CLIENT_CONNECTIONS_MAX: usize = 128;
 /// Unanswered requests of one connection, of 1 KiB each. Reading pauses at this number.
-pub const DOOR_CONNECTION_OPEN_MAX: u16 = 256;
+pub const LISTENER_CONNECTION_OPEN_MAX: u16 = 256;
 /// Requests of all clients that wait for a signature.
-pub const DOOR_REQUESTS_OPEN_MAX: usize = 2048;
+pub const LISTENER_REQUESTS_OPEN_MAX: usize = 2048;
 /// The same for one client.
 pub const CLIENT_REQUESTS_OPEN_MAX: usize = 512;
 /// Signatures per second for one client.
 pub const CLIENT_PER_SECOND: u32 = 5000;
 /// Time without a message after which a connection is closed.
-pub const DOOR_IDLE: Duration = Duration::from_secs(300);
-/// Interval at which the door's certificate and key are read again.
-pub const DOOR_RELOAD_EVERY: Duration = Duration::from_secs(10);
+pub const LISTENER_IDLE: Duration = Duration::from_secs(300);
+/// Interval at which the listener's certificate and key are read again.
+pub const LISTENER_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Zones with an index of SKIs in memory.
 pub const ZONES_INDEXED_MAX: usize = 16 * 1024;
 /// Certificates of one zone with the same key that a request tries.
 pub const CERTS_PER_SKI_MAX: usize = 8;
 
-// A holder counts a door's requests together with those of the machine's visitors: these must keep their room.
-const _: () = assert!(DOOR_REQUESTS_OPEN_MAX + KEY_SERVER_OPEN_MAX < PEER_REQUESTS_OPEN_MAX);
-const _: () = assert!(2 * DOOR_REQUESTS_OPEN_MAX <= PEER_REQUESTS_OPEN_MAX && 4 * CLIENT_PER_SECOND <= PEER_PER_SECOND);
+// A holder counts a listener's requests together with those of the machine's visitors: these must keep their room.
+const _: () = assert!(LISTENER_REQUESTS_OPEN_MAX + KEY_SERVER_OPEN_MAX < PEER_REQUESTS_OPEN_MAX);
+const _: () =
+    assert!(2 * LISTENER_REQUESTS_OPEN_MAX <= PEER_REQUESTS_OPEN_MAX && 4 * CLIENT_PER_SECOND <= PEER_PER_SECOND);
 
 // === Simulated distance ===
 
@@ -325,7 +326,7 @@ pub const DISTANT_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const DISTANT_PIECE_BYTES: usize = 64 * 1024;
 /// Maximum size of the file with distances, in bytes.
 pub const DISTANCE_FILE_BYTES_MAX: usize = 256 * 1024;
-/// Maximum number of data centres, and of addresses, in this file.
+/// Maximum number of data centers, and of addresses, in this file.
 pub const DISTANCES_MAX: usize = 4096;
 
 // === The servers ===
@@ -338,7 +339,7 @@ pub const PEER_REQUESTS_OPEN_MAX: usize = 4096;
 /// Streams of one peer. A node has one on each of its connections; after a restart its old streams remain for a while.
 pub const PEER_STREAMS_MAX: usize = 2 * CONNECTIONS_PER_MACHINE;
 /// Requests of this machine's services that wait for signatures by other machines. A new request above this number ends
-/// the oldest, so that a data centre that does not answer does not block the others.
+/// the oldest, so that a data center that does not answer does not block the others.
 pub const REMOTE_OPEN_MAX: usize = 8192;
 /// The same for one zone.
 pub const REMOTE_OPEN_PER_ZONE_MAX: usize = REMOTE_OPEN_MAX / 2;
@@ -346,7 +347,7 @@ pub const REMOTE_OPEN_PER_ZONE_MAX: usize = REMOTE_OPEN_MAX / 2;
 pub const LOCAL_STREAMS_PER_USER_MAX: usize = 128;
 /// Streams of all services of this machine: every allowed user has its share.
 pub const LOCAL_STREAMS_MAX: usize = UIDS_MAX * LOCAL_STREAMS_PER_USER_MAX;
-/// Connections of peers. A small data centre that is the only holder of a key has a connection from every node of a
+/// Connections of peers. A small data center that is the only holder of a key has a connection from every node of a
 /// large system. A new connection above this number closes the one that has requested no signature for the longest
 /// time.
 pub const PEER_CONNECTIONS_MAX: usize = 16_384;
@@ -366,11 +367,11 @@ pub const ANSWERS_QUEUED_MAX: usize = 256;
 /// not read is closed.
 pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum wait for the last answers of a stream at a shutdown.
-pub const STREAM_FAREWELL: Duration = Duration::from_millis(100);
+pub const DRAIN_GRACE: Duration = Duration::from_millis(100);
 /// Interval at which an open stream checks whether its peer was revoked.
-pub const REVOKED_LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Refusals per second that are logged for one peer; `cinnabar_sign_total` counts all of them.
-pub const REFUSALS_LOGGED_PER_SECOND: u32 = 10;
+pub const REVOKED_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Rejections per second that are logged for one peer; `cinnabar_sign_total` counts all of them.
+pub const REJECTIONS_LOGGED_PER_SECOND: u32 = 10;
 /// Warnings per second about a zone that has reached its limit of signatures.
 pub const ZONE_WARNINGS_PER_SECOND: u32 = 1;
 
@@ -380,6 +381,6 @@ const _: () = assert!(PEER_REQUESTS_OPEN_MAX < REQUESTS_OPEN_MAX && PEER_STREAMS
 // === the process ===
 
 /// Interval at which a starting node checks whether it may sign. It is short because visitors are waiting.
-pub const PLACE_LOOK_EVERY: Duration = Duration::from_millis(10);
+pub const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which gauges and the status are updated.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);

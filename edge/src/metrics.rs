@@ -13,7 +13,7 @@ cinnabar_runtime::metric_names! {
     HEAD_AGE = "cinnabar_signed_head_age_seconds", describe_gauge(Seconds, "Age of the newest signed head");
     TRUSTED = "cinnabar_edge_records_trusted",
         describe_gauge("1 while a signed head covers the copy of the store and none contradicts it");
-    DRAINING = "cinnabar_edge_draining", describe_gauge("1 while the data centre of this machine is drained");
+    DRAINING = "cinnabar_edge_draining", describe_gauge("1 while the data center of this machine is drained");
     REFUSED = "cinnabar_edge_records_refused", describe_gauge("Keys whose records are refused now");
     POLICIES_OPEN = "cinnabar_edge_policies_open", describe_gauge("Policies whose keys are open");
     TICKET_FETCHES = "cinnabar_edge_ticket_fetches_total", describe_counter("Requests for a sibling's ticket keys");

@@ -14,17 +14,17 @@ use cinnabar_authority_api::{DataCenterId, proto};
 use cinnabar_runtime::{Clock, NodeName, Shutdown};
 
 use crate::canary::history::History;
-use crate::directory::Directory;
 use crate::keyring::Keyring;
-use crate::limits::LOOK_EVERY;
+use crate::limits::POLL_INTERVAL;
 use crate::metrics;
+use crate::record_index::RecordIndex;
 
 /// Time between two reports.
-pub const REPORT_EVERY: Duration = Duration::from_secs(10);
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time after a report that failed.
 pub const REPORT_AGAIN: Duration = Duration::from_secs(6);
 
-/// Round trips to other data centres, in microseconds, as the router measures them.
+/// Round trips to other data centers, in microseconds, as the router measures them.
 pub type RoundTrips = Arc<dyn Fn() -> BTreeMap<DataCenterId, u32> + Send + Sync>;
 
 /// Names of the nodes through which this machine copies the store, the voter first; empty without an upstream.
@@ -35,7 +35,7 @@ pub struct Reports {
     /// The authority.
     pub authority: MachineClient,
     /// The copy and its records.
-    pub directory: Directory,
+    pub record_index: RecordIndex,
     /// The keys.
     pub keyring: Keyring,
     /// `host:port` of this machine's signer.
@@ -58,7 +58,7 @@ impl Reports {
         let trips =
             trips.map(|(center, micros)| proto::RoundTrip { data_center: center.to_string(), micros: micros.max(1) });
         let visible = |c: &char| c.is_ascii_graphic() || *c == ' ';
-        let (local, mut upstream_path) = (self.directory.local(), (self.upstream_path)());
+        let (local, mut upstream_path) = (self.record_index.local(), (self.upstream_path)());
         // An upstream chooses these names, and must not be able to make the whole report invalid.
         upstream_path.retain(|name| name.parse::<NodeName>().is_ok());
         upstream_path.drain(..upstream_path.len().saturating_sub(UPSTREAM_PATH_MAX));
@@ -66,33 +66,33 @@ impl Reports {
             upstream_path,
             behind_ms: local.behind_ms(self.clock.unix_ms()).max(1),
             behind_entries: local.committed().saturating_sub(local.applied_index()),
-            applied_index: self.directory.local().applied_index(),
+            applied_index: self.record_index.local().applied_index(),
             generation: self.keyring.generation(),
-            schema: self.directory.schema().map_or(0, |(version, _)| version.get()),
+            schema: self.record_index.schema().map_or(0, |(version, _)| version.get()),
             version: self.version.chars().filter(visible).take(VERSION_BYTES_MAX).collect(),
             address: self.address.clone(),
             round_trips: trips.take(ROUND_TRIPS_MAX).collect(),
             record_format: FORMAT.into(),
             proven_generation: self.keyring.proven_generation(),
-            refuses_record: self.directory.refuses_own_record(),
+            refuses_record: self.record_index.refuses_own_record(),
             canaries: self.canaries.windows(self.clock.unix_ms()),
-            store_id: self.directory.local().point().store_id().map_or(Vec::new(), |id| id.0.to_vec()),
+            store_id: self.record_index.local().point().store_id().map_or(Vec::new(), |id| id.0.to_vec()),
         }
     }
 
     /// Sends reports until the shutdown.
     pub async fn run(self, shutdown: Shutdown) {
-        let (mut told, mut accepted) = (None, (0, 0));
+        let (mut logged, mut accepted) = (None, (0, 0));
         loop {
             let report = self.report();
             let generations = (report.generation, report.proven_generation);
             let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
             metrics::reported(sent.is_ok());
-            let earliest = if sent.is_ok() { LOOK_EVERY } else { REPORT_AGAIN };
+            let earliest = if sent.is_ok() { POLL_INTERVAL } else { REPORT_AGAIN };
             if sent.is_ok() {
                 accepted = generations;
             }
-            if let Some(error) = news(&mut told, sent) {
+            if let Some(error) = news(&mut logged, sent) {
                 tracing::warn!(%error, "the authority did not accept all of a report");
             }
             let Some(()) = shutdown.run_or_stop(self.until_next(earliest, accepted)).await else { return };
@@ -102,9 +102,9 @@ impl Reports {
     /// Waits until the next report is due: earlier after one of these generations has changed.
     async fn until_next(&self, earliest: Duration, reported: (u32, u32)) {
         tokio::time::sleep(earliest).await;
-        let mut left = REPORT_EVERY - earliest;
+        let mut left = REPORT_INTERVAL - earliest;
         while !left.is_zero() && (self.keyring.generation(), self.keyring.proven_generation()) == reported {
-            let pause = left.min(LOOK_EVERY);
+            let pause = left.min(POLL_INTERVAL);
             tokio::time::sleep(pause).await;
             left -= pause;
         }
@@ -112,10 +112,10 @@ impl Reports {
 }
 
 /// The reason why this report failed, unless the previous one failed for the same reason.
-fn news(told: &mut Option<String>, sent: Result<(), ClientError>) -> Option<String> {
+fn news(logged: &mut Option<String>, sent: Result<(), ClientError>) -> Option<String> {
     let error = sent.err().map(|error| error.to_string());
-    let news = error.clone().filter(|_| error != *told);
-    *told = error;
+    let news = error.clone().filter(|_| error != *logged);
+    *logged = error;
     news
 }
 
@@ -131,11 +131,11 @@ mod tests {
 
     #[test]
     fn each_distinct_failure_is_reported_once() {
-        let mut told = None;
+        let mut logged = None;
         let away = || Err(ClientError::Unreachable("no answer in time".to_owned()));
         let refused = || Err(ClientError::Refused { code: "forbidden".to_owned(), message: "another host".to_owned() });
         let answers = [away(), away(), refused(), refused(), away(), Ok(()), away()];
-        let news = answers.map(|sent| news(&mut told, sent).is_some());
+        let news = answers.map(|sent| news(&mut logged, sent).is_some());
         assert_eq!(news, [true, false, true, false, true, false, true]);
     }
 
@@ -143,14 +143,14 @@ mod tests {
     async fn a_report_stays_within_its_bounds_for_any_router_state() {
         let mut world = World::new(Mode::Production);
         world.store.cover();
-        let directory = world.store.directory(None);
+        let record_index = world.store.record_index(None);
         let trips: BTreeMap<DataCenterId, u32> = (0..100)
             .map(|n| (format!("dc{n}").parse().unwrap(), if n == 0 { 0 } else { ROUND_TRIP_US_MAX - 50 + n }))
             .collect();
         let reports = Reports {
             authority: MachineClient::new(mtls::uds_channel(std::path::Path::new("/nowhere"))),
-            keyring: Keyring::new(directory.clone(), MachineKeys::default()),
-            directory,
+            keyring: Keyring::new(record_index.clone(), MachineKeys::default()),
+            record_index,
             address: "[::1]:7001".to_owned(),
             version: format!("0.1.0\u{7f} {}", "x".repeat(100)),
             round_trips: Arc::new(move || trips.clone()),

@@ -1,4 +1,4 @@
-//! Requests signatures from other machines: first from the nearest data centre that holds the key, with up to three
+//! Requests signatures from other machines: first from the nearest data center that holds the key, with up to three
 //! attempts within one deadline.
 //!
 //! Flow: [`Router::sign`] runs in its caller's task. [`candidates`] chooses the machines, [`pool`] has the connections,
@@ -6,7 +6,7 @@
 //! probes. In a [`pod`], `relay` sends an attempt through one of the `owners`. `hedge` adds a second request to a late
 //! first one.
 //! Invariant: no queue contains a slow remote request in front of other requests. A request makes one hop between data
-//! centres. A request that no other machine can answer differently is not repeated on another machine.
+//! centers. A request that no other machine can answer differently is not repeated on another machine.
 //! Retries never multiply the load of overloaded peers: [`retries`] limits them, and a request that an overloaded peer
 //! refused is tried once more at most.
 
@@ -31,9 +31,9 @@ use std::time::Duration;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::proto::relay::Hop;
-use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
+use cinnabar_edge_api::rejection::{Attempt, RejectionCode};
 use cinnabar_edge_api::trace::Kind;
-use cinnabar_edge_api::{Refusal, SignRequest, micros};
+use cinnabar_edge_api::{Rejection, SignRequest, micros};
 use cinnabar_runtime::admission::Admission;
 use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_runtime::{Env, Shutdown, Tls};
@@ -48,18 +48,18 @@ use self::owners::Owners;
 use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
 use self::relay::{Forward, Way, relayed};
 use self::retries::RetryBudget;
-use crate::directory::{Holder, Holders};
 use crate::limits::{
-    ATTEMPT_ROUND_TRIPS, ATTEMPT_TIMEOUT, COLD_ROUND_TRIPS, NEAR_DATA_CENTERS, PROBE_EVERY, RELAYS_OPEN_MAX,
-    RELAYS_OPEN_PER_MACHINE_MAX, ROUTE_ATTEMPTS_MAX, ROUTE_DEADLINE, SURVEY_AGAIN, SURVEY_EVERY, SURVEYED_AT_ONCE,
+    ATTEMPT_ROUND_TRIPS, ATTEMPT_TIMEOUT, COLD_ROUND_TRIPS, NEAR_DATA_CENTERS, PROBE_INTERVAL, RELAYS_OPEN_MAX,
+    RELAYS_OPEN_PER_MACHINE_MAX, ROUTE_ATTEMPTS_MAX, ROUTE_DEADLINE, SURVEY_AGAIN, SURVEY_INTERVAL, SURVEYED_AT_ONCE,
     WAY_MAX,
 };
+use crate::record_index::{Holder, Holders};
 use crate::signer::SignMetrics;
 use crate::signer::metrics::SIGNED;
 
 /// All known peers.
 pub trait Peers: Send + Sync + 'static {
-    /// Every machine with an address that is not revoked, by data centre.
+    /// Every machine with an address that is not revoked, by data center.
     fn all_peers(&self) -> Arc<Holders>;
 }
 
@@ -71,18 +71,23 @@ pub struct RouterConfig {
     /// Maximum time for one attempt, unless the peer is so distant that it needs more.
     pub attempt_timeout: Duration,
     /// Average time between two probes.
-    pub probe_every: Duration,
-    /// Most machines in a pod; none for the default, which depends on the number of data centres.
+    pub probe_interval: Duration,
+    /// Most machines in a pod; none for the default, which depends on the number of data centers.
     pub pod_size: Option<usize>,
 }
 
 impl Default for RouterConfig {
     fn default() -> Self {
-        Self { deadline: ROUTE_DEADLINE, attempt_timeout: ATTEMPT_TIMEOUT, probe_every: PROBE_EVERY, pod_size: None }
+        Self {
+            deadline: ROUTE_DEADLINE,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            probe_interval: PROBE_INTERVAL,
+            pod_size: None,
+        }
     }
 }
 
-/// Health of a data centre, as seen by this node.
+/// Health of a data center, as seen by this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Health {
     /// Number of connected machines.
@@ -108,7 +113,7 @@ pub struct Router {
     /// Requests that this node relays for the members of its pod.
     open_relays: Admission<MachineId>,
     counts: RouterMetrics,
-    /// Time of the next measurement for each data centre without a connection.
+    /// Time of the next measurement for each data center without a connection.
     surveys: Mutex<HashMap<DataCenterId, Instant>>,
     random: AtomicU64,
     metrics: SignMetrics,
@@ -151,7 +156,7 @@ impl Router {
         })
     }
 
-    /// The data centres that hold a key, in the order of requests.
+    /// The data centers that hold a key, in the order of requests.
     pub fn order(&self, holders: &Holders) -> Vec<Ranked> {
         let now = self.env.clock.now();
         let mut order = candidates::order(holders, &self.me, &self.data_center, &self.pool, &self.latency, now);
@@ -162,7 +167,7 @@ impl Router {
         order
     }
 
-    /// Round trips to other data centres that this node measures itself, in microseconds, at least 1.
+    /// Round trips to other data centers that this node measures itself, in microseconds, at least 1.
     pub fn round_trips(&self) -> BTreeMap<DataCenterId, u32> {
         let (peers, shared) = (self.peers.all_peers(), self.shared());
         let others = peers.data_centers.keys().filter(|name| **name != self.data_center && !shared.contains(*name));
@@ -170,7 +175,7 @@ impl Router {
         others.filter_map(measured).collect()
     }
 
-    /// Health of a data centre.
+    /// Health of a data center.
     pub fn health(&self, data_center: &DataCenterId) -> Health {
         let now = self.env.clock.now();
         let mut health = Health::default();
@@ -184,19 +189,19 @@ impl Router {
     /// Requests a signature from another machine, until `deadline` or the configured deadline.
     ///
     /// # Errors
-    /// `NO_HOLDER` or `DEADLINE` with the attempts, or the refusal of a peer if no other machine could answer
+    /// `NO_HOLDER` or `DEADLINE` with the attempts, or the rejection of a peer if no other machine could answer
     /// differently.
     pub async fn sign(
         &self,
         request: &SignRequest,
         holders: &Holders,
         deadline: Instant,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         self.forward(request, holders, deadline, true).await
     }
 
     /// As [`Router::sign`], for a request whose time depends on a customer's key server. It would always be late, so it
-    /// would use up the hedges of other zones, and make its data centre look slow.
+    /// would use up the hedges of other zones, and make its data center look slow.
     ///
     /// # Errors
     /// As [`Router::sign`].
@@ -205,7 +210,7 @@ impl Router {
         request: &SignRequest,
         holders: &Holders,
         deadline: Instant,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         self.forward(request, holders, deadline, false).await
     }
 
@@ -215,56 +220,56 @@ impl Router {
         holders: &Holders,
         deadline: Instant,
         may_hedge: bool,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         let deadline = deadline.min(self.env.clock.now() + self.config.deadline);
         let order = self.order(holders);
         let forward = Forward { request, holders, order: &order, deadline };
         let (mut turn, mut tried) = (0, Vec::new());
-        let mut last: Option<Refusal> = None;
+        let mut last: Option<Rejection> = None;
         self.retries.earn(self.env.clock.now());
         while turn < ROUTE_ATTEMPTS_MAX {
             let now = self.env.clock.now();
             let Some(way) = self.next(&order, holders, turn, &tried).filter(|_| now < deadline) else { break };
-            if let Some(refusal) = last.take().filter(|refusal| is_costly(refusal.code)) {
+            if let Some(rejection) = last.take().filter(|rejection| is_costly(rejection.code)) {
                 // Retries are limited: none is used for a machine that is known to be down.
                 if !way.is_usable {
                     break;
                 }
                 if !self.retries.take(now) {
                     self.metrics.retries_withheld.increment(1);
-                    return Err(Refusal { tried, ..refusal });
+                    return Err(Rejection { tried, ..rejection });
                 }
             }
             let answer = match turn {
                 0 if may_hedge => self.hedged(&forward, way).await,
-                _ => self.ask(&forward, way, &tried).await.map_err(|refusal| vec![refusal]),
+                _ => self.ask(&forward, way, &tried).await.map_err(|rejection| vec![rejection]),
             };
-            let refusals = match answer {
+            let rejections = match answer {
                 Ok(signature) => return Ok(signature),
-                Err(refusals) => refusals,
+                Err(rejections) => rejections,
             };
             // A hedge is one of the attempts.
-            turn += refusals.len();
-            for mut refusal in refusals {
-                let goes_on = may_retry(refusal.code, &tried);
-                tried.append(&mut refusal.tried);
+            turn += rejections.len();
+            for mut rejection in rejections {
+                let goes_on = may_retry(rejection.code, &tried);
+                tried.append(&mut rejection.tried);
                 if !goes_on {
-                    return Err(Refusal { tried, ..refusal });
+                    return Err(Rejection { tried, ..rejection });
                 }
-                last = Some(refusal);
+                last = Some(rejection);
             }
         }
         let late = self.env.clock.now() >= deadline;
         let (code, message) = match (tried.is_empty(), late) {
-            (_, true) => (RefusalCode::Deadline, "no machine that holds the key answered in time"),
-            (true, false) => (RefusalCode::NoHolder, "no machine that holds the key is known here"),
-            (false, false) => (RefusalCode::NoHolder, "no machine that holds the key signed"),
+            (_, true) => (RejectionCode::Deadline, "no machine that holds the key answered in time"),
+            (true, false) => (RejectionCode::NoHolder, "no machine that holds the key is known here"),
+            (false, false) => (RejectionCode::NoHolder, "no machine that holds the key signed"),
         };
-        Err(Refusal { code, message: message.to_owned(), tried })
+        Err(Rejection { code, message: message.to_owned(), tried })
     }
 
-    /// The next machine to try: one of the next data centre and, after the last data centre, another one of the first
-    /// data centres. A machine that is known to be down is chosen only if all are down.
+    /// The next machine to try: one of the next data center and, after the last data center, another one of the first
+    /// data centers. A machine that is known to be down is chosen only if all are down.
     fn next(&self, order: &[Ranked], holders: &Holders, turn: usize, tried: &[Attempt]) -> Option<Way> {
         let turns = (0..order.len()).map(|n| &order[(turn + n) % order.len()].data_center);
         let mut found = turns.filter_map(|name| self.way(holders, name, tried));
@@ -277,7 +282,7 @@ impl Router {
 
     /// Time limit of an attempt: as configured, or longer if the round trips to the peer need it, but at most the
     /// remaining time.
-    fn patience(&self, is_connected: bool, round_trip: Duration, left: Duration) -> AttemptLimit {
+    fn attempt_limit(&self, is_connected: bool, round_trip: Duration, left: Duration) -> AttemptLimit {
         let trips = if is_connected { ATTEMPT_ROUND_TRIPS } else { COLD_ROUND_TRIPS };
         let full = self.config.attempt_timeout.max(round_trip * trips);
         AttemptLimit { timeout: left.min(full), is_full: left >= full }
@@ -288,31 +293,31 @@ impl Router {
         target: &Target,
         request: &SignRequest,
         left: Duration,
-        asker: Option<&MachineId>,
-    ) -> (Result<Signature, Refusal>, Duration) {
+        requester: Option<&MachineId>,
+    ) -> (Result<Signature, Rejection>, Duration) {
         let round_trip = self.latency.round_trip(&target.data_center).unwrap_or_default();
-        let patience = self.patience(target.is_connected(), round_trip, left);
+        let attempt_limit = self.attempt_limit(target.is_connected(), round_trip, left);
         // An answer after our time limit is useless. So the peer gets this limit, less the round trip.
-        let budget = patience.timeout.saturating_sub(round_trip.min(WAY_MAX)).max(Duration::from_millis(1));
+        let budget = attempt_limit.timeout.saturating_sub(round_trip.min(WAY_MAX)).max(Duration::from_millis(1));
         let mut request = SignRequest { budget, ..request.clone() };
-        let source = asker.map_or("", MachineId::as_str);
+        let source = requester.map_or("", MachineId::as_str);
         let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, source);
-        let message = match asker {
-            Some(asker) => relayed(request, Hop::Asker(asker.to_string())),
+        let message = match requester {
+            Some(requester) => relayed(request, Hop::Requester(requester.to_string())),
             None => request.into(),
         };
-        let attempted = target.attempt(message, patience, &*self.env.clock).await;
-        let result = attempted.answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
+        let attempted = target.attempt(message, attempt_limit, &*self.env.clock).await;
+        let result = attempted.answer.as_ref().map_or_else(|rejection| rejection.word(), |_| SIGNED);
         self.metrics.attempt(result);
         span.end(if attempted.answer.is_ok() { Ok(result) } else { Err(result) });
-        let code = attempted.answer.as_ref().err().map(|refusal| refusal.code);
+        let code = attempted.answer.as_ref().err().map(|rejection| rejection.code);
         // Neither a failed connection nor a visitor's short time limit measures the distance.
         // Nor does the time of a customer's key server.
         let is_own = !attempted.answer.as_ref().is_ok_and(|signature| !signature.key_server.is_empty());
-        if is_own && matches!(code, None | Some(RefusalCode::Deadline)) && attempted.verdict != Verdict::Nothing {
+        if is_own && matches!(code, None | Some(RejectionCode::Deadline)) && attempted.verdict != Verdict::Nothing {
             self.latency.requested(&target.data_center, attempted.took, self.env.clock.now());
         }
-        if code == Some(RefusalCode::NotPermitted) {
+        if code == Some(RejectionCode::NotPermitted) {
             tracing::warn!(peer = %target.machine, "a machine that should hold a key refused to sign");
         }
         if attempted.ejected {
@@ -334,12 +339,12 @@ impl Router {
                 tokio::spawn(self.clone().probe(target));
             }
             let share = f64::from(u32::try_from(self.draw() >> 32).unwrap_or(0)) / f64::from(u32::MAX);
-            let pause = self.config.probe_every.mul_f64(0.75 + 0.5 * share);
+            let pause = self.config.probe_interval.mul_f64(0.75 + 0.5 * share);
             let Some(()) = shutdown.run_or_stop(tokio::time::sleep(pause)).await else { return };
         }
     }
 
-    /// Updates the connections to match the directory.
+    /// Updates the connections to match the record index.
     fn refresh(&self, peers: &Holders) {
         let pod = self.refresh_pod(peers);
         self.pool.refresh(peers, &self.near(peers), &pod, &self.shared(), self.env.clock.now());
@@ -361,7 +366,7 @@ impl Router {
         self.counts.pod_machines.set(self.owners.pod.load().members().len().max(1) as f64);
     }
 
-    /// Data centres by distance, twice as many as are connected. Data centres that were not measured yet are included
+    /// Data centers by distance, twice as many as are connected. Data centers that were not measured yet are included
     /// only while all can be connected.
     fn near(&self, peers: &Holders) -> Vec<DataCenterId> {
         let are_few = peers.data_centers.len() <= NEAR_DATA_CENTERS;
@@ -376,7 +381,7 @@ impl Router {
         found.into_iter().take(2 * NEAR_DATA_CENTERS).map(|(_, name)| name.clone()).collect()
     }
 
-    /// Measures some data centres without a connection or owner, so that their order is right when one is needed.
+    /// Measures some data centers without a connection or owner, so that their order is right when one is needed.
     fn survey(self: &Arc<Self>, peers: &Holders) {
         let now = self.env.clock.now();
         let connected: HashSet<DataCenterId> =
@@ -393,7 +398,7 @@ impl Router {
             // A different machine each time: the previous one may be down.
             let drawn = usize::try_from(self.draw() % machines.len().max(1) as u64).unwrap_or(0);
             let Some(holder) = machines.get(drawn) else { continue };
-            surveys.insert(name.clone(), now + SURVEY_EVERY);
+            surveys.insert(name.clone(), now + SURVEY_INTERVAL);
             tokio::spawn(self.clone().measure(name.clone(), holder.clone()));
         }
     }
@@ -429,27 +434,29 @@ impl Router {
     }
 }
 
-/// Does another attempt after this refusal count against the retry budget?
-const fn is_costly(code: RefusalCode) -> bool {
-    matches!(code, RefusalCode::Overloaded | RefusalCode::Deadline | RefusalCode::NoHolder)
+/// Does another attempt after this rejection count against the retry budget?
+const fn is_costly(code: RejectionCode) -> bool {
+    matches!(code, RejectionCode::Overloaded | RejectionCode::Deadline | RejectionCode::NoHolder)
 }
 
-/// May a request go to another machine after this refusal? `tried` are the earlier refusals.
-fn may_retry(code: RefusalCode, tried: &[Attempt]) -> bool {
+/// May a request go to another machine after this rejection? `tried` are the earlier rejections.
+fn may_retry(code: RejectionCode, tried: &[Attempt]) -> bool {
     let is_repeated = tried.iter().any(|attempt| attempt.code() == code);
-    another_may_differ(code) && !(matches!(code, RefusalCode::Overloaded | RefusalCode::KeyServer) && is_repeated)
+    another_may_differ(code) && !(matches!(code, RejectionCode::Overloaded | RejectionCode::KeyServer) && is_repeated)
 }
 
 /// Could another machine answer differently?
-const fn another_may_differ(code: RefusalCode) -> bool {
+const fn another_may_differ(code: RejectionCode) -> bool {
     match code {
-        RefusalCode::NoHolder
-        | RefusalCode::Deadline
-        | RefusalCode::Overloaded
-        | RefusalCode::UnknownCertificate
-        | RefusalCode::Stale
-        | RefusalCode::KeyServer
-        | RefusalCode::NotPermitted => true,
-        RefusalCode::Unspecified | RefusalCode::BadScheme | RefusalCode::Malformed | RefusalCode::Internal => false,
+        RejectionCode::NoHolder
+        | RejectionCode::Deadline
+        | RejectionCode::Overloaded
+        | RejectionCode::UnknownCertificate
+        | RejectionCode::Stale
+        | RejectionCode::KeyServer
+        | RejectionCode::NotPermitted => true,
+        RejectionCode::Unspecified | RejectionCode::BadScheme | RejectionCode::Malformed | RejectionCode::Internal => {
+            false
+        }
     }
 }

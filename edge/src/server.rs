@@ -12,11 +12,11 @@ pub mod tickets;
 
 use std::sync::Arc;
 
-use cinnabar_edge_api::Refusal;
+use cinnabar_edge_api::Rejection;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_server::PeerServer;
 use cinnabar_edge_api::proto::signer_server::SignerServer;
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::grpc::{self, AccessLayer};
 use cinnabar_runtime::local::LocalListener;
@@ -36,7 +36,7 @@ use sign::SignService;
 fn refuse(metrics: SignMetrics) -> impl Fn(&'static str, String) -> Status + Clone {
     move |role, message| {
         metrics.denied(role);
-        Refusal::new(RefusalCode::NotPermitted, message).into()
+        Rejection::new(RejectionCode::NotPermitted, message).into()
     }
 }
 

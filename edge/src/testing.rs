@@ -24,8 +24,8 @@ use cinnabar_authority_api::{
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest};
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use cinnabar_runtime::{Clock, Env, Net, Role, Shutdown, Tls, TlsFiles};
@@ -38,8 +38,8 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
-use crate::directory::{CertRef, CertView, Holder, Holders, MachineView};
 use crate::limits::PEER_CONNECTIONS_MAX;
+use crate::record_index::{CertRef, CertView, Holder, Holders, MachineView};
 use crate::router::{Peers, Router, RouterConfig};
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{Keys, Records, SignParams, SignService};
@@ -59,7 +59,7 @@ pub fn digest() -> Digest {
 
 /// An authority of certificates and records, and two customers' keys.
 pub struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     pki: CertificateAuthority,
     records: RecordSigningKey,
     keys: HashMap<&'static str, (KeyType, Arc<SigningKey>)>,
@@ -69,8 +69,8 @@ impl Cluster {
     pub fn new() -> Self {
         let now = SystemClock.unix_ms();
         let pki = CertificateAuthority::create(&"acme".parse().unwrap(), Validity::days(9, now), &SystemRng).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        pki.write(&folder.path().join("ca.pem"), &folder.path().join("ca.key"), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        pki.write(&directory.path().join("ca.pem"), &directory.path().join("ca.key"), false).unwrap();
         let rsa = RsaKey::generate(KeySize::Rsa2048).unwrap();
         let rsa = AsDer::<Pkcs8V1Der<'_>>::as_der(&rsa).unwrap();
         let p256 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &aws_lc_rs::rand::SystemRandom::new());
@@ -79,7 +79,7 @@ impl Cluster {
             (EC, key(KeyType::P256, p256.unwrap().as_ref())),
             (RSA, key(KeyType::Rsa(2048), rsa.as_ref())),
         ]);
-        Self { folder, pki, records: RecordSigningKey::from_bytes(&[7; 32]), keys }
+        Self { directory, pki, records: RecordSigningKey::from_bytes(&[7; 32]), keys }
     }
 
     pub fn key(&self, certificate: &str) -> &SigningKey {
@@ -138,9 +138,9 @@ impl Cluster {
         let validity = Validity::days(1, SystemClock.unix_ms());
         let issued = self.pki.issue(&identity.parse().unwrap(), &[], validity, &SystemRng).unwrap();
         let stem = identity.rsplit('/').next().unwrap();
-        let path = |end: &str| self.folder.path().join(format!("{stem}.{end}"));
+        let path = |end: &str| self.directory.path().join(format!("{stem}.{end}"));
         issued.write(&path("pem"), &path("key"), true).unwrap();
-        let files = TlsFiles { ca: self.folder.path().join("ca.pem"), cert: path("pem"), key: path("key") };
+        let files = TlsFiles { ca: self.directory.path().join("ca.pem"), cert: path("pem"), key: path("key") };
         Tls::load(&files, &"acme".parse().unwrap(), Arc::new(SystemClock)).unwrap()
     }
 
@@ -238,13 +238,13 @@ impl TestRecords {
         *self.peers.write() = Some(Arc::new(peers));
     }
 
-    fn fresh(&self) -> Result<(), Refusal> {
-        let stale = || Refusal::new(RefusalCode::Stale, "too old");
+    fn fresh(&self) -> Result<(), Rejection> {
+        let stale = || Rejection::new(RejectionCode::Stale, "too old");
         if self.stale.load(Ordering::SeqCst) { Err(stale()) } else { Ok(()) }
     }
 }
 
-/// These nodes, by data centre.
+/// These nodes, by data center.
 pub fn holders(nodes: &[&Node]) -> Holders {
     let mut data_centers: BTreeMap<DataCenterId, Vec<Holder>> = BTreeMap::new();
     for node in nodes {
@@ -255,9 +255,9 @@ pub fn holders(nodes: &[&Node]) -> Holders {
 }
 
 impl Records for TestRecords {
-    fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<CertRef, Refusal> {
+    fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<CertRef, Rejection> {
         let found = self.certs.get(id).filter(|cert| cert.cert.zone == *zone);
-        found.cloned().ok_or_else(|| Refusal::new(RefusalCode::UnknownCertificate, "none"))
+        found.cloned().ok_or_else(|| Rejection::new(RejectionCode::UnknownCertificate, "none"))
     }
 
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
@@ -280,11 +280,11 @@ impl Records for TestRecords {
         self.holders.read().clone()
     }
 
-    fn may_sign_local(&self) -> Result<(), Refusal> {
+    fn may_sign_local(&self) -> Result<(), Rejection> {
         self.fresh()
     }
 
-    fn may_sign_for_others(&self) -> Result<(), Refusal> {
+    fn may_sign_for_others(&self) -> Result<(), Rejection> {
         self.fresh()
     }
 }
@@ -321,12 +321,16 @@ impl TestKeys {
 }
 
 impl Keys for TestKeys {
-    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>> {
+    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Rejection>> {
         self.opened.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
             let id = cert.cert.id.as_str();
             let _ = self.parked.subscribe().wait_for(|parked| *parked != Some(id)).await;
-            self.keys.read().get(id).cloned().ok_or_else(|| Refusal::new(RefusalCode::NotPermitted, "not held here"))
+            self.keys
+                .read()
+                .get(id)
+                .cloned()
+                .ok_or_else(|| Rejection::new(RejectionCode::NotPermitted, "not held here"))
         })
     }
 }
@@ -361,7 +365,7 @@ pub struct Node {
     pub shutdown: Shutdown,
     pub tls: Arc<Tls>,
     local: EdgeClient,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Node {
@@ -395,20 +399,8 @@ impl Drop for Node {
 
 impl Build<'_> {
     pub async fn start(self) -> Node {
-        let Self {
-            cluster,
-            machine,
-            data_center,
-            uids,
-            rates,
-            served_by,
-            site,
-            holds,
-            net,
-            config,
-            connections_max,
-            closed,
-        } = self;
+        let Self { cluster, machine, data_center, uids, rates, served_by, site, holds, net, config, .. } = self;
+        let (connections_max, closed) = (self.connections_max, self.closed);
         let env = Env { net, ..Env::system() };
         let tls = cluster.tls(&format!("spiffe://acme/edge/{machine}"));
         let mut metrics = SignMetrics::new();
@@ -463,12 +455,12 @@ impl Build<'_> {
             metrics.clone(),
             shutdown.clone(),
         ));
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("edge.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("edge.sock");
         let listener = UnixListener::bind(&socket).unwrap().into();
         tokio::spawn(serve_local(Routes::new(signer(service.clone())), listener, uids, metrics, shutdown.clone()));
         let local = EdgeClient::new(&socket);
-        let _folder = folder;
-        Node { machine, data_center, address, socket, service, router, records, keys, shutdown, tls, local, _folder }
+        let _directory = directory;
+        Node { machine, data_center, address, socket, service, router, records, keys, shutdown, tls, local, _directory }
     }
 }

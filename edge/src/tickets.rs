@@ -1,9 +1,9 @@
-//! Keys of TLS 1.3 session tickets, which the machines of one data centre share (docs/adr/0021-session-tickets.md).
+//! Keys of TLS 1.3 session tickets, which the machines of one data center share (docs/adr/0021-session-tickets.md).
 //!
 //! Flow: each node creates a random key for each hour (`keys`), and merges the keys of a random sibling with its own:
 //! often after a change, seldom otherwise. `server/tickets.rs` passes them to siblings and to the terminator.
 //! Invariant: keys are in memory only. Two nodes exchange them only while both know the same machines and revocations
-//! in their data centre (`roster`). A node drops all keys when one of these machines is revoked or leaves. So a sibling
+//! in their data center (`roster`). A node drops all keys when one of these machines is revoked or leaves. So a sibling
 //! that has not seen the revocation yet cannot bring an old key back, and gets no new one.
 
 mod keys;
@@ -15,23 +15,23 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
 use cinnabar_edge_api::client::EdgeClient;
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, proto};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Rejection, proto};
 use cinnabar_runtime::{Backoff, Env, Role, Shutdown, Tls};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::keys::KeySet;
 use self::roster::Roster;
-use crate::directory::{Directory, Staleness};
 use crate::limits::{
-    LOOK_EVERY, ROSTER_LOOK_EVERY, TICKET_FETCH_PAUSE_FIRST, TICKET_FETCH_PAUSE_MAX, TICKET_FETCH_TIMEOUT,
+    POLL_INTERVAL, ROSTER_POLL_INTERVAL, TICKET_FETCH_PAUSE_FIRST, TICKET_FETCH_PAUSE_MAX, TICKET_FETCH_TIMEOUT,
 };
 use crate::metrics;
+use crate::record_index::{RecordIndex, Staleness};
 
 /// This node's ticket keys, and their exchange with its siblings.
 pub struct Tickets {
-    directory: Directory,
+    record_index: RecordIndex,
     staleness: Staleness,
     tls: Arc<Tls>,
     env: Env,
@@ -58,8 +58,8 @@ impl State {
 impl Tickets {
     /// Creates the first key. The node shares keys as long as it signs for others: an older copy of the store may lack
     /// a revocation.
-    pub fn new(directory: Directory, staleness: Staleness, tls: Arc<Tls>, env: Env) -> Arc<Self> {
-        let tickets = Arc::new(Self { directory, staleness, tls, env, state: watch::Sender::default() });
+    pub fn new(record_index: RecordIndex, staleness: Staleness, tls: Arc<Tls>, env: Env) -> Arc<Self> {
+        let tickets = Arc::new(Self { record_index, staleness, tls, env, state: watch::Sender::default() });
         tickets.look();
         tickets
     }
@@ -72,18 +72,18 @@ impl Tickets {
     /// The keys for a machine with this hash of its roster.
     ///
     /// # Errors
-    /// `NOT_PERMITTED` for a machine that is revoked or in another data centre; `STALE` if the rosters differ.
-    pub fn keys_for(&self, caller: &MachineId, roster_sha256: &[u8]) -> Result<proto::TicketKeys, Refusal> {
+    /// `NOT_PERMITTED` for a machine that is revoked or in another data center; `STALE` if the rosters differ.
+    pub fn keys_for(&self, caller: &MachineId, roster_sha256: &[u8]) -> Result<proto::TicketKeys, Rejection> {
         // The records are newer than the roster, by a moment.
-        let theirs = self.directory.machine(caller).map(|view| view.machine.data_center.clone());
-        if theirs.is_none() || theirs != self.directory.data_center() {
-            let problem = format!("{caller} is revoked, or is no machine of this data centre");
-            return Err(Refusal::new(RefusalCode::NotPermitted, problem));
+        let theirs = self.record_index.machine(caller).map(|view| view.machine.data_center.clone());
+        if theirs.is_none() || theirs != self.record_index.data_center() {
+            let problem = format!("{caller} is revoked, or is no machine of this data center");
+            return Err(Rejection::new(RejectionCode::NotPermitted, problem));
         }
         let state = self.state.borrow();
         if state.roster_sha256 != roster_sha256 || !state.roster.as_ref().is_some_and(|roster| roster.admits(caller)) {
             let problem = "the two nodes know different machines or revocations: one copy of the store is behind";
-            return Err(Refusal::new(RefusalCode::Stale, problem));
+            return Err(Rejection::new(RejectionCode::Stale, problem));
         }
         Ok(state.keys())
     }
@@ -96,21 +96,21 @@ impl Tickets {
     async fn keep_looking(&self) {
         loop {
             let has_siblings = self.state.borrow().roster.as_ref().is_some_and(|roster| roster.admitted().count() > 1);
-            sleep(if has_siblings { ROSTER_LOOK_EVERY } else { LOOK_EVERY }).await;
+            sleep(if has_siblings { ROSTER_POLL_INTERVAL } else { POLL_INTERVAL }).await;
             self.look();
         }
     }
 
     /// Applies the current roster and the current time to the keys.
     fn look(&self) {
-        let shares = self.directory.trust().may_sign_for_others(&self.staleness);
-        let roster = Roster::read(&self.directory, self.tls.revocations()).filter(|_| shares);
+        let shares = self.record_index.trust().may_sign_for_others(&self.staleness);
+        let roster = Roster::read(&self.record_index, self.tls.revocations()).filter(|_| shares);
         self.state.send_if_modified(|state| {
             let is_other = state.roster != roster;
             if is_other {
                 let keeps = |before| roster.as_ref().is_some_and(|roster| roster.only_adds_to(before));
                 if state.roster.as_ref().is_some_and(|before| !keeps(before)) {
-                    tracing::info!(shares, "all ticket keys are dropped: the data centre's trusted machines changed");
+                    tracing::info!(shares, "all ticket keys are dropped: the data center's trusted machines changed");
                     metrics::ticket_resets().increment(1);
                     state.keys = KeySet::default();
                 }
@@ -136,9 +136,9 @@ impl Tickets {
             if let Some((sibling, address)) = self.draw_sibling() {
                 let fetched = self.fetch(&sibling, &address).await;
                 metrics::ticket_fetches(fetched.is_ok()).increment(1);
-                if let Err(refusal) = fetched {
+                if let Err(rejection) = fetched {
                     // Not its message: a sibling chooses that text.
-                    tracing::debug!(%sibling, result = refusal.word(), "no ticket keys from a sibling");
+                    tracing::debug!(%sibling, result = rejection.word(), "no ticket keys from a sibling");
                 }
             }
             sleep(TICKET_FETCH_PAUSE_FIRST).await;
@@ -151,8 +151,8 @@ impl Tickets {
     /// A random sibling that has an address.
     fn draw_sibling(&self) -> Option<(MachineId, String)> {
         let state = self.state.borrow();
-        let others = state.roster.as_ref()?.admitted().filter(|id| *id != self.directory.me());
-        let views = others.filter_map(|id| self.directory.machine(id));
+        let others = state.roster.as_ref()?.admitted().filter(|id| *id != self.record_index.me());
+        let views = others.filter_map(|id| self.record_index.machine(id));
         let views: Vec<_> = views.filter(|view| !view.machine.address.is_empty()).collect();
         let mut random = [0; 2];
         self.env.rng.fill(&mut random).ok()?;
@@ -160,20 +160,21 @@ impl Tickets {
         Some((drawn.id.clone(), drawn.address.clone()))
     }
 
-    /// Merges the keys of a sibling. The connection ends afterwards, so a large data centre needs no more of them.
-    async fn fetch(&self, sibling: &MachineId, address: &str) -> Result<(), Refusal> {
-        let name = sibling.as_str().parse().map_err(|_| Refusal::new(RefusalCode::Malformed, "no name of a node"))?;
+    /// Merges the keys of a sibling. The connection ends afterwards, so a large data center needs no more of them.
+    async fn fetch(&self, sibling: &MachineId, address: &str) -> Result<(), Rejection> {
+        let name =
+            sibling.as_str().parse().map_err(|_| Rejection::new(RejectionCode::Malformed, "no name of a node"))?;
         let channel = self.tls.channel(address, &[Role::Edge], Some(name), self.env.net.clone());
         let roster_sha256 = {
             let state = self.state.borrow();
             let roster = state.roster.as_ref().filter(|roster| roster.admits(sibling));
-            roster.ok_or_else(|| Refusal::new(RefusalCode::NotPermitted, "no sibling any more"))?;
+            roster.ok_or_else(|| Rejection::new(RejectionCode::NotPermitted, "no sibling any more"))?;
             state.roster_sha256.clone()
         };
         let mut client = EdgeClient::over(channel).tickets();
         let call = client.fetch(proto::FetchTicketKeysRequest { roster_sha256: roster_sha256.clone().into() });
         let answer = timeout(TICKET_FETCH_TIMEOUT, call).await;
-        let keys = answer.map_err(|_| Refusal::new(RefusalCode::Deadline, "no answer"))??.into_inner();
+        let keys = answer.map_err(|_| Rejection::new(RejectionCode::Deadline, "no answer"))??.into_inner();
         // A machine may have been revoked while the answer was on its way.
         self.state.send_if_modified(|state| state.roster_sha256 == roster_sha256 && state.keys.merge(&keys));
         Ok(())

@@ -64,7 +64,7 @@ fn mended(bytes: &[u8]) -> Vec<u8> {
 pub fn log_file(data: &[u8]) -> bool {
     let Some((mode, data)) = data.split_first() else { return false };
     let records = if mode & 1 == 0 { data.to_vec() } else { mended(data) };
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (_, header) = purged_file(&LogPoint::default());
     fs::write(dir.path().join(FIRST_FILE), [header, records].concat()).expect("a file");
     let options = || LogOptions {
@@ -139,7 +139,7 @@ pub fn value_file(data: &[u8]) -> bool {
     while let Some(item) = Item::parse(rest) {
         rest = &rest[item.bytes() as usize..];
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let engine = store::open(dir.path(), 1 << 20).expect("an empty engine");
     let open = || State::open(engine.clone(), StateOptions { cache_bytes: 0 });
     let (state, mut writer) = open().expect("an empty state opens");
@@ -183,7 +183,7 @@ pub fn snapshot_file(data: &[u8]) -> bool {
         let hash = blake3::hash(&bytes);
         bytes.extend_from_slice(hash.as_bytes());
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("fetched.snap");
     fs::write(&path, bytes).expect("a file");
     let mut records = 0;
@@ -231,7 +231,7 @@ pub fn resp(data: &[u8]) -> bool {
 
 /// A configuration file: loaded, or refused with an error that names the file.
 pub fn config(data: &[u8]) -> bool {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
     fs::write(&path, data).expect("a file");
     let voter = load_with::<VoterConfig>(Some(&path), ENV_PREFIX, [], &[]).map(|_| ());

@@ -78,7 +78,7 @@ fn snapshot_file() -> Vec<u8> {
         last = LogPoint { index, term: 1, head: last.head.next(index, 1, &payload) };
         local.apply(&[LogEntry { point: last, payload }]).expect("in memory");
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("seed.snap");
     let (dump, ()) = local.open_dump(|_| ()).expect("no scan is open");
     dump.write(&path, None).expect("a file");

@@ -28,7 +28,7 @@ macro_rules! node_config {
             /// `host:port` at which other nodes reach this one. Default: `listen`.
             #[serde(default)]
             pub advertise: Option<String>,
-            /// Folder for log, state and snapshots. Created if missing, accessible to this process's user only.
+            /// Directory for log, state and snapshots. Created if missing, accessible to this process's user only.
             pub data_dir: PathBuf,
             /// Unix socket for local readers, gRPC.
             #[serde(default)]

@@ -1,4 +1,4 @@
-//! Free space on the disk of a node's folder, and its division between writes and snapshots.
+//! Free space on the disk of a node's directory, and its division between writes and snapshots.
 //!
 //! Invariant: [`DISK_RESERVE_BYTES`] stay free, whatever clients and joining nodes ask for. Free space is measured once
 //! a second. The bytes of entries accepted since then are subtracted, so that a burst of large writes does not use up
@@ -56,7 +56,7 @@ fn cleaning_bytes(live_bytes: u64) -> u64 {
     (file + CLEANING_RESERVE_BYTES).saturating_sub(DISK_RESERVE_BYTES)
 }
 
-/// The disk of one node's folder.
+/// The disk of one node's directory.
 #[derive(derive_more::Debug)]
 #[debug("Disk({:?})", self.seen.lock())]
 pub struct Disk {
@@ -65,7 +65,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Creates the disk of a folder. The folder must exist when it is measured.
+    /// Creates the disk of a directory. The directory must exist when it is measured.
     pub fn new(dir: PathBuf) -> Self {
         Self::measured_by(move || fs::free_bytes(&dir))
     }
@@ -157,8 +157,8 @@ mod tests {
 
     fn disk(free: u64) -> (Disk, Arc<AtomicU64>) {
         let free = Arc::new(AtomicU64::new(free));
-        let told = free.clone();
-        (Disk::measured_by(move || Ok(told.load(Ordering::Relaxed))), free)
+        let shared = free.clone();
+        (Disk::measured_by(move || Ok(shared.load(Ordering::Relaxed))), free)
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Small files and folders that are synced, names and contents, when a call returns.
+//! Small files and directories that are synced, names and contents, when a call returns.
 //!
-//! One process owns a node's folder, so a file is replaced through one fixed temporary name: the next replacement
+//! One process owns a node's directory, so a file is replaced through one fixed temporary name: the next replacement
 //! overwrites whatever an interrupted one left there.
 
 use std::io::{self, Write};
@@ -8,16 +8,16 @@ use std::path::Path;
 
 use cinnabar_runtime::fs::{self, File, sync_dir};
 
-/// Creates a folder and its missing parents, and syncs the names of all that it created.
+/// Creates a directory and its missing parents, and syncs the names of all that it created.
 ///
 /// # Errors
-/// The folders'.
+/// The directories'.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
-    let missing: Vec<&Path> = dir.ancestors().take_while(|folder| !fs::exists(folder)).collect();
+    let missing: Vec<&Path> = dir.ancestors().take_while(|directory| !fs::exists(directory)).collect();
     fs::create_dir_all(dir)?;
-    // The folder itself may have been created before a crash, and never synced.
-    for folder in [dir].into_iter().chain(missing).filter_map(Path::parent) {
-        sync_dir(folder)?;
+    // The directory itself may have been created before a crash, and never synced.
+    for directory in [dir].into_iter().chain(missing).filter_map(Path::parent) {
+        sync_dir(directory)?;
     }
     sync_dir(dir)
 }
@@ -25,7 +25,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 /// Replaces a small file atomically: after a power cut it has either the old or the new contents.
 ///
 /// # Errors
-/// The file's or the folder's.
+/// The file's or the directory's.
 pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = File::create(&fresh)?;

@@ -10,10 +10,10 @@
 pub mod budget;
 pub mod changes;
 pub mod config;
+pub mod directory;
 pub mod disk;
 pub mod feed;
 pub mod files;
-pub mod folder;
 pub mod formats;
 pub mod limits;
 pub mod local;

@@ -12,13 +12,13 @@ pub const SIMULATED_LOG_BYTES: (u64, usize) = (16 * 1024, 16 * 1024);
 /// Bytes of changes that a simulated host keeps for watches, and of frames for its downstreams.
 pub const SIMULATED_RING_BYTES: usize = 64 * 1024;
 /// Entries between two positions in the log's index in memory.
-pub const LOG_INDEX_EVERY: u64 = 64;
+pub const LOG_INDEX_INTERVAL: u64 = 64;
 /// Jobs waiting for the log's thread.
 pub const LOG_JOBS_MAX: usize = 8192;
 /// Bytes of log entries that are kept below the applied index for replicas that fall behind.
 pub const LOG_KEEP_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
 /// The log is limited to the live bytes divided by this, whatever is configured: otherwise it could fill half of a
-/// node's folder, for nodes that a snapshot brings up to date almost as fast.
+/// node's directory, for nodes that a snapshot brings up to date almost as fast.
 pub const LOG_KEEP_PART: u64 = 4;
 /// Bytes of log that are kept even if there are few live bytes, unless less is configured.
 pub const LOG_KEEP_BYTES_MIN: u64 = 64 * 1024 * 1024;
@@ -29,7 +29,7 @@ pub const LOG_HELD_MS_MAX: u64 = 2 * 60 * 60 * 1000;
 /// Time for which they are kept after the last byte of a snapshot was sent, in milliseconds: the node is installing it.
 pub const LOG_HELD_AFTER_MS: u64 = 5 * 60 * 1000;
 /// Interval between two checks for log entries to purge, in milliseconds.
-pub const PURGE_EVERY_MS: u64 = 1_000;
+pub const PURGE_INTERVAL_MS: u64 = 1_000;
 
 /// Entries applied as one range, with one state hash and one batch in the store.
 pub const RANGE_ENTRIES_MAX: usize = 256;
@@ -76,7 +76,7 @@ pub const ENGINE_CACHE_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 /// an item is estimated to leave about four.
 pub const ENGINE_ITEMS_PER_ROUND: usize = 64;
 /// Time between two flushes of the state to the disk, in milliseconds.
-pub const FLUSH_EVERY_MS: u64 = 1_000;
+pub const FLUSH_INTERVAL_MS: u64 = 1_000;
 
 /// Bytes of changes kept for watches.
 pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -147,7 +147,7 @@ pub const SNAPSHOT_REUSE_MS: u64 = 60_000;
 /// Shortest interval between two snapshot files for nodes that need a newer one than the last, in milliseconds. Voters
 /// do not wait.
 pub const SNAPSHOT_GAP_MS: u64 = 5_000;
-/// Pause after a refusal for lack of room, before a node is again asked for a snapshot, or to take one; in
+/// Pause after a rejection for lack of room, before a node is again asked for a snapshot, or to take one; in
 /// milliseconds.
 pub const SNAPSHOT_REFUSED_MS: u64 = 10_000;
 /// Approximate bytes of state that an install writes for each byte of a snapshot.

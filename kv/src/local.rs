@@ -1,8 +1,8 @@
 //! This node's copy of the store: the state that it serves, and the next one that replaces it after a snapshot.
 //!
 //! Invariant: readers see one verified state after another, never a mixture; a state with a wrong hash is not served.
-//! The file `CURRENT` in the folder names the state that is served after a restart; it changes only after the new state
-//! is on disk.
+//! The file `CURRENT` in the directory names the state that is served after a restart; it changes only after the new
+//! state is on disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub enum ReadError {
 /// Options of a node's copy.
 #[derive(Debug, Clone)]
 pub struct LocalOptions {
-    /// Folder of the copy; without one, everything is in memory.
+    /// Directory of the copy; without one, everything is in memory.
     pub dir: Option<PathBuf>,
     /// Bytes of the read cache.
     pub cache_bytes: u64,
@@ -102,7 +102,7 @@ fn engine_in(options: &LocalOptions, name: &str) -> Result<Arc<dyn Engine>, Stor
 }
 
 /// Fills a new engine for the state at `index`; returns its name, too. An engine on disk uses as little memory as
-/// possible for this, and is reopened for serving. After an error, its folder is removed.
+/// possible for this, and is reopened for serving. After an error, its directory is removed.
 fn filled<T, E: From<StoreError> + From<io::Error>>(
     options: &LocalOptions,
     index: u64,
@@ -113,28 +113,28 @@ fn filled<T, E: From<StoreError> + From<io::Error>>(
         let engine = engine_in(options, &name)?;
         return Ok((name, engine.clone(), fill(engine)?));
     };
-    // A second state at the same index must not write into the folder that is served.
+    // A second state at the same index must not write into the directory that is served.
     if current_name(dir)?.as_ref() == Some(&name) {
         name.push_str("-again");
     }
-    let folder = dir.join(&name);
-    if fs::exists(&folder) {
-        fs::remove_dir_all(&folder)?;
+    let directory = dir.join(&name);
+    if fs::exists(&directory) {
+        fs::remove_dir_all(&directory)?;
     }
-    let small = store::open(&folder, options.engine_cache_bytes.min(IMPORT_ENGINE_CACHE_BYTES));
+    let small = store::open(&directory, options.engine_cache_bytes.min(IMPORT_ENGINE_CACHE_BYTES));
     let done = small.map_err(E::from).and_then(fill).and_then(|found| Ok((engine_in(options, &name)?, found)));
-    let (engine, found) = done.inspect_err(|_| drop(fs::remove_dir_all(&folder)))?;
+    let (engine, found) = done.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
     Ok((name, engine, found))
 }
 
-/// The state that a file in the folder names; none if the file is missing or names none.
+/// The state that a file in the directory names; none if the file is missing or names none.
 fn named_in(dir: &Path, file: &str) -> io::Result<Option<String>> {
     let name = read_if_there(&dir.join(file))?.and_then(|bytes| String::from_utf8(bytes).ok());
     Ok(name.map(|name| name.trim().to_owned()).filter(|name| name.starts_with(STATE_PREFIX)))
 }
 
-/// Error for a folder whose file names a state that does not exist. Such a folder is not initialised again, because
-/// that would remove its other states.
+/// Error for a directory whose file names a state that does not exist. Such a directory is not initialised again,
+/// because that would remove its other states.
 fn unnamed(dir: &Path) -> io::Result<StoreError> {
     let bytes = read_if_there(&dir.join(CURRENT_FILE))?.unwrap_or_default();
     let text = String::from_utf8(bytes).ok().filter(|text| {
@@ -202,7 +202,7 @@ impl Local {
         let engine = engine_in(&options, &name)?;
         let (state, mut writer) = State::open(engine, StateOptions { cache_bytes: options.cache_bytes })?;
         writer.formats = formats;
-        // Only now is it certain that no newer version wrote this folder.
+        // Only now is it certain that no newer version wrote this directory.
         if let Some(dir) = &options.dir {
             remove_others(dir, &name)?;
         }
@@ -223,7 +223,7 @@ impl Local {
         }))
     }
 
-    /// The folder, if it has one.
+    /// The directory, if it has one.
     pub fn dir(&self) -> Option<&Path> {
         self.options.dir.as_deref()
     }
@@ -452,12 +452,12 @@ pub struct CheckpointFile {
 pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
 
 impl CheckpointFile {
-    /// Uses this folder; without one, nothing is stored.
+    /// Uses this directory; without one, nothing is stored.
     pub fn new(dir: Option<PathBuf>) -> Self {
         Self { dir }
     }
 
-    /// The folder, if it has one.
+    /// The directory, if it has one.
     pub fn dir(&self) -> Option<&PathBuf> {
         self.dir.as_ref()
     }
@@ -513,9 +513,9 @@ mod tests {
 
     #[test]
     fn a_kept_checkpoint_outlives_its_certificate_and_no_damage_to_its_time() {
-        let (env, folder) = (Env::system(), tempfile::tempdir().unwrap());
+        let (env, directory) = (Env::system(), tempfile::tempdir().unwrap());
         let now_s = env.clock.unix_ms() / 1000;
-        let place = |name: &str| folder.path().join(name);
+        let place = |name: &str| directory.path().join(name);
         let files = TlsFiles { ca: place("ca.pem"), cert: place("v1.pem"), key: place("v1.key") };
         let cluster = "prod".parse().unwrap();
         let validity = |not_after_s| Validity { not_before_s: now_s - 9_000, not_after_s };
@@ -536,7 +536,7 @@ mod tests {
         let signed = tls.sign(&SignedCheckpoint::message(&body)).unwrap();
         let (certificate, signature) = (signed.certificate.into(), signed.signature.into());
         let kept = SignedCheckpoint { body, certificate, scheme: signed.scheme, signature };
-        let file = CheckpointFile::new(Some(folder.path().to_owned()));
+        let file = CheckpointFile::new(Some(directory.path().to_owned()));
         file.save(&kept).unwrap();
         assert_eq!(file.load(&tls).unwrap(), Some(kept.clone()));
         for damaged_ms in [0, u64::MAX / 2] {

@@ -81,7 +81,7 @@ pub enum LogError {
         from: u64,
         /// Last missing entry.
         to: u64,
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
     /// The entry is purged.
@@ -93,11 +93,11 @@ pub enum LogError {
         first: u64,
     },
     /// An error of the operating system.
-    #[error("cannot {act} {}: {error}", path.display())]
+    #[error("cannot {action} {}: {error}", path.display())]
     Io {
         /// The action that failed.
-        act: &'static str,
-        /// The file or folder.
+        action: &'static str,
+        /// The file or directory.
         path: PathBuf,
         /// The error.
         error: io::Error,
@@ -105,8 +105,8 @@ pub enum LogError {
 }
 
 impl LogError {
-    fn io(act: &'static str, path: &Path, error: io::Error) -> Self {
-        Self::Io { act, path: path.to_owned(), error }
+    fn io(action: &'static str, path: &Path, error: io::Error) -> Self {
+        Self::Io { action, path: path.to_owned(), error }
     }
 }
 
@@ -616,12 +616,12 @@ impl ReadBatch {
     }
 }
 
-/// Name and contents of the file with the purged point, for code that builds a log's folder without the log.
+/// Name and contents of the file with the purged point, for code that builds a log's directory without the log.
 pub fn purged_file(point: &LogPoint) -> (&'static str, Vec<u8>) {
     (PURGED_FILE, segment_header(point))
 }
 
-/// Name and contents of the vote file, for code that builds a log's folder without the log.
+/// Name and contents of the vote file, for code that builds a log's directory without the log.
 pub fn vote_file(vote: &[u8]) -> (&'static str, Vec<u8>) {
     (VOTE_FILE, with_checksum(vote))
 }

@@ -1,8 +1,8 @@
 //! One node: the data that its servers share, and the creation of its copy.
 //!
-//! A voter with a new folder starts unassigned: it answers only the call that gives it a node id, permanently. A
-//! replica has its copy from the start. Invariant: a node id is written into a folder once, and never into a second
-//! folder.
+//! A voter with a new directory starts unassigned: it answers only the call that gives it a node id, permanently. A
+//! replica has its copy from the start. Invariant: a node id is written into a directory once, and never into a second
+//! directory.
 
 use std::collections::BTreeMap;
 use std::fs::TryLockError;
@@ -20,10 +20,10 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 
 use crate::budget::Budget;
+use crate::directory::{self, ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, REPLACE};
 use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
 use crate::files::{create_dir, read_if_there};
-use crate::folder::{self, ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, REPLACE};
 use crate::formats::{Build, Formats};
 use crate::limits::{CALLER_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
@@ -43,10 +43,10 @@ pub const EXIT_DISK: i32 = 74;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// An I/O error of the folder.
+    /// An I/O error of the directory.
     #[error("{}: {error}", path.display())]
-    Folder {
-        /// The folder or file.
+    Directory {
+        /// The directory or file.
         path: PathBuf,
         /// The error of the operating system.
         error: io::Error,
@@ -54,13 +54,13 @@ pub enum NodeError {
     /// Data that only this voter had is damaged.
     #[error("{}: damaged: {problem}; {REPLACE}", path.display())]
     Damaged {
-        /// The file, or the folder of the state.
+        /// The file, or the directory of the state.
         path: PathBuf,
         /// Description of the damage.
         problem: String,
     },
-    /// Another process uses the folder.
-    #[error("{}: another process uses this folder", .0.display())]
+    /// Another process uses the directory.
+    #[error("{}: another process uses this directory", .0.display())]
     InUse(PathBuf),
     /// An error of the log.
     #[error(transparent)]
@@ -71,15 +71,15 @@ pub enum NodeError {
     /// An error of the Raft core.
     #[error(transparent)]
     Raft(#[from] RaftProblem),
-    /// The folder lacks data that this voter has promised to keep: its vote, or entries that it acknowledged.
+    /// The directory lacks data that this voter has promised to keep: its vote, or entries that it acknowledged.
     #[error("{}: {problem}; a voter that forgets its vote could vote twice: {REPLACE}", dir.display())]
     Forgotten {
-        /// The folder of the log.
+        /// The directory of the log.
         dir: PathBuf,
         /// Description of what is missing.
         problem: String,
     },
-    /// The folder belongs to another node.
+    /// The directory belongs to another node.
     #[error(
         "this voter is node {} of store {}: it joins another store only with an empty data_dir, after a restart",
         .0.node_id, .0.store_id
@@ -105,7 +105,7 @@ pub struct Core {
 
 /// Data that the servers of a node share.
 pub struct Node {
-    /// Clocks, randomness, dialling.
+    /// Clocks, randomness, dialing.
     pub env: Env,
     /// Identity, certificate and key.
     pub tls: Arc<Tls>,
@@ -119,13 +119,13 @@ pub struct Node {
     pub version: String,
     /// Formats of log entries.
     pub formats: Arc<Formats>,
-    /// Folder of all its files.
+    /// Directory of all its files.
     pub data_dir: PathBuf,
     /// Bytes of writes in flight.
     pub writes: Budget,
     /// Allows one change of membership at a time.
     pub membership: Arc<Mutex<()>>,
-    /// Free space on the disk of that folder.
+    /// Free space on the disk of that directory.
     pub disk: Arc<Disk>,
     /// The disk is nearly full: writes are refused.
     pub disk_full: AtomicBool,
@@ -143,7 +143,7 @@ pub struct Node {
 
 /// Parameters of a new node.
 pub struct NodeParams {
-    /// Clocks, randomness, dialling.
+    /// Clocks, randomness, dialing.
     pub env: Env,
     /// Identity, certificate and key.
     pub tls: Arc<Tls>,
@@ -155,7 +155,7 @@ pub struct NodeParams {
     pub advertise: String,
     /// Build of the process.
     pub build: Build,
-    /// Folder of all its files.
+    /// Directory of all its files.
     pub data_dir: PathBuf,
     /// Keep the state in memory only.
     pub in_memory: bool,
@@ -167,14 +167,14 @@ pub struct NodeParams {
     pub timing: Timing,
 }
 
-pub(crate) fn lock_folder(dir: &Path) -> Result<File, NodeError> {
-    let folder = |error| NodeError::Folder { path: dir.to_owned(), error };
-    fs::create_private_dir(dir).map_err(folder)?;
-    let file = File::create(dir.join("lock")).map_err(folder)?;
+pub(crate) fn lock_directory(dir: &Path) -> Result<File, NodeError> {
+    let directory = |error| NodeError::Directory { path: dir.to_owned(), error };
+    fs::create_private_dir(dir).map_err(directory)?;
+    let file = File::create(dir.join("lock")).map_err(directory)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(NodeError::InUse(dir.to_owned())),
-        Err(TryLockError::Error(error)) => Err(folder(error)),
+        Err(TryLockError::Error(error)) => Err(directory(error)),
     }
 }
 
@@ -199,12 +199,12 @@ pub fn log_options(metrics: &Metrics, sync_appends: bool) -> LogOptions {
 }
 
 impl Node {
-    /// Creates a node and locks its folder.
+    /// Creates a node and locks its directory.
     ///
     /// # Errors
     /// [`NodeError::InUse`], or I/O errors.
     pub fn new(params: NodeParams) -> Result<Arc<Self>, NodeError> {
-        let lock = if params.in_memory { None } else { Some(lock_folder(&params.data_dir)?) };
+        let lock = if params.in_memory { None } else { Some(lock_directory(&params.data_dir)?) };
         let local_options = LocalOptions {
             dir: (!params.in_memory).then(|| params.data_dir.join("state")),
             cache_bytes: params.cache_bytes,
@@ -258,7 +258,7 @@ impl Node {
         assert!(self.core.set(Arc::new(core)).is_ok(), "a node has one core");
     }
 
-    /// Reads the assignment of this folder.
+    /// Reads the assignment of this directory.
     ///
     /// # Errors
     /// I/O errors, or a file that does not follow its format.
@@ -267,18 +267,18 @@ impl Node {
             return Ok(Some(assigned.clone()));
         }
         let path = self.data_dir.join(ASSIGNMENT_FILE);
-        let folder = |error| NodeError::Folder { path: path.clone(), error };
-        let Some(bytes) = read_if_there(&path).map_err(folder)? else { return Ok(None) };
+        let directory = |error| NodeError::Directory { path: path.clone(), error };
+        let Some(bytes) = read_if_there(&path).map_err(directory)? else { return Ok(None) };
         let assigned = codec::decode::<Assignment, ASSIGNMENT_BYTES_MAX>("node id", ASSIGNMENT_FORMAT, &bytes)
             .map_err(|error| NodeError::Damaged { path: path.clone(), problem: error.to_string() })?;
         Ok(Some(self.assigned.get_or_init(|| assigned).clone()))
     }
 
-    /// Assigns this folder to the given voter, permanently, and starts the voter. A repeated call with the same
+    /// Assigns this directory to the given voter, permanently, and starts the voter. A repeated call with the same
     /// assignment does nothing.
     ///
     /// # Errors
-    /// [`NodeError::Assigned`] if the folder belongs to another voter.
+    /// [`NodeError::Assigned`] if the directory belongs to another voter.
     pub async fn assign(self: &Arc<Self>, assignment: Assignment) -> Result<(), NodeError> {
         let _one = self.membership.lock().await;
         match self.assignment()? {
@@ -286,27 +286,27 @@ impl Node {
             Some(ours) if ours != assignment => return Err(NodeError::Assigned(ours)),
             _ => {}
         }
-        // Create the log's folder first: a voter that has an id and no such folder has lost it.
-        folder::remove_cut(&self.data_dir)
+        // Create the log's directory first: a voter that has an id and no such directory has lost it.
+        directory::remove_cut(&self.data_dir)
             .and_then(|()| create_dir(&self.data_dir.join("log")))
-            .and_then(|()| folder::assign(&self.data_dir, &assignment, self.tls.identity()))
-            .map_err(|error| NodeError::Folder { path: self.data_dir.clone(), error })?;
+            .and_then(|()| directory::assign(&self.data_dir, &assignment, self.tls.identity()))
+            .map_err(|error| NodeError::Directory { path: self.data_dir.clone(), error })?;
         self.start_voter(&assignment).await
     }
 
-    /// Starts the voter that this folder belongs to.
+    /// Starts the voter that this directory belongs to.
     ///
     /// # Errors
     /// Errors of the log, the store or the Raft core.
     pub async fn start_voter(self: &Arc<Self>, assignment: &Assignment) -> Result<(), NodeError> {
-        let folder = |error| NodeError::Folder { path: self.data_dir.clone(), error };
+        let directory = |error| NodeError::Directory { path: self.data_dir.clone(), error };
         let local = Local::open_as(self.local_options(), self.formats.clone()).map_err(|error| {
             let (path, problem) = (self.data_dir.join("state"), error.to_string());
             if error.is_damage() { NodeError::Damaged { path, problem } } else { error.into() }
         })?;
         let log_dir = self.data_dir.join("log");
         let log = Self::open_log(&log_dir, &local, &self.metrics).await?;
-        let milestones = Milestones::open(Some(&log_dir), log.last().index).map_err(folder)?;
+        let milestones = Milestones::open(Some(&log_dir), log.last().index).map_err(directory)?;
         let milestones = Arc::new(milestones);
         let voter = Voter::start(VoterParams {
             id: assignment.node_id,
@@ -337,7 +337,7 @@ impl Node {
         let (disk, clock) = (self.disk.clone(), self.env.clock.clone());
         let is_revoked = self.is_revoked();
         let source = Source { local: local.clone(), log: log.clone(), disk, clock, witness, is_revoked };
-        let snapshots = SnapshotFiles::open(dir, source).map_err(folder)?;
+        let snapshots = SnapshotFiles::open(dir, source).map_err(directory)?;
         self.set_core(Core { local, feed, snapshots, log, voter: Some(voter), replica: None });
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Node {
     async fn open_log(dir: &Path, local: &Local, metrics: &Metrics) -> Result<Log, NodeError> {
         let forgotten = |problem: String| NodeError::Forgotten { dir: dir.to_owned(), problem };
         if !fs::exists(dir) {
-            return Err(forgotten("the folder is missing".to_owned()));
+            return Err(forgotten("the directory is missing".to_owned()));
         }
         let log = Log::open(dir, log_options(metrics, true))?;
         let (applied, purged) = (local.point().applied, log.purged());
@@ -375,8 +375,8 @@ impl Node {
         tracing::warn!(log = log.last().index, state = applied.index, "log ends before the state: resetting the log");
         let (done, purged) = tokio::sync::oneshot::channel();
         log.purge(applied, Box::new(move |result| drop(done.send(result))));
-        let folder = |error| NodeError::Folder { path: dir.to_owned(), error };
-        purged.await.map_err(|_| folder(io::Error::other("the log thread has exited")))?.map_err(folder)?;
+        let directory = |error| NodeError::Directory { path: dir.to_owned(), error };
+        purged.await.map_err(|_| directory(io::Error::other("the log thread has exited")))?.map_err(directory)?;
         Ok(log)
     }
 
@@ -489,8 +489,8 @@ mod tests {
             let said = error.to_string();
             assert!(said.contains(problem) && said.contains("replace this one"), "{said}");
         };
-        refused("the folder is missing").await;
-        assert!(!log_dir.exists(), "the next start would find a folder");
+        refused("the directory is missing").await;
+        assert!(!log_dir.exists(), "the next start would find a directory");
         fs::create_dir(&log_dir).unwrap();
         refused("the vote is missing, the state is at entry 5").await;
         vote(&log_dir);

@@ -1,7 +1,7 @@
 //! A process of the store, from its configuration to its exit: the code of `cinnabar voter` and `cinnabar replica`.
 //!
-//! Order of a start: configuration, identity, folder, ports, copy, servers. Order of a shutdown: report not ready, hand
-//! over leadership, accept nothing new, finish what is in flight, write the state to disk.
+//! Order of a start: configuration, identity, directory, ports, copy, servers. Order of a shutdown: report not ready,
+//! hand over leadership, accept nothing new, finish what is in flight, write the state to disk.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,9 @@ use cinnabar_runtime::{
 use tokio::net::UnixListener;
 
 use crate::config::{NodeConfig, ReplicaConfig, VoterConfig};
-use crate::folder;
+use crate::directory;
 use crate::formats::Build;
-use crate::limits::{FLUSH_EVERY_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_EVERY_MS};
+use crate::limits::{FLUSH_INTERVAL_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
 use crate::local::{CheckpointFile, Local};
 use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
@@ -105,7 +105,7 @@ async fn start(
     })
     .map_err(failed)?;
     if !in_memory {
-        folder::claim(&conf.data_dir, tls.identity()).map_err(config)?;
+        directory::claim(&conf.data_dir, tls.identity()).map_err(config)?;
     }
     let listen = |what, error: std::io::Error, at: &dyn std::fmt::Display| config(format!("{what}: {at}: {error}"));
     let tcp = env.net.listen(conf.listen).map_err(|error| listen("listen", error, &conf.listen))?;
@@ -203,9 +203,9 @@ fn worth_keeping(configured: u64, live_bytes: u64) -> u64 {
 
 /// Keeps the state durable, the log short, the gauges current, and the disk from filling up.
 async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
-    let mut tick = tokio::time::interval(Duration::from_millis(FLUSH_EVERY_MS));
+    let mut tick = tokio::time::interval(Duration::from_millis(FLUSH_INTERVAL_MS));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let purge_every = PURGE_EVERY_MS.div_ceil(FLUSH_EVERY_MS).max(1);
+    let purge_interval = PURGE_INTERVAL_MS.div_ceil(FLUSH_INTERVAL_MS).max(1);
     let (mut turn, mut leader_seen) = (0u64, String::new());
     loop {
         tick.tick().await;
@@ -226,7 +226,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
             exit(EXIT_DISK);
         }
         turn += 1;
-        if turn.is_multiple_of(purge_every) {
+        if turn.is_multiple_of(purge_interval) {
             core.snapshots.remove_idle();
             let log_keep_bytes = worth_keeping(log_keep_bytes, core.local.point().record_bytes);
             if let Some(voter) = &core.voter
@@ -268,7 +268,7 @@ fn gauges(node: &Arc<Node>, core: &Arc<Core>, leader_seen: &mut String, turn: u6
     metrics.pending_bytes.set(state.pending_bytes() as f64);
     metrics.cache_misses.absolute(state.cache_misses());
     metrics.log_bytes.set(core.log.disk_bytes() as f64);
-    // Measuring reads the whole folder, so it is done seldom.
+    // Measuring reads the whole directory, so it is done seldom.
     if turn % 10 == 1 {
         metrics.store_bytes.set(state.engine().disk_bytes() as f64);
     }
@@ -364,7 +364,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
         Err(error) if error.is_damage() => {
             let path = state_dir.display();
             tracing::error!(%error, %path, "the state on this disk is damaged: removing it and fetching a snapshot");
-            remove_folder(&state_dir)?;
+            remove_directory(&state_dir)?;
             open().map_err(failed)?
         }
         opened => opened.map_err(failed)?,
@@ -374,7 +374,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
         Err(error @ (LogError::Damaged { .. } | LogError::Gap { .. })) => {
             let path = log_dir.display();
             tracing::error!(%error, %path, "the log on this disk is damaged: resetting it to start after the state");
-            remove_folder(log_dir)?;
+            remove_directory(log_dir)?;
             open_log().map_err(failed)?
         }
         opened => opened.map_err(failed)?,
@@ -389,11 +389,11 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
         "the log begins after the state: removing it"
     );
     drop(log);
-    remove_folder(log_dir)?;
+    remove_directory(log_dir)?;
     Ok((local, open_log().map_err(failed)?))
 }
 
-fn remove_folder(dir: &Path) -> Result<(), ProcessError> {
+fn remove_directory(dir: &Path) -> Result<(), ProcessError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(failed(format!("{}: {error}", dir.display())))
@@ -493,7 +493,7 @@ impl EmbeddedReplica {
         &self.started.node.tls
     }
 
-    /// The node. Its `labels` add information about this process to the status, such as its data centre.
+    /// The node. Its `labels` add information about this process to the status, such as its data center.
     pub fn node(&self) -> &Arc<Node> {
         &self.started.node
     }

@@ -51,7 +51,7 @@ use crate::state::Outcome;
 /// Election timeouts without contact to the leader, or to a quorum, after which a voter counts as out of touch.
 const OUT_OF_TOUCH_ELECTIONS: u64 = 3;
 /// Longest wait for a removed voter to learn of its removal.
-const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// Entries that a learner may lack and still count as caught up.
 const LEARNER_BEHIND_MAX: u64 = 1_000;
 
@@ -114,7 +114,7 @@ pub struct Voter {
     taken: Arc<AcceptedAppends>,
     env: Env,
     silence_ms_max: u64,
-    heard_ms: AtomicU64,
+    last_contact_ms: AtomicU64,
 }
 
 fn write_problem(error: RaftError<Types, ClientWriteError<Types>>) -> RaftProblem {
@@ -147,7 +147,7 @@ pub struct VoterParams {
     pub advertise: String,
     /// Heartbeats and elections.
     pub timing: Timing,
-    /// Clocks and dialling.
+    /// Clocks and dialing.
     pub env: Env,
     /// Identity, certificate and key.
     pub tls: Arc<Tls>,
@@ -195,8 +195,8 @@ impl Voter {
             taken: taken.clone(),
         };
         let raft = Raft::new(id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
-        let heard_ms = AtomicU64::new(0);
-        Ok(Arc::new(Self { raft, id, local, log, disk, given_up, taken, env, silence_ms_max, heard_ms }))
+        let last_contact_ms = AtomicU64::new(0);
+        Ok(Arc::new(Self { raft, id, local, log, disk, given_up, taken, env, silence_ms_max, last_contact_ms }))
     }
 
     /// openraft itself, for the server between voters.
@@ -329,7 +329,7 @@ impl Voter {
             self.await_entry(id, changed.log_id, u64::MAX, Some(wait)).await?;
         }
         for id in gone.into_iter().filter(|_| retain) {
-            if let Err(problem) = self.await_entry(id, changed.log_id, u64::MAX, Some(FAREWELL_WAIT)).await {
+            if let Err(problem) = self.await_entry(id, changed.log_id, u64::MAX, Some(REMOVAL_GRACE)).await {
                 tracing::info!(%problem, id, "cannot notify a voter of its removal");
             }
             self.remove_learner(id).await.map_err(|problem| {
@@ -449,8 +449,8 @@ impl Voter {
     }
 
     /// Stores the time at which the leader was heard.
-    pub fn note_heard(&self, unix_ms: u64) {
-        self.heard_ms.fetch_max(unix_ms, Ordering::Relaxed);
+    pub fn note_contact(&self, unix_ms: u64) {
+        self.last_contact_ms.fetch_max(unix_ms, Ordering::Relaxed);
     }
 
     /// Time at which this voter was last certain to be in touch with the cluster, in milliseconds since 1970: a leader
@@ -458,7 +458,7 @@ impl Voter {
     pub fn in_touch_at(&self, now_ms: u64) -> u64 {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
-            return self.heard_ms.load(Ordering::Relaxed);
+            return self.last_contact_ms.load(Ordering::Relaxed);
         }
         let alone = metrics.membership_config.membership().voter_ids().count() == 1;
         let acked = metrics.last_quorum_acked.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));

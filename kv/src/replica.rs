@@ -23,7 +23,7 @@ use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, SCAN_BYTES_MAX};
 use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::{COPY_ROLES, Checkpoint, Frame, SignedCheckpoint, StoreId, VOTER_ROLES};
-use cinnabar_runtime::mtls::{certificate_refusal, is_same_fault};
+use cinnabar_runtime::mtls::{certificate_rejection, is_same_fault};
 use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ pub enum TailEnd {
     CutOff(u64),
     /// The upstream sent data that failed verification.
     #[error("rejected: {0}")]
-    Disbelieved(#[from] Rejection),
+    Unverified(#[from] Rejection),
     /// This node's state hash does not match the signed one.
     #[error("state hash mismatch at entry {0}")]
     WrongState(u64),
@@ -101,7 +101,7 @@ impl TailEnd {
     fn is_of_another_store(&self) -> bool {
         match self {
             Self::Upstream(status) => status.code() == Code::FailedPrecondition,
-            Self::Disbelieved(why) => matches!(why, Rejection::Foreign { .. }),
+            Self::Unverified(why) => matches!(why, Rejection::Foreign { .. }),
             _ => false,
         }
     }
@@ -140,7 +140,7 @@ pub struct ReplicaParams {
     pub log: Log,
     /// Milestones of that log.
     pub milestones: Arc<Milestones>,
-    /// Folder for fetched snapshots.
+    /// Directory for fetched snapshots.
     pub fetch_dir: PathBuf,
     /// File with its newest checkpoint.
     pub checkpoint_file: CheckpointFile,
@@ -148,7 +148,7 @@ pub struct ReplicaParams {
     pub follow: Option<StoreId>,
     /// `host:port`, the preferred one first.
     pub upstreams: Vec<String>,
-    /// Clocks and dialling.
+    /// Clocks and dialing.
     pub env: Env,
     /// Identity, certificate and key.
     pub tls: Arc<Tls>,
@@ -376,11 +376,11 @@ impl Replica {
                 _ => false,
             };
             certificate = match &end {
-                // The refusal came before the request, which may only see that the connection has ended.
+                // The rejection came before the request, which may only see that the connection has ended.
                 TailEnd::Upstream(status) if status.code() == Code::Cancelled => {
-                    certificate_refusal(status).or(certificate)
+                    certificate_rejection(status).or(certificate)
                 }
-                TailEnd::Upstream(status) => certificate_refusal(status),
+                TailEnd::Upstream(status) => certificate_rejection(status),
                 _ => None,
             };
             let problem = match end {
@@ -527,7 +527,7 @@ impl Replica {
     fn receive(&self, chosen: usize, frames: &[Bytes], names: Vec<String>) -> Result<bool, TailEnd> {
         let result = match join::joined(frames).map(|frame| self.take(frame)) {
             // Nothing was applied. One by one, the frames before a bad one still count.
-            None | Some(Err(TailEnd::Disbelieved(_) | TailEnd::Newer(_))) => {
+            None | Some(Err(TailEnd::Unverified(_) | TailEnd::Newer(_))) => {
                 frames.iter().try_fold(false, |applied, frame| Ok(self.take_frame(frame)? || applied))
             }
             Some(result) => result,
@@ -545,7 +545,7 @@ impl Replica {
                     self.upstreams.named(chosen, path.last().cloned().unwrap_or_default());
                 }
             }
-            Err(TailEnd::Disbelieved(why)) => {
+            Err(TailEnd::Unverified(why)) => {
                 self.metrics.frame(why.reason());
                 if why.is_alarm() {
                     self.metrics.alarm.set(1.0);
@@ -633,7 +633,8 @@ impl Replica {
 
     /// Measures upstreams, until shutdown.
     async fn probe(self: Arc<Self>, shutdown: Shutdown) {
-        let mut pause = Backoff::new(upstream::PROBE_LATER_EVERY, upstream::PROBE_LATER_EVERY, self.env.rng.clone());
+        let mut pause =
+            Backoff::new(upstream::PROBE_LATER_INTERVAL, upstream::PROBE_LATER_INTERVAL, self.env.rng.clone());
         let mut later = self.env.clock.now() + pause.next_delay();
         loop {
             let all = self.env.clock.now() >= later;
@@ -653,7 +654,7 @@ impl Replica {
                     .max_decoding_message_size(MESSAGE_BYTES_MAX);
                 self.upstreams.probe(n, &address, client, &self.env).await;
             }
-            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_EVERY)).await else { return };
+            let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_INTERVAL)).await else { return };
         }
     }
 

@@ -1,4 +1,4 @@
-//! Restore: creates a voter's folder from a backup, as a new store of the same cluster.
+//! Restore: creates a voter's directory from a backup, as a new store of the same cluster.
 //!
 //! The cluster id stays (certificates contain it, and customers' keys are bound to it). The store id is new, and
 //! replicas follow it by a history that the authority signed or by an operator's command. The voter's node id is higher
@@ -19,23 +19,23 @@ use futures::{StreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use crate::directory::{Assignment, assign};
 use crate::files::replace_file;
-use crate::folder::{Assignment, assign};
 use crate::limits::ENGINE_CACHE_BYTES_DEFAULT;
 use crate::local::{CURRENT_FILE, STATE_PREFIX};
 use crate::log::purged_file;
-use crate::node::{NodeError, lock_folder};
+use crate::node::{NodeError, lock_directory};
 use crate::raft::{Node, single_membership, vote_file};
 use crate::replica::verify::{Rejection, Verifier};
 use crate::snapshot::{self, Header, SnapshotError};
 use crate::store::{self, StoreError};
 
-/// Reason why a backup was not restored. Remove the folder before another attempt.
+/// Reason why a backup was not restored. Remove the directory before another attempt.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The folder is not empty.
-    #[error("{}: is not empty; a restore begins in a new folder", .0.display())]
+    /// The directory is not empty.
+    #[error("{}: is not empty; a restore begins in a new directory", .0.display())]
     NotEmpty(PathBuf),
     /// The backup is of another cluster.
     #[error("the backup is of cluster {theirs}, the configuration says {ours}")]
@@ -50,8 +50,8 @@ pub enum RestoreError {
     Unsigned,
     /// The backup's signature is not valid.
     #[error("the backup: {0}")]
-    Disbelieved(#[from] Rejection),
-    /// I/O errors of the folder.
+    Unverified(#[from] Rejection),
+    /// I/O errors of the directory.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// An error of the backup's file.
@@ -88,7 +88,7 @@ pub fn restore(
     address: String,
     store_id: StoreId,
 ) -> Result<(Assignment, Header), RestoreError> {
-    let _lock = lock_folder(data_dir)?;
+    let _lock = lock_directory(data_dir)?;
     if fs::list(data_dir)?.iter().any(|name| name != "lock") {
         return Err(RestoreError::NotEmpty(data_dir.to_owned()));
     }
@@ -98,7 +98,7 @@ pub fn restore(
     Ok((assignment, header))
 }
 
-/// As [`restore`], in a folder that this process has locked, without the last step, which is [`assign`].
+/// As [`restore`], in a directory that this process has locked, without the last step, which is [`assign`].
 ///
 /// # Errors
 /// [`RestoreError`].

@@ -16,7 +16,7 @@ use crate::node::Node;
 use crate::state::scan::ScanError;
 
 /// Interval between two checks. A revocation takes effect within 10 s, and the entry needs some of that time to arrive.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the revocations in a copy.
 ///
@@ -60,7 +60,7 @@ pub async fn follow(node: Arc<Node>, mut seen: Option<StateHash>) {
     loop {
         tokio::select! {
             () = node.shutdown.wait() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => look(&node, &mut seen).await,
+            () = tokio::time::sleep(POLL_INTERVAL) => look(&node, &mut seen).await,
         }
         let authorities = node.tls.authorities();
         if authorities != trusted {

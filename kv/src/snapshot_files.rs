@@ -280,7 +280,9 @@ impl SnapshotFiles {
             tracing::warn!(%error, "no snapshot is made for joining nodes");
         }
         // The same text each time, so that the other side logs it once.
-        Status::resource_exhausted("this node's disk has no room for a snapshot: make room there, or ask another node")
+        Status::resource_exhausted(
+            "this node's disk has no room for a snapshot: free disk space there, or ask another node",
+        )
     }
 
     async fn make(&self) -> Result<FinishedFile, SnapshotError> {

@@ -36,7 +36,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder};
 use serde::{Deserialize, Serialize};
 
-pub use apply::{Refusal, StateWriter};
+pub use apply::{Rejection, StateWriter};
 use flusher::Flusher;
 use hash::Space;
 pub use import::{ImportError, Importer};
@@ -77,8 +77,8 @@ pub enum Outcome {
     Refused {
         /// Log index.
         index: u64,
-        /// Reason of the refusal.
-        refusal: Refusal,
+        /// Reason of the rejection.
+        rejection: Rejection,
     },
 }
 

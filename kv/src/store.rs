@@ -59,7 +59,7 @@ impl StoreError {
     }
 }
 
-/// Opens the engine in a folder, or creates one: sled or, on a simulated disk, the journal.
+/// Opens the engine in a directory, or creates one: sled or, on a simulated disk, the journal.
 ///
 /// # Errors
 /// Errors of the engine.
@@ -118,9 +118,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Errors of the engine or I/O errors; the process must then end.
     fn make_durable(&self) -> Result<(), StoreError>;
 
-    /// Bytes of its folder, measured.
+    /// Bytes of its directory, measured.
     fn disk_bytes(&self) -> u64;
 
-    /// The folder, if it has one.
+    /// The directory, if it has one.
     fn dir(&self) -> Option<&Path>;
 }

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::raft::Voter;
 
 /// Interval between two requests to the members of the cluster.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest wait for one member's answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
@@ -32,7 +32,7 @@ pub async fn agree(node: Arc<Node>) {
         {
             formats.note_written(formats.newest());
         }
-        let Some(()) = node.shutdown.run_or_stop(tokio::time::sleep(ASK_EVERY)).await else { return };
+        let Some(()) = node.shutdown.run_or_stop(tokio::time::sleep(POLL_INTERVAL)).await else { return };
     }
     tracing::info!(format = formats.written(), "every voter reads this format of log entries: it is written");
 }

@@ -48,11 +48,11 @@ fn signed(bytes: usize) -> isize {
     isize::try_from(bytes).unwrap_or(isize::MAX)
 }
 
-/// Runs `act` and returns the most bytes that this thread held at once meanwhile, in addition to those it held before.
-/// 0 in a program with another allocator. A measurement inside another one ends the outer one.
-pub fn peak_bytes<T>(act: impl FnOnce() -> T) -> (T, u64) {
+/// Runs `action` and returns the most bytes that this thread held at once meanwhile, in addition to those it held
+/// before. 0 in a program with another allocator. A measurement inside another one ends the outer one.
+pub fn peak_bytes<T>(action: impl FnOnce() -> T) -> (T, u64) {
     METER.set(Some(Meter { held: 0, peak: 0 }));
-    let done = act();
+    let done = action();
     let peak = METER.take().map_or(0, |meter| meter.peak);
     (done, u64::try_from(peak).unwrap_or(0))
 }

@@ -44,11 +44,11 @@ pub(crate) fn describe() {
     describe_gauge!(MAX, Unit::Count, "File descriptor limit of this process");
 }
 
-/// Sets the gauges. Reads a folder with an entry for each descriptor: not for a thread that carries requests.
+/// Sets the gauges. Reads a directory with an entry for each descriptor: not for a thread that carries requests.
 #[expect(clippy::cast_precision_loss, reason = "a limit beyond 2^53 is no limit")]
 pub(crate) fn measure() {
     if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-        // One of them is the folder itself.
+        // One of them is the directory itself.
         gauge!(OPEN).set(entries.count().saturating_sub(1) as f64);
     }
     gauge!(MAX).set(allowed() as f64);

@@ -28,8 +28,8 @@ pub enum Mode {
 pub enum Kind {
     /// A file, with its size in bytes.
     File(u64),
-    /// A folder.
-    Folder,
+    /// A directory.
+    Directory,
 }
 
 /// A disk. Errors are the operating system's.
@@ -39,19 +39,19 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn DiskFile>>;
     /// Type and size of the entry at a path.
     fn kind(&self, path: &Path) -> io::Result<Kind>;
-    /// Names in a folder, in any order.
+    /// Names in a directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>>;
-    /// Creates a folder and those above it.
+    /// Creates a directory and those above it.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a folder and everything in it.
+    /// Removes a directory and everything in it.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file; replaces a file that has the new name.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Returns once the names in a folder are on disk.
+    /// Returns once the names in a directory are on disk.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Bytes that this process may still write to the disk of a folder.
+    /// Bytes that this process may still write to the disk of a directory.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 }
 
@@ -70,7 +70,7 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync_all(&self) -> io::Result<()>;
     /// Returns once its bytes and its length are on disk.
     fn sync_data(&self) -> io::Result<()>;
-    /// Locks the file for this process only, until it is closed. Simulated hosts share no folder.
+    /// Locks the file for this process only, until it is closed. Simulated hosts share no directory.
     fn try_lock(&self) -> Result<(), TryLockError> {
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Disk for SystemDisk {
 
     fn kind(&self, path: &Path) -> io::Result<Kind> {
         let found = std::fs::metadata(path)?;
-        Ok(if found.is_dir() { Kind::Folder } else { Kind::File(found.len()) })
+        Ok(if found.is_dir() { Kind::Directory } else { Kind::File(found.len()) })
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {

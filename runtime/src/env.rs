@@ -1,4 +1,4 @@
-//! Interfaces to the outside world: time, randomness, dialling and listening.
+//! Interfaces to the outside world: time, randomness, dialing and listening.
 //!
 //! Flow: `main` builds [`Env::system`] once and hands it down; a test or the simulator builds its own. Invariant:
 //! nothing outside this file reads a clock, asks the operating system for random bytes or opens a socket on its own;
@@ -37,7 +37,7 @@ pub trait Rng: Send + Sync + 'static {
     fn fill(&self, out: &mut [u8]) -> Result<(), RngError>;
 }
 
-/// Dialling and listening.
+/// Dialing and listening.
 pub trait Net: Send + Sync + 'static {
     /// Connects to `host:port`. The real one sets TCP_NODELAY and gives up after [`DIAL_TIMEOUT`].
     ///
@@ -113,7 +113,7 @@ impl Clock for SystemClock {
         Instant::now()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the seam behind which wall time is read")]
+    #[expect(clippy::disallowed_methods, reason = "this is the one place where wall time is read")]
     fn unix_ms(&self) -> u64 {
         // A clock before 1970 reads as 0: every certificate is then "not yet valid", which is the safe side.
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
@@ -227,13 +227,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_dialled_stream_reaches_the_listener() {
+    async fn a_dialed_stream_reaches_the_listener() {
         let net = SystemNet;
         let listener = net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (dialled, accepted) = tokio::join!(net.dial(&address), listener.accept());
-        let (mut dialled, (mut accepted, _)) = (dialled.unwrap(), accepted.unwrap());
-        tokio::io::AsyncWriteExt::write_all(&mut dialled, b"x").await.unwrap();
+        let (dialed, accepted) = tokio::join!(net.dial(&address), listener.accept());
+        let (mut dialed, (mut accepted, _)) = (dialed.unwrap(), accepted.unwrap());
+        tokio::io::AsyncWriteExt::write_all(&mut dialed, b"x").await.unwrap();
         let mut byte = [0];
         tokio::io::AsyncReadExt::read_exact(&mut accepted, &mut byte).await.unwrap();
         assert_eq!(&byte, b"x");
@@ -242,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn small_frames_do_not_wait_on_an_accepted_connection() {
         let listener = listen("127.0.0.1:0".parse().unwrap(), false).unwrap();
-        let _dialled = SystemNet.dial(&listener.local_addr().unwrap().to_string()).await.unwrap();
+        let _dialed = SystemNet.dial(&listener.local_addr().unwrap().to_string()).await.unwrap();
         assert!(accept(&listener).await.unwrap().0.nodelay().unwrap());
     }
 

@@ -1,7 +1,7 @@
 //! Reads small files with a bound, and writes files that must not be lost, incomplete or readable by others.
 //!
 //! Invariant: a reader sees the whole file or none; nothing is overwritten unless the caller asks for it; when a write
-//! returns, file and folder entry are on disk.
+//! returns, file and directory entry are on disk.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 pub const PRIVATE: u32 = 0o600;
 /// Mode of a file that anybody may read.
 pub const PUBLIC: u32 = 0o644;
-/// Mode of a folder that anybody may pass, and of a program.
+/// Mode of a directory that anybody may pass, and of a program.
 pub const PASSABLE: u32 = 0o755;
 
 /// Reads a whole file of at most `bytes_max` bytes.
@@ -85,8 +85,8 @@ pub fn read_secret(mut file: File, bytes_max: usize) -> io::Result<Zeroizing<Vec
     Ok(bytes)
 }
 
-/// Writes a new file with `mode` ([`PRIVATE`], [`PUBLIC`]) and syncs it and its folder. `force` replaces an old file in
-/// one step.
+/// Writes a new file with `mode` ([`PRIVATE`], [`PUBLIC`]) and syncs it and its directory. `force` replaces an old file
+/// in one step.
 ///
 /// # Errors
 /// [`io::ErrorKind::AlreadyExists`] when the file exists and `force` is not set; otherwise the operating system's
@@ -98,32 +98,32 @@ pub fn write_synced(path: &Path, bytes: &[u8], mode: u32, force: bool) -> io::Re
     let written = write_and_place(&temporary, path, bytes, mode, force);
     remove_if_there(&temporary)?;
     written?;
-    File::open(folder(path))?.sync_all()
+    File::open(directory(path))?.sync_all()
 }
 
-/// Writes a new file with exactly this mode, independent of the umask, and creates missing folders above it
-/// ([`make_folder`]).
+/// Writes a new file with exactly this mode, independent of the umask, and creates missing directories above it
+/// ([`make_directory`]).
 ///
 /// # Errors
 /// As [`write_synced`] without `force`.
 pub fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    make_folder(folder(path), PASSABLE)?;
+    make_directory(directory(path), PASSABLE)?;
     write_synced(path, bytes, mode, false)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Creates a folder with exactly this mode, independent of the umask, and missing folders above it, which any user may
-/// pass. An existing folder is not changed.
+/// Creates a directory with exactly this mode, independent of the umask, and missing directories above it, which any
+/// user may pass. An existing directory is not changed.
 ///
 /// # Errors
 /// The operating system's error.
-pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
-    let is_missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.exists();
+pub fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
+    let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.exists();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(path)?;
-    for folder in missing {
-        let mode = if folder == path { mode } else { PASSABLE };
-        fs::set_permissions(folder, Permissions::from_mode(mode))?;
+    for directory in missing {
+        let mode = if directory == path { mode } else { PASSABLE };
+        fs::set_permissions(directory, Permissions::from_mode(mode))?;
     }
     Ok(())
 }
@@ -138,12 +138,12 @@ fn write_and_place(temporary: &Path, path: &Path, bytes: &[u8], mode: u32, force
 
 fn temporary_sibling(path: &Path) -> io::Result<PathBuf> {
     let name = path.file_name().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file name"))?;
-    Ok(folder(path).join(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id())))
+    Ok(directory(path).join(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id())))
 }
 
-/// The folder that contains a file; `.` for a bare name.
-pub fn folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+/// The directory that contains a file; `.` for a bare name.
+pub fn directory(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
 /// Appends an ending to a path, also if its name has a dot.
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn a_private_file_is_never_overwritten_unless_forced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key.pem");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key.pem");
         write_synced(&path, b"one", PRIVATE, false).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
 
@@ -181,13 +181,13 @@ mod tests {
 
         write_synced(&path, b"three", PRIVATE, true).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"three");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file stays behind");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file stays behind");
     }
 
     #[test]
     fn a_secret_is_read_only_where_nobody_else_can_read_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("secret");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("secret");
         fs::write(&path, b"secret").unwrap();
         for (mode, is_read) in [(0o600, true), (0o400, true), (0o644, false), (0o604, false), (0o620, false)] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
@@ -206,20 +206,20 @@ mod tests {
     }
 
     #[test]
-    fn modes_of_new_folders_are_those_that_were_asked_for() {
-        let folder = tempfile::tempdir().unwrap();
-        let mode = |name: &str| fs::metadata(folder.path().join(name)).unwrap().permissions().mode() & 0o777;
-        write_new(&folder.path().join("a/b/key"), b"key", PRIVATE).unwrap();
-        make_folder(&folder.path().join("a/c/d"), 0o700).unwrap();
-        make_folder(&folder.path().join("a"), 0o700).unwrap();
+    fn modes_of_new_directories_are_those_that_were_asked_for() {
+        let directory = tempfile::tempdir().unwrap();
+        let mode = |name: &str| fs::metadata(directory.path().join(name)).unwrap().permissions().mode() & 0o777;
+        write_new(&directory.path().join("a/b/key"), b"key", PRIVATE).unwrap();
+        make_directory(&directory.path().join("a/c/d"), 0o700).unwrap();
+        make_directory(&directory.path().join("a"), 0o700).unwrap();
         assert_eq!(["a", "a/b", "a/b/key", "a/c", "a/c/d"].map(mode), [0o755, 0o755, 0o600, 0o755, 0o700]);
-        assert!(write_new(&folder.path().join("a/b/key"), b"other", PRIVATE).is_err());
+        assert!(write_new(&directory.path().join("a/b/key"), b"other", PRIVATE).is_err());
     }
 
     #[test]
     fn a_file_above_the_bound_is_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("big");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("big");
         fs::write(&path, [0; 11]).unwrap();
         assert_eq!(read_bounded(&path, 11).unwrap().len(), 11);
         assert_eq!(read_bounded(&path, 10).unwrap_err().kind(), io::ErrorKind::FileTooLarge);

@@ -1,6 +1,6 @@
 //! Files that must survive a crash, on the machine's disk or on a simulated one.
 //!
-//! The names are those of `std::fs`, as far as they are used here. Invariant: all access to a data folder goes
+//! The names are those of `std::fs`, as far as they are used here. Invariant: all access to a data directory goes
 //! through this module, so that the simulator can lose unsynced data. Files that an operator writes (certificates,
 //! configuration) do not.
 
@@ -14,10 +14,10 @@ use crate::disk::{Disk, DiskFile, SystemDisk};
 pub use crate::disk::{Kind, Mode};
 use crate::simulation;
 
-fn on_disk<T>(act: impl FnOnce(&dyn Disk) -> T) -> T {
+fn on_disk<T>(action: impl FnOnce(&dyn Disk) -> T) -> T {
     match simulation::machine() {
-        Some(machine) => act(machine.disk()),
-        None => act(&SystemDisk),
+        Some(machine) => action(machine.disk()),
+        None => action(&SystemDisk),
     }
 }
 
@@ -153,7 +153,7 @@ pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> 
     File::create(path)?.write_all(bytes.as_ref())
 }
 
-/// Is there a file or a folder of this name? False on an error, too.
+/// Is there a file or a directory of this name? False on an error, too.
 pub fn exists(path: impl AsRef<Path>) -> bool {
     on_disk(|disk| disk.kind(path.as_ref())).is_ok()
 }
@@ -165,11 +165,11 @@ pub fn exists(path: impl AsRef<Path>) -> bool {
 pub fn length(path: impl AsRef<Path>) -> io::Result<u64> {
     match on_disk(|disk| disk.kind(path.as_ref()))? {
         Kind::File(bytes) => Ok(bytes),
-        Kind::Folder => Err(io::ErrorKind::IsADirectory.into()),
+        Kind::Directory => Err(io::ErrorKind::IsADirectory.into()),
     }
 }
 
-/// Names in a folder, in order.
+/// Names in a directory, in order.
 ///
 /// # Errors
 /// The disk's.
@@ -179,7 +179,7 @@ pub fn list(dir: impl AsRef<Path>) -> io::Result<Vec<OsString>> {
     Ok(names)
 }
 
-/// Creates a folder and those above it that are missing.
+/// Creates a directory and those above it that are missing.
 ///
 /// # Errors
 /// The disk's.
@@ -187,7 +187,7 @@ pub fn create_dir_all(dir: impl AsRef<Path>) -> io::Result<()> {
     on_disk(|disk| disk.create_dir_all(dir.as_ref()))
 }
 
-/// Creates a folder that only its owner can open; removes others' access to an existing one.
+/// Creates a directory that only its owner can open; removes others' access to an existing one.
 ///
 /// # Errors
 /// The disk's.
@@ -208,7 +208,7 @@ pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk(|disk| disk.remove_file(path.as_ref()))
 }
 
-/// Removes a folder and everything in it.
+/// Removes a directory and everything in it.
 ///
 /// # Errors
 /// The disk's.
@@ -224,7 +224,7 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     on_disk(|disk| disk.rename(from.as_ref(), to.as_ref()))
 }
 
-/// Returns once the names in a folder are on disk. The empty path is the working folder.
+/// Returns once the names in a directory are on disk. The empty path is the working directory.
 ///
 /// # Errors
 /// The disk's.
@@ -233,7 +233,7 @@ pub fn sync_dir(dir: impl AsRef<Path>) -> io::Result<()> {
     on_disk(|disk| disk.sync_dir(if dir.as_os_str().is_empty() { Path::new(".") } else { dir }))
 }
 
-/// Free bytes for this process on the disk of a folder.
+/// Free bytes for this process on the disk of a directory.
 ///
 /// # Errors
 /// The disk's.

@@ -69,7 +69,7 @@ pub fn allowed(table: &[Rule], path: &str, caller: Option<Role>) -> bool {
 }
 
 /// Checks the table before every service. `refuse` gets the caller's role, `none` where there is none, and the reason;
-/// it counts the refusal and creates the response.
+/// it counts the rejection and creates the response.
 #[derive(Clone)]
 pub struct AccessLayer<F> {
     table: &'static [Rule],

@@ -1,4 +1,4 @@
-//! The HTTP/1.1 client: one origin for each client, one connection for each request, dialled through [`Net`].
+//! The HTTP/1.1 client: one origin for each client, one connection for each request, dialed through [`Net`].
 //!
 //! Flow: HTTPS goes through a CONNECT tunnel if `HTTPS_PROXY` names a proxy and `NO_PROXY` does not name the host. Plain
 //! HTTP and loopback addresses never use a proxy.
@@ -46,7 +46,7 @@ const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Bounds of one request.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Time from dialling to the end of the part of the response that the client reads.
+    /// Time from dialing to the end of the part of the response that the client reads.
     pub timeout: Duration,
     /// Bytes of the response's head, and of its body.
     pub response_bytes_max: usize,
@@ -241,10 +241,10 @@ async fn tunnel(proxy: &Intercept, to: Uri, net: Arc<dyn Net>) -> Result<BoxIo, 
         return Err(failed("only http:// proxies are supported".to_owned()));
     }
     let mut socket = Some(net.dial(&address).await.map_err(|error| failed(error.to_string()))?);
-    let dialled = tower::service_fn(move |_: Uri| {
+    let dialed = tower::service_fn(move |_: Uri| {
         std::future::ready(socket.take().map(TokioIo::new).ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), dialled);
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), dialed);
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
     }

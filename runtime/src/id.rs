@@ -19,7 +19,7 @@ pub const IDENTITY_BYTES_MAX: usize = SCHEME.len() + CLUSTER_BYTES_MAX + 1 + ROL
 
 const SCHEME: &str = "spiffe://";
 const ROLE_BYTES_MAX: usize = "provisioner".len();
-/// Suffix after the name of a data centre in the host names of a provisioner's certificate.
+/// Suffix after the name of a data center in the host names of a provisioner's certificate.
 const DATA_CENTER_SUFFIX: &str = ".data-center.cinnabar.invalid";
 
 /// Reason why a text is not an identity or a part of one.
@@ -109,7 +109,7 @@ impl FromStr for NodeName {
     }
 }
 
-/// Role of a certificate's holder.
+/// Role of a certificate's subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 #[display("{}", self.as_str())]
@@ -211,13 +211,13 @@ impl FromStr for Identity {
     }
 }
 
-/// The host name of a data centre in a provisioner's certificate. It never resolves.
+/// The host name of a data center in a provisioner's certificate. It never resolves.
 #[must_use]
 pub fn data_center_name(data_center: &str) -> String {
     format!("{data_center}{DATA_CENTER_SUFFIX}")
 }
 
-/// The data centre in such a host name.
+/// The data center in such a host name.
 #[must_use]
 pub fn named_data_center(host: &str) -> Option<&str> {
     host.strip_suffix(DATA_CENTER_SUFFIX)

@@ -1,6 +1,6 @@
 //! Connections to a Unix socket, bounded for each user of this machine and in total.
 //!
-//! Invariant: no user can take the slots of another. Every user who can reach the socket's folder may connect; the
+//! Invariant: no user can take the slots of another. Every user who can reach the socket's directory may connect; the
 //! kernel reports the user; above a bound the newest connection is closed.
 
 use std::future::poll_fn;
@@ -69,7 +69,7 @@ fn own_user() -> u32 {
 }
 
 /// Listens on a Unix socket in place of one that an earlier process left. `mode` determines who may connect; without
-/// it, the folder's mode and the process's umask do.
+/// it, the directory's mode and the process's umask do.
 ///
 /// # Errors
 /// The system's; and when something other than a socket is in the way, or another process answers on it.
@@ -180,8 +180,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_has_a_bounded_number_of_connections() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("socket");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
         let open = Admission::new(8, 2);
         let mut accepted = pin!(connections(bind(&path, None).unwrap(), |user| open.try_admit(user)));
         let _clients = [UnixStream::connect(&path).await.unwrap(), UnixStream::connect(&path).await.unwrap()];

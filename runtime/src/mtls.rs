@@ -14,7 +14,7 @@ mod channel;
 mod error;
 mod io;
 pub mod metrics;
-mod refusal;
+mod rejection;
 pub mod renewal;
 mod revocations;
 mod signed;
@@ -49,7 +49,7 @@ pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result};
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
 pub use self::io::{RevocableIo, TlsIo};
-pub use self::refusal::{REVOKED, certificate_refusal, is_refused_as_revoked, is_same_fault, server_refusal};
+pub use self::rejection::{REVOKED, certificate_rejection, is_refused_as_revoked, is_same_fault, server_rejection};
 pub use self::revocations::{OpenCertificate, Revocation, Revocations};
 pub use self::signed::{CONTEXT, SIGNATURE_BYTES_MAX, Signature, VERIFIED_CERTIFICATES_MAX, VerifiedCertificates};
 pub use self::verifier::IsKnown;
@@ -509,7 +509,7 @@ impl Loaded {
             Role::Authority => "the authority renews it by itself within ten minutes, or logs why it cannot".to_owned(),
             _ => format!(
                 "have an operator with a valid one run `cinnabar pki renew {}`; if there is none, issue this one again \
-                 (docs/bad-days.md, \"Expired certificate\")",
+                 (docs/disaster-recovery.md, \"Expired certificate\")",
                 path.display()
             ),
         };
@@ -570,7 +570,7 @@ fn certificates(
     if list.is_empty() || list.len() > count_max { Err(refuse()) } else { Ok(list) }
 }
 
-/// Only a warning: a refusal would break installations that distribute keys through a group.
+/// Only a warning: a rejection would break installations that distribute keys through a group.
 fn warn_if_others_can_read(path: &Path) {
     if std::fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 0o007 != 0) {
         tracing::warn!(path = %path.display(), "every user of this machine can read the private key; use mode 0600");

@@ -507,8 +507,8 @@ mod tests {
 
     #[test]
     fn a_written_authority_is_private_loads_again_and_is_not_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let (cert, key) = (folder.path().join("ca.pem"), folder.path().join("ca.key"));
+        let directory = tempfile::tempdir().unwrap();
+        let (cert, key) = (directory.path().join("ca.pem"), directory.path().join("ca.key"));
         let made = authority("prod");
         made.write(&cert, &key, false).unwrap();
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
@@ -524,8 +524,8 @@ mod tests {
 
     #[test]
     fn files_that_are_not_one_authority_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
         let (one, two) = (authority("prod"), authority("prod"));
         one.write(&path("1.pem"), &path("1.key"), false).unwrap();
         two.write(&path("2.pem"), &path("2.key"), false).unwrap();

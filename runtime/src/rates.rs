@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::env::Clock;
 
 /// Shortest time between two removals of keys that were not used recently.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time of limiters. Cheap to clone.
 #[derive(Clone)]
@@ -102,7 +102,7 @@ impl<K: Hash + Eq + Clone> Limiter<K> {
         let counts = self.counts.as_ref().ok_or(self.rate.period)?;
         if counts.len() >= self.keys_max {
             let (now, mut swept) = ((self.clock.0)(), self.swept.lock());
-            if now.abs_diff(*swept) >= SWEEP_EVERY {
+            if now.abs_diff(*swept) >= SWEEP_INTERVAL {
                 *swept = now;
                 counts.retain_recent();
             }

@@ -154,18 +154,18 @@ mod tests {
     /// A port for scrapers, and the authority that it trusts.
     struct Served {
         authority: CertificateAuthority,
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
         address: String,
         ours: Arc<Tls>,
         _task: AbortOnDropHandle<()>,
     }
 
-    fn tls(authority: &CertificateAuthority, folder: &Path, role: Role, name: &str) -> Arc<Tls> {
+    fn tls(authority: &CertificateAuthority, directory: &Path, role: Role, name: &str) -> Arc<Tls> {
         let identity = format!("spiffe://prod/{role}/{name}").parse().unwrap();
         let validity = Validity::days(1, SystemClock.unix_ms());
-        let path = |end: &str| folder.join(format!("{role}-{name}.{end}"));
+        let path = |end: &str| directory.join(format!("{role}-{name}.{end}"));
         authority.issue(&identity, &[], validity, &SystemRng).unwrap().write(&path("pem"), &path("key"), true).unwrap();
-        let files = TlsFiles { ca: folder.join("ca.pem"), cert: path("pem"), key: path("key") };
+        let files = TlsFiles { ca: directory.join("ca.pem"), cert: path("pem"), key: path("key") };
         Tls::load(&files, &"prod".parse().unwrap(), Arc::new(SystemClock)).unwrap()
     }
 
@@ -179,18 +179,18 @@ mod tests {
         let cluster = "prod".parse().unwrap();
         let validity = Validity::days(9, SystemClock.unix_ms());
         let authority = CertificateAuthority::create(&cluster, validity, &SystemRng).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        authority.write(&folder.path().join("ca.pem"), &folder.path().join("ca.key"), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        authority.write(&directory.path().join("ca.pem"), &directory.path().join("ca.key"), false).unwrap();
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let ours = tls(&authority, folder.path(), Role::Edge, "e1");
+        let ours = tls(&authority, directory.path(), Role::Edge, "e1");
         let task = tokio::spawn(serve(listener, ours.clone(), router, Arc::new(SystemClock)));
-        Served { authority, folder, address, ours, _task: AbortOnDropHandle::new(task) }
+        Served { authority, directory, address, ours, _task: AbortOnDropHandle::new(task) }
     }
 
     impl Served {
         fn tls(&self, role: Role, name: &str) -> Arc<Tls> {
-            tls(&self.authority, self.folder.path(), role, name)
+            tls(&self.authority, self.directory.path(), role, name)
         }
 
         async fn connect(&self, tls: &Tls) -> http1::SendRequest<Body> {

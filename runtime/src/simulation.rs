@@ -1,7 +1,8 @@
 //! The choice between the machine's disk and threads and those of a simulator.
 //!
 //! Clocks, random bytes and sockets are arguments ([`Env`](crate::Env)). Files and threads are not: a path already
-//! names the folder of one process, and nobody would pass two disks or two sets of threads to one host (docs/adr/0017).
+//! names the directory of one process, and nobody would pass two disks or two sets of threads to one host
+//! (docs/adr/0017).
 //!
 //! Flow: a simulator calls [`enter`] on its only thread before it starts a host. On that thread [`fs`](crate::fs) works
 //! on the simulator's disk, and [`threads`](crate::threads) starts none. Other threads never notice.

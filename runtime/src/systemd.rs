@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn a_process_reports_that_it_serves_and_lives_until_a_check_fails() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         // Only a few reports: they are read after the process has ended, and the socket keeps ten.
         let ended = Command::new(std::env::current_exe().unwrap())

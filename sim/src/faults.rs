@@ -169,8 +169,8 @@ fn found(
 }
 
 fn replay(input: &Input) -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let traces = [folder.path().join("first"), folder.path().join("second")];
+    let directory = tempfile::tempdir()?;
+    let traces = [directory.path().join("first"), directory.path().join("second")];
     let seed = input.seed;
     let run = |trace: &Path| run_one(input, Options::default(), Some(trace));
     let failure = std::thread::scope(|scope| {

@@ -58,7 +58,7 @@ enum Experiment {
     Policy(policy::Args),
     /// Two policies side by side.
     Compare(policy::CompareArgs),
-    /// Two days of probes while data centres fail and are added: a fixed list against live membership.
+    /// Two days of probes while data centers fail and are added: a fixed list against live membership.
     Uptime(uptime::Args),
     /// Time of a change to tens of thousands of machines, and what relays carry.
     Fanout(fanout::Args),

@@ -40,9 +40,9 @@ export function flow(name, body, options = () => ({})) {
     if (process.env.SOURCE) await context.route(/\/console\/[\w.]*$/, fromSource);
     const [page, faults, requests] = [await context.newPage(), [], []];
     page.on('pageerror', (error) => faults.push(error.stack));
-    // The browser logs each refusal of the API as an error. Violations of the policy are logged as errors, too.
-    const isRefusal = (message) => message.location().url.includes('/v1/');
-    page.on('console', (message) => message.type() === 'error' && !isRefusal(message) && faults.push(message.text()));
+    // The browser logs each rejection of the API as an error. Violations of the policy are logged as errors, too.
+    const isRejection = (message) => message.location().url.includes('/v1/');
+    page.on('console', (message) => message.type() === 'error' && !isRejection(message) && faults.push(message.text()));
     context.on('request', (request) => requests.push(request));
     try {
       await body(page, requests);

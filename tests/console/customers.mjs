@@ -51,7 +51,7 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await shows(errors(page), /few-holders/);
   await page.getByLabel('I accept').check();
   await button(page, 'Save changes').click();
-  await shows(notice(page), /Saved\. 2 of \d+ data centres/);
+  await shows(notice(page), /Saved\. 2 of \d+ data centers/);
   await shows(notice(page).locator('.caution'), /syd/);
   const narrowed = await stored(host);
   assert.equal(narrowed.policy, 'region: EU and not dc: cdg');
@@ -71,7 +71,7 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await button(page, 'Delete certificate').click();
   await shows(notice(page), /Deleted/);
   assert.equal(await stored(host), undefined);
-  assert.ok(!sentInClear(requests, first.key) && !sentInClear(requests, second.key), 'the browser seals keys');
+  assert.ok(!sentInClear(requests, first.key) && !sentInClear(requests, second.key), 'the browser prewraps keys');
 });
 
 flow('a refused upload is explained in the words of the API', async (page) => {
@@ -97,13 +97,13 @@ flow('a chain file is added to the certificate, without duplicates', async (page
     await drop(page, files[kind], files.key, files.ca);
     await button(page, 'Save certificate').click();
     await title(page, host);
-    const sent = requests.findLast((request) => request.postData()?.includes('sealed_key')).postDataJSON();
+    const sent = requests.findLast((request) => request.postData()?.includes('prewrapped_key')).postDataJSON();
     assert.equal(sent.certificate, readFileSync(files.full, 'utf8'));
     await link(page, 'Certificates').click();
   }
 });
 
-flow('a browser that cannot seal says so, and sends the key', async (page, requests) => {
+flow('a browser that cannot prewrap says so, and sends the key', async (page, requests) => {
   const { chain, key } = await certificate('clear.shop.example');
   await page.addInitScript(() => delete Crypto.prototype.subtle);
   await signIn(page);

@@ -12,9 +12,9 @@ const COMMAND_MS_MAX = 300_000;
 export const WAIT_MS_MAX = Number(process.env.WAIT_MS ?? 60_000);
 
 const scratch = mkdtempSync(join(tmpdir(), 'console-'));
-const folder = process.env.DEMO ?? join(scratch, 'demo');
+const directory = process.env.DEMO ?? join(scratch, 'demo');
 const program = join(dirname(process.env.BIN), 'cinnabar-demo');
-const env = { ...process.env, CINNABAR_HOME: join(folder, 'home') };
+const env = { ...process.env, CINNABAR_HOME: join(directory, 'home') };
 const run = async (file, ...words) =>
   (await promisify(execFile)(file, words, { env, timeout: COMMAND_MS_MAX })).stdout;
 
@@ -23,13 +23,13 @@ export const demo = {};
 
 export async function start() {
   for (const signal of ['SIGINT', 'SIGTERM']) process.once(signal, () => stop().finally(() => process.exit(1)));
-  if (!process.env.DEMO) await run(program, 'up', '--dir', folder);
-  Object.assign(demo, JSON.parse(readFileSync(join(folder, 'cluster.json'))));
+  if (!process.env.DEMO) await run(program, 'up', '--dir', directory);
+  Object.assign(demo, JSON.parse(readFileSync(join(directory, 'cluster.json'))));
 }
 
 export async function stop() {
-  if (!process.env.DEMO && existsSync(join(folder, 'cluster.json')))
-    await run(program, 'down', '--dir', folder);
+  if (!process.env.DEMO && existsSync(join(directory, 'cluster.json')))
+    await run(program, 'down', '--dir', directory);
   rmSync(scratch, { recursive: true });
 }
 
@@ -102,6 +102,6 @@ export async function eventually(check) {
 
 /** The files of the operator's context. */
 export function operatorCertificate() {
-  const { cert, key } = JSON.parse(readFileSync(join(folder, 'home', 'contexts.json'))).contexts.operator;
+  const { cert, key } = JSON.parse(readFileSync(join(directory, 'home', 'contexts.json'))).contexts.operator;
   return { certPath: cert, keyPath: key };
 }

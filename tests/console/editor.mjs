@@ -37,11 +37,11 @@ flow('presets and typed texts show holders, routes, waits and losses', async (pa
     await button(page.getByRole('group', { name: 'Presets' }), preset).click();
     await settles(page, text);
   }
-  await shows(page.locator('#verdict'), /Only 1 data centre would hold this key/);
+  await shows(page.locator('#verdict'), /Only 1 data center would hold this key/);
   await shows(row(page, 'Losses', 'Spain'), /cannot be used anywhere/);
   await policy(page).fill('country: DE or country: JP');
   await settles(page, 'country: DE or country: JP');
-  await shows(row(page, 'Data centres', 'syd'), /asks nrt, \d+\sms/);
+  await shows(row(page, 'Data centers', 'syd'), /asks nrt, \d+\sms/);
   await shows(row(page, 'Losses', 'Japan'), /asks? another holder, up to \+\d+\sms/);
   await shows(row(page, 'Added wait by region', 'APAC'), /1 of 1\s+0\sms/);
   await shows(row(page, 'Added wait by region', 'ENAM'), /Eastern North America\)\s+0 of 1\s+\+\d+\sms/);
@@ -86,7 +86,7 @@ flow('clicks on the map change the text, and a second click takes the change bac
   // Without its clause, `fra` would still hold the key.
   await policy(page).fill('region: EU or dc: fra');
   await clicks(['fra', '(region: EU or dc: fra) and not dc: fra']);
-  await row(page, 'Data centres', 'fra').getByRole('checkbox', { name: 'fra' }).click();
+  await row(page, 'Data centers', 'fra').getByRole('checkbox', { name: 'fra' }).click();
   await settles(page, 'region: EU or dc: fra');
 });
 

@@ -111,7 +111,7 @@ flow('round trips can be sorted by a column, and slow ones stand out', async (pa
   await page.unrouteAll({ behavior: 'wait' });
 });
 
-flow('a stranger uploads, narrows, sees the cost and revokes, with the keyboard only', async (page) => {
+flow('a newcomer uploads, narrows, sees the cost and revokes, with the keyboard only', async (page) => {
   await page.goto(demo.console);
   await reach(page, link(page, 'Upload a certificate'));
   await choose(page, demo.spare_certificate, demo.spare_key);
@@ -163,12 +163,12 @@ flow('a drain shows its effect first, and the last holder needs an agreement', a
   await button(page, 'Drain fra').click();
   await shows(row(page, 'Policies', 'not country: FR'), /2 → 1/);
   assert.equal(await stateOf('fra-1'), 'live');
-  await button(page, 'Drain data centre').click();
+  await button(page, 'Drain data center').click();
   await button(page, 'Take back fra').waitFor();
   assert.equal(await stateOf('fra-1'), 'draining');
   await button(page, 'Drain mad').click();
   await page.getByLabel('Their sites go offline').waitFor();
-  await button(page, 'Drain data centre').click();
+  await button(page, 'Drain data center').click();
   await inspect(page, 'drain');
   assert.equal(await stateOf('mad-1'), 'live');
   await button(page, 'Cancel').click();

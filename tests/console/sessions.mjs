@@ -61,7 +61,7 @@ flow(
   () => ({ clientCertificates: [{ origin: `https://${demo.authority}`, ...operatorCertificate() }] }),
 );
 
-flow('a stranger’s address cannot lead a call to another path', async (page, requests) => {
+flow('an untrusted address cannot lead a call to another path', async (page, requests) => {
   await signIn(page);
   await page.goto(`${httpsConsole()}#/certificate?zone=shop&id=..`);
   await page.getByText('is not a valid name').waitFor();

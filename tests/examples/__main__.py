@@ -1,6 +1,6 @@
 """Runs the shell lines of README.md and docs/*.md, and the expressions of deploy/grafana (docs/testing.md).
 
-Flow: each part gets a shell in an empty folder. The first line that fails ends the run: later lines depend on it.
+Flow: each part gets a shell in an empty directory. The first line that fails ends the run: later lines depend on it.
 """
 
 import argparse
@@ -32,7 +32,7 @@ def other_pages(shell, pages, report):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", type=Path, help="cinnabar; the other programs must be in the same folder")
+    parser.add_argument("binary", type=Path, help="cinnabar; the other programs must be in the same directory")
     programs = parser.parse_args().binary.absolute().parent
     counts = Counter()
 
@@ -43,19 +43,19 @@ def main():
 
     files = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
     pages = {name: Page(name, report) for name in (str(file.relative_to(ROOT)) for file in files)}
-    folder = Path(tempfile.mkdtemp(prefix="cn"))
+    directory = Path(tempfile.mkdtemp(prefix="cn"))
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     try:
         for name, part in {"walk": walkthrough.run, "demo": demonstration.run, "other": other_pages}.items():
-            with closing(Shell(folder / name, programs)) as shell:
+            with closing(Shell(directory / name, programs)) as shell:
                 part(shell, pages, report)
     except Failure as failure:
         report("failed", failure)
     if counts["failed"]:
-        print(f"files and logs are kept in {folder}")
+        print(f"files and logs are kept in {directory}")
     else:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     not_run = counts["not run"] + sum(len(page.pending) for page in pages.values())
     print(f"docs: {counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped, {not_run} not run")
     return 1 if counts["failed"] else 0

@@ -30,10 +30,10 @@ def run(shell, pages, report):
     readme.before(shell, "make demo-down")
     readme.only(shell, "unseal")
     key_servers = pages["docs/key-servers.md"]
-    # The registration must reach the data centre first.
+    # The registration must reach the data center first.
     key_servers.through(shell, "curl", eventually=True)
     key_servers.rest(shell)
-    pages["docs/sealing.md"].rest(shell)
+    pages["docs/prewrapping.md"].rest(shell)
     pages["docs/requests.md"].rest(shell)
     if prometheus:
         check_dashboards(shell, prometheus, report)
@@ -46,7 +46,7 @@ def start_prometheus(shell):
     """Scrapes every process; returns the address for queries."""
     jobs = []
     for job, pattern in JOBS.items():
-        files = (shell.folder / "var/demo").glob(pattern)
+        files = (shell.directory / "var/demo").glob(pattern)
         targets = [re.search(r'admin_listen = "(.*?)"', file.read_text())[1] for file in files]
         jobs.append({"job_name": job, "static_configs": [{"targets": targets}]})
     shell.write("prometheus.yml", json.dumps({"global": {"scrape_interval": "3s"}, "scrape_configs": jobs}))

@@ -16,8 +16,8 @@ ROOT = Path(__file__).resolve().parents[3]
 
 # Lines that are not run: a pattern for the start of "PAGE PROMPT COMMAND", and the reason.
 NOT_RUN = [
-    (r"docs/bad-days.md ", "tests/system/bad_days.rs runs it"),
-    (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/system/edge/door.rs runs it"),
+    (r"docs/disaster-recovery.md ", "tests/system/disaster_recovery.rs runs it"),
+    (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/system/edge/keyless_listener.rs runs it"),
     (r"docs/sign-in.md \$ cinnabar console", "tests/system/authority/console.rs runs it"),
     (r"docs/production.md \$ .* bootstrap plan.toml", "needs a terminal; tests/system/production.rs runs it"),
     (r"docs/credentials.md \$ cinnabar rotate ca start --stolen$", "docs/rotation.md runs the same line"),

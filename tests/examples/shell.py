@@ -1,4 +1,4 @@
-"""One bash, as a reader has it: variables, the current folder and background processes stay from line to line.
+"""One bash, as a reader has it: variables, the current directory and background processes stay from line to line.
 
 Invariant: the shell has its own session, and every process of this session ends with it. No other process is signalled.
 """
@@ -38,16 +38,16 @@ def wait(what, condition):
 
 
 class Shell:
-    """A shell in a new folder, without the user's contexts and proxies."""
+    """A shell in a new directory, without the user's contexts and proxies."""
 
-    def __init__(self, folder, programs):
-        self.folder = folder
+    def __init__(self, directory, programs):
+        self.directory = directory
         self.count = 0
         # Maps the ports of the pages to the ports of this run.
         self.translate = lambda text: text
-        (folder / "output").mkdir(parents=True)
-        environment = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(folder)}
-        self.bash = subprocess.Popen(["bash"], cwd=folder, env=environment, text=True, start_new_session=True,
+        (directory / "output").mkdir(parents=True)
+        environment = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(directory)}
+        self.bash = subprocess.Popen(["bash"], cwd=directory, env=environment, text=True, start_new_session=True,
                                      stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         # A line also fails if a command in the middle of a list, loop or pipeline fails.
         print("set -o pipefail; trap 'failed=$?' ERR", file=self.bash.stdin, flush=True)
@@ -59,7 +59,7 @@ class Shell:
     def once(self, command):
         """Runs a command; returns its exit code and output."""
         self.count += 1
-        output = self.folder / "output" / str(self.count)
+        output = self.directory / "output" / str(self.count)
         line = f"eval {shlex.quote(self.translate(command))} </dev/null >{shlex.quote(str(output))} 2>&1"
         print(f"failed=0; {line}; echo $failed", file=self.bash.stdin, flush=True)
         answered, _, _ = select.select([self.bash.stdout], [], [], WAIT_SECONDS_MAX)
@@ -83,17 +83,17 @@ class Shell:
             unanswered = code == EXIT_UNAVAILABLE
             if not unanswered and not eventually:
                 break
-        raise Failure(f"`{command}` ended with {code}, expected {expect}\n{text}")
+        raise Failure(f"`{command}` exited with {code}, expected {expect}\n{text}")
 
     def json(self, command):
         self.run(f"{command} -o json > ~/answer.json")
         return json.loads(self.read("answer.json"))
 
     def read(self, name):
-        return (self.folder / name).read_text()
+        return (self.directory / name).read_text()
 
     def write(self, name, text):
-        path = self.folder / name
+        path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch(0o600)
         path.write_text(self.translate(text))

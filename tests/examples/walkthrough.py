@@ -1,4 +1,4 @@
-"""The system that operations.md, authority.md and edge.md build in one folder, and the pages that continue there.
+"""The system that operations.md, authority.md and edge.md build in one directory, and the pages that continue there.
 
 This file does what the text between the lines tells a reader: write this file, start that node, wait until it is ready.
 It names only lines that need such a step. All other lines run in the order of their page.
@@ -15,7 +15,7 @@ from shell import EXIT_CONFLICT, EXIT_POLICY, Failure, wait
 
 # The ports of the pages. The first one marks them as taken; the second one is for the web server behind terminators.
 PORTS = range(7400, 7700)
-# Data centres in addition to `fra` of the sample inventory, and their countries.
+# Data centers in addition to `fra` of the sample inventory, and their countries.
 CENTERS = {"ams": "NL", "mad": "ES", "lhr": "GB", "svo": "RU"}
 AUTHORITY = "https://127.0.0.1:7443 --ca ~/web.pem"
 

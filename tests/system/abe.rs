@@ -15,7 +15,7 @@ use tempfile::TempDir;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// A separate folder in which commands run.
+/// A separate directory in which commands run.
 struct WorkDir(TempDir);
 
 impl WorkDir {
@@ -160,7 +160,7 @@ fn a_setup_that_fails_leaves_the_old_pair_whole() {
     let place = WorkDir::with_keys();
     let pair = || ["system.key", "system.pub"].map(|name| fs::read(place.path(name)).unwrap());
     let before = pair();
-    place.fails(&["setup", "--force", "--public-key", "no/such/folder/system.pub"], 1);
+    place.fails(&["setup", "--force", "--public-key", "no/such/directory/system.pub"], 1);
     assert_eq!(pair(), before);
     for twice in [["./k", "k"], ["k", "../k"], ["-", "-"]] {
         let twice = if twice[1] == "../k" {
@@ -179,8 +179,8 @@ fn only_regular_files_are_written_to() {
     let place = WorkDir::with_keys();
     place.ok(&["encrypt", "--policy", "region: EU", "--out", "ct"], b"secret");
     std::os::unix::fs::symlink("elsewhere", place.path("link")).unwrap();
-    fs::create_dir(place.path("folder")).unwrap();
-    for out in ["link", "folder", "/dev/null"] {
+    fs::create_dir(place.path("directory")).unwrap();
+    for out in ["link", "directory", "/dev/null"] {
         let stderr = place.fails(&["decrypt", "--in", "ct", "--out", out, "--force"], 1);
         assert!(stderr.contains("not a regular file"), "{stderr}");
     }
@@ -204,7 +204,7 @@ fn odd_file_names_are_names_like_any_other() {
     assert!(!absent.stderr.contains(&0x1b), "a name must not reach the terminal's controls");
     // A policy must be valid text.
     assert_eq!(run(&[encrypt, policy, name]).status.code(), Some(2));
-    for not_a_name in ["", "folder/", "..", "no/such/folder/x"] {
+    for not_a_name in ["", "directory/", "..", "no/such/directory/x"] {
         place.fails(&["setup", "--public-key", "new.pub", "--secret-key", not_a_name], 1);
     }
     assert!(!place.path("new.pub").exists());

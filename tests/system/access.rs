@@ -15,11 +15,11 @@ use cinnabar_runtime::{Role, TlsFiles};
 use self::page::{Page, addresses_of_the_authority, calls_in_schemas};
 use self::port::{Caller, Credential, Port, PortKind};
 use crate::authority::machines::Machine;
-use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
+use cinnabar_harness::authority::{Fixture, INVENTORY, Setup};
 use cinnabar_harness::cluster::{Cluster, Credentials, NODE_MAX};
 use cinnabar_harness::deadline::eventually;
-use cinnabar_harness::edge::{EdgeRig, ZONE};
-use cinnabar_harness::ports::{Folder, free_address};
+use cinnabar_harness::edge::{EdgeFixture, ZONE};
+use cinnabar_harness::ports::{Directory, free_address};
 
 /// Roles of the processes that serve scrapers.
 const SCRAPED: [&str; 4] = ["voter", "replica", "edge", "authority"];
@@ -68,7 +68,7 @@ fn every_call_by_every_credential_matches_the_tables() {
 
 /// One process of each kind, and the address where each serves scrapers.
 struct System {
-    edge: EdgeRig,
+    edge: EdgeFixture,
     /// In the order of [`SCRAPED`].
     metrics: [SocketAddr; 4],
     /// Another cluster with the same name: its certificates differ only in their issuer.
@@ -80,42 +80,43 @@ impl System {
         let metrics = SCRAPED.map(|_| free_address());
         let [voter, replica, edge, authority] = metrics.map(|address| address.to_string());
         let listen = "CINNABAR_METRICS_LISTEN";
-        let mut cluster = Cluster::prepared(1, Folder::new());
+        let mut cluster = Cluster::prepared(1, Directory::new());
         cluster.prepare("relay", Some(&["voter1"]));
         cluster.set_env("voter1", listen, &voter);
         cluster.set_env("relay", listen, &replica);
         cluster.start_all();
         cluster.init();
-        let mut rig = Rig::prepared_with(cluster, &Setup { demo: true, inventory: INVENTORY, schema: Some("") });
-        rig.set_env(listen, &authority);
-        rig.start();
-        let mut system = EdgeRig::over(rig, &[], |_, _| 0);
-        system.join("fra", &system.rig.cluster.voter_addresses());
+        let mut fixture =
+            Fixture::prepared_with(cluster, &Setup { demo: true, inventory: INVENTORY, schema: Some("") });
+        fixture.set_env(listen, &authority);
+        fixture.start();
+        let mut system = EdgeFixture::over(fixture, &[], |_, _| 0);
+        system.join("fra", &system.core.cluster.voter_addresses());
         let node = system.edge_mut("fra");
         node.change_node(|program| program.env.push(("CINNABAR_REPLICA__METRICS_LISTEN".to_owned(), edge)));
         node.launch();
         node.await_ready();
-        Self { edge: system, metrics, other: Cluster::prepared(0, Folder::new()) }
+        Self { edge: system, metrics, other: Cluster::prepared(0, Directory::new()) }
     }
 
     fn ports(&self) -> Vec<Port> {
-        let (rig, edge) = (&self.edge.rig, self.edge.edge("fra"));
-        let trust = &rig.operator.ca;
-        let port = |name, role, packages, door| Port { name, role, packages, door, trust: trust.clone() };
-        let node = |name: &str| rig.cluster.node(name);
+        let (fixture, edge) = (&self.edge.core, self.edge.edge("fra"));
+        let trust = &fixture.operator.ca;
+        let port = |name, role, packages, kind| Port { name, role, packages, kind, trust: trust.clone() };
+        let node = |name: &str| fixture.cluster.node(name);
         let mut ports = vec![
             port("listen", "voter", STORE, PortKind::Members(node("voter1").advertise)),
             port("listen", "replica", STORE, PortKind::Members(node("relay").advertise)),
             port("replica.listen", "edge", STORE, PortKind::Members(edge.store)),
             port("signer.listen", "edge", EDGE, PortKind::Members(edge.signer)),
-            port("listen", "authority", AUTHORITY, PortKind::Members(rig.listen)),
+            port("listen", "authority", AUTHORITY, PortKind::Members(fixture.listen)),
             port("socket", "voter", STORE, PortKind::Local(node("voter1").socket.clone())),
             port("socket", "replica", STORE, PortKind::Local(node("relay").socket.clone())),
             port("replica.socket", "edge", STORE, PortKind::Local(edge.dir.join("kv.sock"))),
             port("local.socket", "edge", EDGE, PortKind::Local(edge.socket())),
         ];
-        let customers = port("customers.listen", "authority", &[], PortKind::Customers(rig.customers));
-        ports.push(Port { trust: rig.folder.join("web.pem"), ..customers });
+        let customers = port("customers.listen", "authority", &[], PortKind::Customers(fixture.customers));
+        ports.push(Port { trust: fixture.directory.join("web.pem"), ..customers });
         let scraped = SCRAPED.into_iter().zip(self.metrics);
         ports.extend(scraped.map(|(role, address)| port("metrics_listen", role, &[], PortKind::Scrapers(address))));
         ports
@@ -123,7 +124,7 @@ impl System {
 
     /// One caller for each kind of credential, valid and invalid.
     fn callers(&self) -> Vec<Caller> {
-        let rig = &self.edge.rig;
+        let fixture = &self.edge.core;
         let nobody = Caller { name: "nobody".to_owned(), shows: Credential::Nothing, word: Some("nobody") };
         let mut callers = vec![nobody];
         let mut certificate = |name: String, files, word| {
@@ -132,17 +133,17 @@ impl System {
         for role in Role::ALL.map(Role::as_str) {
             certificate(format!("the {role}"), self.certificate(role), Some(role));
             certificate(format!("a {role} of another cluster"), self.other.credentials(role, "x"), None);
-            certificate(format!("a revoked {role}"), rig.cluster.credentials(role, "left"), None);
-            rig.cluster.operate("voter1", ["cluster", "revoke", &format!("{role}/left")]).unwrap();
+            certificate(format!("a revoked {role}"), fixture.cluster.credentials(role, "left"), None);
+            fixture.cluster.operate("voter1", ["cluster", "revoke", &format!("{role}/left")]).unwrap();
         }
         let token = |args: &[&str]| {
-            let made = rig.operate(&[&["token", "create", "--name", "robot"], args].concat()).unwrap();
+            let made = fixture.operate(&[&["token", "create", "--name", "robot"], args].concat()).unwrap();
             let text = |key: &str| made[key].as_str().unwrap().to_owned();
             (text("id"), text("token"))
         };
         for (word, of) in [("zone token", &["--zone", ZONE][..]), ("operator token", &["--operator"])] {
             let ((_, good), (id, revoked)) = (token(of), token(of));
-            rig.operate(&[&["token", "revoke"], of, &[&id]].concat()).unwrap();
+            fixture.operate(&[&["token", "revoke"], of, &[&id]].concat()).unwrap();
             callers.push(Caller { name: format!("a {word}"), shows: Credential::Token(good), word: Some(word) });
             callers.push(Caller { name: format!("a revoked {word}"), shows: Credential::Token(revoked), word: None });
         }
@@ -151,11 +152,11 @@ impl System {
 
     /// The certificate of a process of the system, or of a person or program that calls it.
     fn certificate(&self, role: &str) -> Credentials {
-        let rig = &self.edge.rig;
+        let fixture = &self.edge.core;
         let of_process = |name: &str| {
-            let place = rig.cluster.place("certs").join(format!("{role}-{name}"));
+            let place = fixture.cluster.place("certs").join(format!("{role}-{name}"));
             Credentials {
-                ca: rig.operator.ca.clone(),
+                ca: fixture.operator.ca.clone(),
                 cert: place.with_extension("pem"),
                 key: place.with_extension("key"),
             }
@@ -165,11 +166,11 @@ impl System {
             "replica" => of_process("relay"),
             "authority" => of_process("authority"),
             "edge" => {
-                let TlsFiles { ca, cert, key } = Machine::enrol(rig, "ams-1").files;
+                let TlsFiles { ca, cert, key } = Machine::enrol(fixture, "ams-1").files;
                 Credentials { ca, cert, key }
             }
-            "operator" => rig.operator.clone(),
-            _ => rig.cluster.credentials(role, "prometheus"),
+            "operator" => fixture.operator.clone(),
+            _ => fixture.cluster.credentials(role, "prometheus"),
         }
     }
 }

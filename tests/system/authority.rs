@@ -13,4 +13,4 @@ mod restore;
 mod sdk;
 mod upload;
 
-use cinnabar_harness::authority as rig;
+use cinnabar_harness::authority as fixture;

@@ -1,6 +1,6 @@
 //! Full disks: writes are refused with a clear message, reads continue, and no acknowledged write is lost.
 //!
-//! The disks are small file systems in memory, mounted at each voter's folder. Mounting needs root: without it these
+//! The disks are small file systems in memory, mounted at each voter's directory. Mounting needs root: without it these
 //! tests print SKIPPED, which is no pass.
 
 use std::fs;
@@ -30,7 +30,7 @@ const MIX: Mix = Mix {
     sizes: &[100, 60 * 1024, 60 * 1024],
     pause: Duration::from_millis(10),
     deadline: Duration::from_secs(120),
-    impatient: true,
+    short_timeouts: true,
 };
 
 /// Three initialised voters on small disks; `None`, after a line with the reason, if nothing can be mounted.
@@ -70,7 +70,7 @@ fn full_disks_refuse_writes_with_a_clear_error_and_lose_none() {
     for name in &voters {
         let refused = run.cluster.operate(name, ["kv", "put", "operator/key", "more", "--timeout", "2"]).unwrap_err();
         assert_eq!(refused.code, Some(3), "{refused:?}");
-        assert!(refused.told.contains("the disk is nearly full"), "{refused:?}");
+        assert!(refused.stderr.contains("the disk is nearly full"), "{refused:?}");
         let read = run.cluster.operate(name, ["kv", "get", "operator/key", "--linearizable"]).unwrap();
         assert_eq!(read["value"], "kept");
         assert_eq!(run.cluster.get_local(name, "operator/key").unwrap()["value"], "kept");
@@ -84,7 +84,7 @@ fn full_disks_refuse_writes_with_a_clear_error_and_lose_none() {
     }
     run.cluster.start_all();
     run.load.await_writes(50);
-    run.judge("disks that were full");
+    run.evaluate("disks that were full");
 }
 
 #[test]
@@ -107,5 +107,5 @@ fn a_voter_whose_disk_fails_ends_and_comes_back_when_there_is_room() {
         run.cluster.start(&voters[place]);
         run.cluster.await_answer(&voters[place], "/readyz", 200);
     }
-    run.judge("voters whose disks failed");
+    run.evaluate("voters whose disks failed");
 }

@@ -1,5 +1,5 @@
 //! Compares the documentation with the code: `docs/metrics.md` lists every metric and `docs/configuration.md` every
-//! key, with their types, labels and defaults, and no others; its samples load; `docs/errors.md` has every refusal.
+//! key, with their types, labels and defaults, and no others; its samples load; `docs/errors.md` has every rejection.
 //!
 //! Invariant: a page is read through its tables, as an operator reads it. The required content of a page comes from the
 //! code's own types and constants, never from a second list here.
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use cinnabar_edge::config::{
     AuthorityConfig, EdgeConfig, KeylessConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
 };
-use cinnabar_edge_api::refusal;
+use cinnabar_edge_api::rejection;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use cinnabar_kv::metrics::METRICS;
 use cinnabar_runtime::TlsFiles;
@@ -98,7 +98,7 @@ fn sources(directories: &[&str]) -> Vec<String> {
     found
 }
 
-/// Names of metrics in string literals of the store, the process kit and the terminator.
+/// Names of metrics in string literals of the store, the runtime crate and the terminator.
 fn spelled_out() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for text in sources(&["kv/src", "kv/api/src", "runtime/src", "edge/terminator/src"]) {
@@ -237,8 +237,8 @@ fn uncommented(sample: &str) -> String {
 }
 
 fn load<T: DeserializeOwned>(text: &str, environment: &[(&str, &str)], set: &[(&str, &str)]) -> T {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("node.toml");
     fs::write(&path, text).unwrap();
     let environment = environment.iter().map(|(name, value)| (name.into(), value.into()));
     let set: Vec<_> = set.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -320,17 +320,17 @@ fn environment_and_flags_work_as_documented() {
     assert_eq!((config.cache_bytes.0, config.tls.cert), (2 << 30, PathBuf::from("node.pem")));
 }
 
-// === refusals ===
+// === rejections ===
 
 #[test]
-fn every_refusal_of_a_signature_has_its_row_with_its_status() {
+fn every_rejection_of_a_signature_has_its_row_with_its_status() {
     let page = page("errors.md");
-    let rows = rows(section(&page, "Refusals of signatures"));
-    let words: BTreeSet<&str> = refusal::CODES.iter().map(|code| refusal::word(*code)).collect();
+    let rows = rows(section(&page, "Rejections of signatures"));
+    let words: BTreeSet<&str> = rejection::CODES.iter().map(|code| rejection::word(*code)).collect();
     assert_eq!(rows.keys().copied().collect::<BTreeSet<_>>(), words);
-    for code in refusal::CODES {
-        let status = tonic::Status::from(refusal::Refusal::new(code, ""));
-        let cell = quoted(rows[refusal::word(code)][0])[0].replace('_', "").to_lowercase();
-        assert_eq!(cell, format!("{:?}", status.code()).to_lowercase(), "{}", refusal::word(code));
+    for code in rejection::CODES {
+        let status = tonic::Status::from(rejection::Rejection::new(code, ""));
+        let cell = quoted(rows[rejection::word(code)][0])[0].replace('_', "").to_lowercase();
+        assert_eq!(cell, format!("{:?}", status.code()).to_lowercase(), "{}", rejection::word(code));
     }
 }

@@ -1,4 +1,4 @@
-//! Folders with which a node must not start: a voter's without its log, and a replica's that a newer version wrote.
+//! Directories with which a node must not start: a voter's without its log, and a replica's that a newer version wrote.
 
 use std::fs;
 

@@ -1,16 +1,17 @@
-//! Clusters of real processes under faults, checked with the records of their clients; and the tests of the judges
+//! Clusters of real processes under faults, checked with the records of their clients; and the tests of the checkers
 //! themselves.
 
 mod abe;
 mod access;
 mod authority;
-mod bad_days;
 mod ca;
 mod demo;
+mod directories;
+mod disaster_recovery;
 mod disk_full;
 mod docs;
+mod dos;
 mod edge;
-mod folders;
 mod frame;
 mod joiner;
 mod large;
@@ -25,7 +26,6 @@ mod rival_authorities;
 mod rolling;
 mod rotation;
 mod run;
-mod siege;
 mod simulator;
 mod snapshot;
 mod storm;

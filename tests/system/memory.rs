@@ -25,8 +25,8 @@ address = "authority:7100"
 
 #[test]
 fn memory_is_protected_before_a_secret_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     assert!(Command::new("mkfifo").args(["-m", "600", "secret"]).current_dir(at).status().unwrap().success());
     fs::write(at.join("edge.toml"), EDGE).unwrap();
     let enrol = ["--config", "edge.toml", "--token-file", "secret", "--authority", "https://127.0.0.1:1"];

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
-use cinnabar_harness::edge::{EdgeRig, PATIENT, READY_MAX, ZONE};
+use cinnabar_harness::edge::{EdgeFixture, LONG_TIMEOUTS, READY_MAX, ZONE};
 use cinnabar_harness::ports::free_address;
 use cinnabar_harness::process::{BINARY, Failed, run};
 
@@ -72,7 +72,7 @@ const PREVIEW: &[(&str, &str)] = &[
     ("policy_id", ""),
     ("verdict", ""),
     ("advised", ""),
-    ("matches_new_data_centers", "new data centres"),
+    ("matches_new_data_centers", "new data centers"),
     ("any_one_data_center", "Survives"),
     ("any_one_country", "Survives"),
     ("unknown", ""),
@@ -312,16 +312,16 @@ const OTHERS: &[(&str, &str)] = &[
 
 /// A user with contexts: the operator's is the current one.
 struct User<'a> {
-    rig: &'a EdgeRig,
+    fixture: &'a EdgeFixture,
     /// Values for words in the commands that are known only during the test.
     words: BTreeMap<String, String>,
 }
 
 impl User<'_> {
     fn command(&self, line: &str) -> Command {
-        let folder = self.rig.rig.folder.path();
+        let directory = self.fixture.core.directory.path();
         let mut command = Command::new(BINARY);
-        command.current_dir(folder).env("CINNABAR_HOME", folder.join("home"));
+        command.current_dir(directory).env("CINNABAR_HOME", directory.join("home"));
         // A walkthrough leaves this variable set; no context may use it.
         command.env("CINNABAR_CA", "/nowhere/ca.pem");
         let word = |word: &str| self.words.get(word).map_or(word, String::as_str).to_owned();
@@ -334,20 +334,20 @@ impl User<'_> {
     }
 
     fn make_contexts(&self) {
-        let (rig, shown) = (&self.rig.rig, |path: &Path| path.display().to_string());
-        let (us, authority) = (&rig.operator, rig.listen);
-        let voters = ["voter1", "voter2", "voter3"].map(|name| rig.cluster.node(name).advertise);
-        let nodes = voters.into_iter().chain(self.rig.edges.iter().map(|edge| edge.store));
+        let (fixture, shown) = (&self.fixture.core, |path: &Path| path.display().to_string());
+        let (us, authority) = (&fixture.operator, fixture.listen);
+        let voters = ["voter1", "voter2", "voter3"].map(|name| fixture.cluster.node(name).advertise);
+        let nodes = voters.into_iter().chain(self.fixture.edges.iter().map(|edge| edge.store));
         let nodes = nodes.map(|at| at.to_string()).collect::<Vec<_>>().join(",");
         let [ca, cert, key] = [&us.ca, &us.cert, &us.key].map(|path| shown(path));
         let files = format!("--ca {ca} --cert {cert} --key {key}");
         self.run(&format!("context add operator --server {nodes} --authority {authority} {files}")).unwrap();
-        let customer = format!("--url https://{} --ca web.pem", rig.customers);
+        let customer = format!("--url https://{} --ca web.pem", fixture.customers);
         let added = self.run(&format!("context add shop {customer} --token-file token -o json")).unwrap();
         let added: Value = serde_json::from_str(&added).unwrap();
         assert_eq!(added["current"], "operator", "nobody asked to switch");
         let refused = self.run(&format!("context add mixed {customer} --cert {cert} --key {key}")).unwrap_err();
-        assert!(refused.code == Some(2) && refused.told.contains("--cert: operators have"), "{refused}");
+        assert!(refused.code == Some(2) && refused.stderr.contains("--cert: operators have"), "{refused}");
     }
 }
 
@@ -396,7 +396,7 @@ fn missing(user: &User<'_>, (line, rules): &Case) -> Vec<String> {
         let rule = rules.iter().find(|(field, _)| format!("{path}/").contains(&format!("/{field}/")));
         rule.map_or_else(|| shows(&text, path, value), |(_, word)| text.contains(word))
     };
-    let told = |(path, value): &(String, Value)| format!("{line}: {path} {value} is not in\n{text}");
+    let output = |(path, value): &(String, Value)| format!("{line}: {path} {value} is not in\n{text}");
     let nothing = (found.is_empty() || text.trim().is_empty()).then(|| format!("{line}: says nothing: {json}{text}"));
     found.retain(|leaf| !is_shown(leaf));
     // The system is live: a value that a report had before the text, and no longer has after it, proves nothing.
@@ -405,7 +405,7 @@ fn missing(user: &User<'_>, (line, rules): &Case) -> Vec<String> {
         leaves(&serde_json::from_str(&user.run(&format!("{line} -o json")).unwrap()).unwrap(), "", &mut later);
         found.retain(|leaf| later.contains(leaf));
     }
-    found.iter().map(told).chain(nothing).collect()
+    found.iter().map(output).chain(nothing).collect()
 }
 
 /// Every command in `--help`, except those that only group others.
@@ -422,27 +422,27 @@ fn commands(user: &User<'_>, path: &str, found: &mut BTreeSet<String>) {
 
 #[test]
 fn text_output_has_the_same_facts_as_json() {
-    let mut rig = EdgeRig::tested(Cluster::running(3, 93), &["fra", "ams", "cdg"], PATIENT);
+    let mut fixture = EdgeFixture::tested(Cluster::running(3, 93), &["fra", "ams", "cdg"], LONG_TIMEOUTS);
     let mut words = BTreeMap::new();
     let policy = "region: EU and (not country: FR)";
-    rig.upload("shop", &["shop.example"], false, policy);
+    fixture.upload("shop", &["shop.example"], false, policy);
     for name in TWICE {
-        rig.certificate(name, &[&format!("{name}.shop.example")], false);
-        let id = rig.upload(&format!("kept-{name}"), &[&format!("kept-{name}.shop.example")], false, "region: EU");
+        fixture.certificate(name, &[&format!("{name}.shop.example")], false);
+        let id = fixture.upload(&format!("kept-{name}"), &[&format!("kept-{name}.shop.example")], false, "region: EU");
         words.insert(format!("{{cert-{name}}}"), id);
-        let request = rig.customer(&["cert", "request", ZONE, "--hosts", "made.shop.example"]).unwrap();
+        let request = fixture.customer(&["cert", "request", ZONE, "--hosts", "made.shop.example"]).unwrap();
         words.insert(format!("{{request-{name}}}"), request["id"].as_str().unwrap().to_owned());
-        let token = rig.rig.operate(&["token", "create", "--zone", ZONE]).unwrap();
+        let token = fixture.core.operate(&["token", "create", "--zone", ZONE]).unwrap();
         words.insert(format!("{{token-{name}}}"), token["id"].as_str().unwrap().to_owned());
-        rig.rig.cluster.add_voter(name);
-        words.insert(format!("{{address-{name}}}"), rig.rig.cluster.node(name).advertise.to_string());
+        fixture.core.cluster.add_voter(name);
+        words.insert(format!("{{address-{name}}}"), fixture.core.cluster.node(name).advertise.to_string());
         let restored = format!("restored-{name}");
-        rig.rig.cluster.prepare(&restored, None);
-        let config = rig.rig.cluster.node(&restored).data.with_file_name("node.toml");
+        fixture.core.cluster.prepare(&restored, None);
+        let config = fixture.core.cluster.node(&restored).data.with_file_name("node.toml");
         words.insert(format!("{{config-{name}}}"), config.display().to_string());
     }
-    rig.await_served("shop.example");
-    let user = User { rig: &rig, words };
+    fixture.await_served("shop.example");
+    let user = User { fixture: &fixture, words };
     user.make_contexts();
     let mut listed = BTreeSet::new();
     commands(&user, "", &mut listed);
@@ -454,29 +454,29 @@ fn text_output_has_the_same_facts_as_json() {
     assert!(forgotten.is_empty() && listed.len() > 60, "without a case: {forgotten:?}");
     let missing: Vec<String> = CASES.iter().flat_map(|case| missing(&user, case)).collect();
     assert!(missing.is_empty(), "{}", missing.join("\n"));
-    let unknown = rig.edge("fra").ask(&["explain", "unknown.example"]).unwrap_err();
-    assert!(unknown.told.contains("unknown.example: nothing is stored under this name"), "{unknown}");
+    let unknown = fixture.edge("fra").ask(&["explain", "unknown.example"]).unwrap_err();
+    assert!(unknown.stderr.contains("unknown.example: nothing is stored under this name"), "{unknown}");
     let few = user.run("secret put shop few --file schema.toml --policy country:DE").unwrap_err();
-    assert!(few.told.contains("hint: widen the policy, or add --acknowledge few-holders"), "{few}");
+    assert!(few.stderr.contains("hint: widen the policy, or add --acknowledge few-holders"), "{few}");
     // The customer's own context works next to the operator's context and the environment.
     assert!(user.run("cert list shop --context shop").unwrap().contains("shop.example"));
     let words = user.words;
-    silent_nodes(&mut rig, words);
+    silent_nodes(&mut fixture, words);
 }
 
-/// Nodes that do not answer are listed by name; a stopped data centre is marked; an edge node that is not ready is
+/// Nodes that do not answer are listed by name; a stopped data center is marked; an edge node that is not ready is
 /// reported as such. The unit tests of these commands check their timeouts, in paused time.
-fn silent_nodes(rig: &mut EdgeRig, words: BTreeMap<String, String>) {
-    rig.edge_mut("ams").kill_9();
+fn silent_nodes(fixture: &mut EdgeFixture, words: BTreeMap<String, String>) {
+    fixture.edge_mut("ams").kill_9();
     let explained = || {
-        let text = rig.edge("fra").ask(&["explain", "shop.example"]).unwrap();
+        let text = fixture.edge("fra").ask(&["explain", "shop.example"]).unwrap();
         text.contains("ams: 1 machine, does not answer").then_some(())
     };
     eventually(READY_MAX, "ams is marked among the holders", explained);
     for name in ["voter2", "voter3"] {
-        rig.rig.cluster.child(name).pause();
+        fixture.core.cluster.child(name).pause();
     }
-    let user = User { rig: &*rig, words };
+    let user = User { fixture: &*fixture, words };
     let text = user.run("status --timeout 2").unwrap();
     for name in ["ams-1", "voter2", "voter3"] {
         let line = text.lines().find(|line| line.starts_with(&format!("{name} ")));
@@ -486,21 +486,21 @@ fn silent_nodes(rig: &mut EdgeRig, words: BTreeMap<String, String>) {
     assert!(text.contains("2 of 3 voters do not answer"), "{text}");
     let words = user.words;
     for name in ["voter2", "voter3"] {
-        rig.rig.cluster.child(name).resume();
+        fixture.core.cluster.child(name).resume();
     }
-    rig.join("iad", &[free_address()]);
-    rig.edge_mut("iad").launch_node();
-    eventually(READY_MAX, "the socket is there", || rig.edge("iad").socket().exists().then_some(()));
-    let failed = rig.edge("iad").ask(&["explain", "shop.example"]).unwrap_err();
-    assert!(failed.code == Some(3) && failed.told.contains("not ready"), "{failed}");
+    fixture.join("iad", &[free_address()]);
+    fixture.edge_mut("iad").launch_node();
+    eventually(READY_MAX, "the socket is there", || fixture.edge("iad").socket().exists().then_some(()));
+    let failed = fixture.edge("iad").ask(&["explain", "shop.example"]).unwrap_err();
+    assert!(failed.code == Some(3) && failed.stderr.contains("not ready"), "{failed}");
     // If no voter answers, no member can report the names of the others.
     let voters = ["voter1", "voter2", "voter3"];
     for name in voters {
-        rig.rig.cluster.child(name).pause();
+        fixture.core.cluster.child(name).pause();
     }
-    let text = User { rig: &*rig, words }.run("status --timeout 2").unwrap();
+    let text = User { fixture: &*fixture, words }.run("status --timeout 2").unwrap();
     for name in voters {
-        rig.rig.cluster.child(name).resume();
+        fixture.core.cluster.child(name).resume();
         assert!(text.lines().any(|line| line.starts_with(&format!("{name} "))), "{name}: {text}");
     }
 }

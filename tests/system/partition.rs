@@ -16,7 +16,7 @@ use cinnabar_harness::process::skipped;
 use cinnabar_harness::random::Random;
 use cinnabar_harness::scale::{scale, seed};
 
-/// Shortest duration of a fault: longer than the election timeout, and than the timeouts of impatient clients.
+/// Shortest duration of a fault: longer than the election timeout, and than the short timeouts of clients.
 const BREAK_MS_MIN: u64 = 2_500;
 /// Random addition to it, for a second election, if there are several rounds.
 const BREAK_MS_SPREAD: usize = 2_000;
@@ -135,7 +135,7 @@ fn answers_stay_consistent_under_partitions_and_nodes_converge_afterwards() {
     for how in (0..rounds).flat_map(|_| BREAKS) {
         round(&mut run, &mut random, how, if rounds > 1 { BREAK_MS_SPREAD } else { 0 });
     }
-    let judged = run.judge(&format!("{} breaks of the network", rounds as usize * BREAKS.len()));
-    assert!(judged.report.unknown > 0, "clients must have met the breaks");
-    assert!(judged.changes > 0 && judged.entries > 0, "streams must have gone on");
+    let checked = run.evaluate(&format!("{} breaks of the network", rounds as usize * BREAKS.len()));
+    assert!(checked.report.unknown > 0, "clients must have met the breaks");
+    assert!(checked.changes > 0 && checked.entries > 0, "streams must have gone on");
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use cinnabar_harness::authority::{COMMAND_MAX, PASSPHRASE, READY_MAX};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http;
-use cinnabar_harness::ports::{Folder, free_address};
+use cinnabar_harness::ports::{Directory, free_address};
 use cinnabar_harness::process::{BINARY, Child, Failed, Program, built, run};
 use cinnabar_harness::visitor::Visitor;
 
@@ -23,14 +23,14 @@ const HOSTS: [(&str, &str); 3] =
 const SITE: &str = "www.shop.example";
 
 /// A plan with all hosts on this machine, and the port of the authority's HTTPS.
-fn plan(folder: &Folder) -> (String, u16) {
+fn plan(directory: &Directory) -> (String, u16) {
     let port = || free_address().port();
     let https = port();
     let user = rustix::process::getuid().as_raw();
     let mut text =
         format!("cluster = 'prod'\noperators = ['alice']\nuser = '{user}'\n[authority]\nname = '127.0.0.1'\n");
     for (name, roles) in HOSTS {
-        let root = folder.join(name);
+        let root = directory.join(name);
         let ports =
             ["voter", "voter_admin", "replica", "replica_admin", "authority", "authority_admin", "issuer_admin"];
         let ports = ports.map(|name| format!("{name} = {}", port())).join(", ");
@@ -47,15 +47,15 @@ fn plan(folder: &Folder) -> (String, u16) {
 
 /// Unpacks a host's files with the `tar` block of its install script, and starts its processes with the commands of
 /// their units.
-fn install(folder: &Folder, name: &str, passphrase: &Path) -> Vec<Child> {
-    let own = folder.join("hosts").join(name);
+fn install(directory: &Directory, name: &str, passphrase: &Path) -> Vec<Child> {
+    let own = directory.join("hosts").join(name);
     let script = fs::read_to_string(own.join("install")).unwrap();
     let lay = &script[script.find("if [ -d files ]").unwrap()..];
     let lay = lay.split_inclusive("\nfi\n").next().unwrap();
     run(Command::new("sh").args(["-ec", lay]).current_dir(&own), COMMAND_MAX).unwrap();
     assert!(!own.join("files").exists());
-    // In production, systemd-tmpfiles creates this folder.
-    let sockets = folder.join(name).join("run/cinnabar-issuer");
+    // In production, systemd-tmpfiles creates this directory.
+    let sockets = directory.join(name).join("run/cinnabar-issuer");
     let entry = format!("'d {} 0755 {}'", sockets.display(), rustix::process::getuid().as_raw());
     assert_eq!(script.contains(&entry), own.join("cinnabar-issuer.service").exists(), "{script}");
     fs::create_dir_all(sockets).unwrap();
@@ -66,16 +66,16 @@ fn install(folder: &Folder, name: &str, passphrase: &Path) -> Vec<Child> {
         let start = start.replace("%d/passphrase", &passphrase.display().to_string());
         let mut words = start.split(' ');
         let program = built(words.next().unwrap());
-        let log = folder.join(format!("{name}-{process}.log"));
+        let log = directory.join(format!("{name}-{process}.log"));
         children.push(Program::other(&program, words, log).start());
     }
     children
 }
 
 /// On some systems, `sh` is bash.
-fn check_syntax(folder: &Folder) {
+fn check_syntax(directory: &Directory) {
     for (shell, name) in [("sh", "core-1"), ("bash", "core-1"), ("sh", "machines"), ("bash", "machines")] {
-        run(Command::new(shell).arg("-n").arg(folder.join(format!("hosts/{name}/install"))), COMMAND_MAX).unwrap();
+        run(Command::new(shell).arg("-n").arg(directory.join(format!("hosts/{name}/install"))), COMMAND_MAX).unwrap();
     }
 }
 
@@ -93,7 +93,7 @@ fn site() -> SocketAddr {
     address
 }
 
-/// The first operator, with the folder of their credentials.
+/// The first operator, with the directory of their credentials.
 struct Operator {
     home: PathBuf,
 }
@@ -107,15 +107,15 @@ impl Operator {
 }
 
 /// Enrols the machine and starts it. Returns its processes and the address for visitors.
-fn machine(folder: &Folder, operator: &Operator, url: &str) -> (Vec<Child>, SocketAddr) {
-    let (root, token) = (folder.join("fra-1"), folder.join("fra-1.token"));
+fn machine(directory: &Directory, operator: &Operator, url: &str) -> (Vec<Child>, SocketAddr) {
+    let (root, token) = (directory.join("fra-1"), directory.join("fra-1.token"));
     let granted = operator.run(&["machine", "token", "fra-1"]).unwrap();
     fs::write(&token, granted["token"].as_str().unwrap()).unwrap();
     let [store, admin, signer, visitors, terminator] = [(); 5].map(|()| free_address());
     let at = |name: &str| root.join(name).display().to_string();
     let mut enrol = Command::new(BINARY);
     enrol.args(["edge", "enrol", "--init", "--authority", url, "--config", &at("etc/edge.toml"), "--token-file"]);
-    enrol.arg(&token).arg("--ca").arg(folder.join("hosts/machines/authority-ca.pem"));
+    enrol.arg(&token).arg("--ca").arg(directory.join("hosts/machines/authority-ca.pem"));
     for set in [
         format!("replica.listen={store}"),
         format!("replica.admin_listen={admin}"),
@@ -131,11 +131,11 @@ fn machine(folder: &Folder, operator: &Operator, url: &str) -> (Vec<Child>, Sock
     }
     run(&mut enrol, COMMAND_MAX).unwrap();
     let again = run(&mut enrol, COMMAND_MAX).unwrap_err();
-    assert!(again.told.contains("already exists: leave out --init"), "{again}");
+    assert!(again.stderr.contains("already exists: leave out --init"), "{again}");
     let (node, config) = (at("etc/edge.toml"), at("etc/terminate.toml"));
     let children = [
-        Program::cinnabar("fra-1-edge", ["edge", "--config", &node], folder.path()).start(),
-        Program::built("cinnabar-terminator", "fra-1-terminate", ["--config", &config], folder.path()).start(),
+        Program::cinnabar("fra-1-edge", ["edge", "--config", &node], directory.path()).start(),
+        Program::built("cinnabar-terminator", "fra-1-terminate", ["--config", &config], directory.path()).start(),
     ];
     eventually(READY_MAX, "the terminator is ready", || {
         http::get(terminator, "/readyz").ok().filter(|answer| answer.status == 200)
@@ -145,30 +145,30 @@ fn machine(folder: &Folder, operator: &Operator, url: &str) -> (Vec<Child>, Sock
 
 #[test]
 fn one_plan_makes_a_system_that_serves_a_site() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let write = |name: &str, text: &str| {
-        fs::write(folder.join(name), text).unwrap();
-        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o600)).unwrap();
-        folder.join(name).display().to_string()
+        fs::write(directory.join(name), text).unwrap();
+        fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o600)).unwrap();
+        directory.join(name).display().to_string()
     };
-    let (text, https) = plan(&folder);
+    let (text, https) = plan(&directory);
     let (plan, passphrase) = (write("plan.toml", &text), write("passphrase", PASSPHRASE));
     let program = |name: &str, args: &[&str]| {
         let mut command = Command::new(built(name));
         run(command.args(args).args(["--passphrase-file", &passphrase]), COMMAND_MAX).unwrap()
     };
     let steps =
-        program("cinnabar-authority", &["bootstrap", &plan, "--out", &folder.join("hosts").display().to_string()]);
-    check_syntax(&folder);
+        program("cinnabar-authority", &["bootstrap", &plan, "--out", &directory.join("hosts").display().to_string()]);
+    check_syntax(&directory);
     let mut processes: Vec<Child> = Vec::new();
     for (name, _) in HOSTS {
-        processes.extend(install(&folder, name, Path::new(&passphrase)));
+        processes.extend(install(&directory, name, Path::new(&passphrase)));
     }
     assert_eq!(processes.len(), 6);
-    let web = fs::metadata(folder.join("core-1/state/authority/serve/tls/web.pem")).unwrap();
+    let web = fs::metadata(directory.join("core-1/state/authority/serve/tls/web.pem")).unwrap();
     assert_eq!(web.permissions().mode() & 0o777, 0o600, "it may contain the key");
 
-    let operator = Operator { home: folder.join("hosts/operators/alice") };
+    let operator = Operator { home: directory.join("hosts/operators/alice") };
     let init = steps.lines().find_map(|line| line.trim().strip_prefix("cinnabar ")).unwrap();
     let init: Vec<&str> = init.split(' ').collect();
     eventually(READY_MAX, "the cluster is made", || operator.run(&init).ok());
@@ -177,14 +177,14 @@ fn one_plan_makes_a_system_that_serves_a_site() {
         let nodes = status["nodes"].as_array()?;
         (nodes.len() == 4 && nodes.iter().all(|node| node["health"] == "ok")).then_some(())
     });
-    let keys = folder.join("core-1/state/authority").display().to_string();
+    let keys = directory.join("core-1/state/authority").display().to_string();
     eventually(READY_MAX, "the authority serves", || operator.run(&["dc", "list"]).ok());
     program("cinnabar-issuer", &["unseal", "--dir", &keys]);
 
     let url = format!("https://127.0.0.1:{https}");
-    let (children, visitors) = machine(&folder, &operator, &url);
+    let (children, visitors) = machine(&directory, &operator, &url);
     processes.extend(children);
-    let edge = fs::read_to_string(folder.join("fra-1/etc/edge.toml")).unwrap();
+    let edge = fs::read_to_string(directory.join("fra-1/etc/edge.toml")).unwrap();
     let replica = edge.lines().find(|line| line.starts_with("upstreams = ")).unwrap();
     assert_eq!(replica.matches("127.0.0.1:").count(), 4, "the replica, then the voters: {replica}");
 
@@ -194,21 +194,10 @@ fn one_plan_makes_a_system_that_serves_a_site() {
     let made = rcgen::generate_simple_self_signed([SITE.to_owned()]).unwrap();
     let (certificate, key) =
         (write("shop.pem", &made.cert.pem()), write("shop.key", &made.signing_key.serialize_pem()));
-    let ca = folder.join("hosts/machines/authority-ca.pem").display().to_string();
+    let ca = directory.join("hosts/machines/authority-ca.pem").display().to_string();
     let mut add = Command::new(BINARY);
-    add.args([
-        "cert",
-        "add",
-        "shop",
-        "--url",
-        &url,
-        "--ca",
-        &ca,
-        "--token-file",
-        &token,
-        "--certificate",
-        &certificate,
-    ]);
+    add.args(["cert", "add", "shop", "--url", &url, "--ca", &ca, "--token-file", &token]);
+    add.args(["--certificate", &certificate]);
     add.args(["--key-file", &key, "--policy", "region: EU", "--acknowledge", "few-holders"]);
     eventually(READY_MAX, "the certificate is stored", || run(&mut add, COMMAND_MAX).ok());
     let visitor = Visitor::new(made.cert.der());

@@ -9,7 +9,7 @@ use cinnabar_authority_api::client::MachineClient;
 use cinnabar_runtime::{Env, Role, Tls};
 
 use crate::authority::machines::Machine;
-use cinnabar_harness::authority::{READY_MAX, Rig};
+use cinnabar_harness::authority::{Fixture, READY_MAX};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http;
 use cinnabar_harness::ports::free_address;
@@ -32,20 +32,20 @@ fn copy_keys(from: &Path, to: &Path) {
 
 #[test]
 fn a_machine_that_one_process_revoked_gets_no_keys_from_another_that_is_cut_off() {
-    let rig = Rig::running(57);
-    rig.unseal();
-    let machine = Machine::enrol(&rig, "fra-1");
+    let fixture = Fixture::running(57);
+    fixture.unseal();
+    let machine = Machine::enrol(&fixture, "fra-1");
     // The machine gets the same keys again, so nothing about it changes and nothing must be written.
-    machine.keys(&rig).unwrap();
+    machine.keys(&fixture).unwrap();
 
-    // The same authority again, with the same issuer, but with a separate folder and ports, and one voter behind a link
-    // that can be cut.
+    // The same authority again, with the same issuer, but with a separate directory and ports, and one voter behind a
+    // link that can be cut.
     let mut mesh = Mesh::new(Owners::new(), 57);
-    let voter = mesh.join("voter", rig.cluster.voter_addresses()[0]);
-    let data = rig.folder.join("second");
-    copy_keys(&rig.folder.join("data/serve"), &data);
+    let voter = mesh.join("voter", fixture.cluster.voter_addresses()[0]);
+    let data = fixture.directory.join("second");
+    copy_keys(&fixture.directory.join("data/serve"), &data);
     let [listen, admin] = [free_address(), free_address()];
-    let config = fs::read_to_string(rig.folder.join("authority.toml")).unwrap();
+    let config = fs::read_to_string(fixture.directory.join("authority.toml")).unwrap();
     let changed = config.split("[customers]").next().unwrap().lines().map(|line| match line.split(' ').next() {
         Some("data_dir") => format!("data_dir = {:?}\n", data.display().to_string()),
         Some("voters") => format!("voters = [\"{voter}\"]\n"),
@@ -53,16 +53,17 @@ fn a_machine_that_one_process_revoked_gets_no_keys_from_another_that_is_cut_off(
         Some("admin_listen") => format!("admin_listen = \"{admin}\"\n"),
         _ => format!("{line}\n"),
     });
-    fs::write(rig.folder.join("second.toml"), changed.collect::<String>()).unwrap();
+    fs::write(fixture.directory.join("second.toml"), changed.collect::<String>()).unwrap();
     let command = vec![
         built("cinnabar-authority"),
         "serve".into(),
         "--config".into(),
-        rig.folder.join("second.toml"),
+        fixture.directory.join("second.toml"),
         "--passphrase-file".into(),
-        rig.passphrase().into(),
+        fixture.passphrase().into(),
     ];
-    let program = Program { name: "second".to_owned(), command, env: Vec::new(), log: rig.folder.join("second.log") };
+    let program =
+        Program { name: "second".to_owned(), command, env: Vec::new(), log: fixture.directory.join("second.log") };
     let mut second = program.start();
     let ready = || http::get(admin, "/readyz").is_ok_and(|answer| answer.status == 200);
     eventually(READY_MAX, "the second process is ready", || ready().then_some(()));
@@ -75,7 +76,7 @@ fn a_machine_that_one_process_revoked_gets_no_keys_from_another_that_is_cut_off(
     let keys = || runtime.block_on(client.keys()).map(drop).map_err(|error| error.to_string());
     keys().unwrap();
     mesh.set_all("voter", Link::BLACKHOLE);
-    rig.operate(&["machine", "revoke", "fra-1", "--reason", "stolen"]).unwrap();
+    fixture.operate(&["machine", "revoke", "fra-1", "--reason", "stolen"]).unwrap();
     let refused = keys().unwrap_err();
     assert!(refused.contains("[unavailable]"), "{refused}");
     mesh.heal();

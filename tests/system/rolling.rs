@@ -9,7 +9,7 @@ use cinnabar_harness::load::Mix;
 use cinnabar_harness::scale::{scale, seed};
 
 /// Time limit of a write with its retries.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of answered writes between two restarts.
 const WRITES_BETWEEN: u64 = 20;
 
@@ -28,7 +28,7 @@ fn restart(run: &mut Run, name: &str) {
 #[test]
 fn a_rolling_restart_costs_no_client_a_write() {
     let (rounds, seed) = (scale("ROLLS", 1), seed(31));
-    let mix = Mix { impatient: false, deadline: PATIENCE, clients: 8, ..Mix::SMALL };
+    let mix = Mix { short_timeouts: false, deadline: TIMEOUT, clients: 8, ..Mix::SMALL };
     let mut run = Run::begin(tree(Cluster::new(3, seed)), mix, &["leaf"], seed);
     for _ in 0..rounds {
         let leader = run.cluster.await_leader(None);
@@ -39,6 +39,6 @@ fn a_rolling_restart_costs_no_client_a_write() {
             restart(&mut run, &name);
         }
     }
-    let judged = run.judge(&format!("{rounds} rolling restarts"));
-    assert_eq!(judged.failed_writes(), 0, "a write failed");
+    let checked = run.evaluate(&format!("{rounds} rolling restarts"));
+    assert_eq!(checked.failed_writes(), 0, "a write failed");
 }

@@ -1,7 +1,7 @@
-//! Keys are replaced, restricted and allowed again while visitors come to every data centre: no handshake may fail.
+//! Keys are replaced, restricted and allowed again while visitors come to every data center: no handshake may fail.
 //!
 //! One network of real processes is used for all steps. Meanwhile the authority is killed at every step, customers
-//! replace certificates, machines join and leave, and one data centre is off.
+//! replace certificates, machines join and leave, and one data center is off.
 
 mod kills;
 
@@ -17,10 +17,10 @@ use serde_json::Value as Json;
 
 use crate::authority::machines::Machine;
 use cinnabar_harness::deadline::{Deadline, Stopwatch, eventually};
-use cinnabar_harness::edge::{EdgeRig, PATIENT, READY_MAX, ZONE};
+use cinnabar_harness::edge::{EdgeFixture, LONG_TIMEOUTS, READY_MAX, ZONE};
 use cinnabar_harness::intruder::attack;
 use cinnabar_harness::network::{Network, Size};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::process::{BINARY, run};
 use cinnabar_harness::scale::scale;
 use cinnabar_harness::visitors::Visitors;
@@ -33,19 +33,19 @@ const SIZE: Size = Size {
     policies: 50,
     certificates: 500,
     fill_max: Duration::from_secs(120),
-    router: PATIENT,
+    router: LONG_TIMEOUTS,
 };
-/// Time between two visits at one data centre.
-const EVERY: Duration = Duration::from_millis(400);
+/// Time between two visits at one data center.
+const INTERVAL: Duration = Duration::from_millis(400);
 /// Pause between two status requests, each of which starts a process.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The stolen machine. It could open all keys.
 const LOST: &str = "ams-2";
 /// A machine that joins during the rotation, and leaves again.
 const NEW: &str = "fra-6";
-/// The data centre that is off while keys are replaced.
+/// The data center that is off while keys are replaced.
 const OFF: &str = "iad";
-/// Restriction that excludes a country for a while, and the data centre in this country.
+/// Restriction that excludes a country for a while, and the data center in this country.
 const RESTRICTED: (&str, &str) = ("not country: NL", "ams");
 /// Time limit of one rotation or restriction on a busy machine.
 const REPLACED_MAX: Duration = Duration::from_secs(900);
@@ -57,7 +57,7 @@ fn keys_are_replaced_and_restricted_while_visitors_come() {
     let watch = Stopwatch::start();
     let say = |what: &str| println!("{what} after {:.1} s", watch.elapsed().as_secs_f64());
     let certificates = scale("KEYS", SIZE.certificates as u64) as usize;
-    let mut network = Network::start(Size { certificates, ..SIZE }, Folder::new());
+    let mut network = Network::start(Size { certificates, ..SIZE }, Directory::new());
     let id = network.edge.upload("changing", &["changing.shop.example"], false, "region: EU");
     network.edge.await_served("changing.shop.example");
     say("a network");
@@ -65,22 +65,22 @@ fn keys_are_replaced_and_restricted_while_visitors_come() {
     let before = open_to(&network.edge, &key, 1);
     assert!(before.len() > ATTACKED, "the lost machine opens too little to show anything: {}", before.len());
     network.edge.edge_mut(OFF).kill_9();
-    let visitors = network.visitors(EVERY);
+    let visitors = network.visitors(INTERVAL);
     let steps = replace_keys(&mut network, &visitors, &id);
     say(&format!("new keys, with a killed authority at {steps:?}"));
     old_key_opens_nothing(&network.edge, &key, &before);
     network.edge.edge_mut(OFF).launch();
     network.edge.edge(OFF).await_ready();
     catches_up(&network, certificates);
-    say("the data centre that was off");
+    say("the data center that was off");
     restrict(&network, &visitors);
     say("a restriction, and its end");
     visitors.are_served("in the end");
     let seen = visitors.seen();
     println!("{} handshakes, {} failed", seen.visits(), seen.failed.len());
     drop(visitors);
-    assert_eq!(network.edge.rig.stop(), Some(0));
-    network.edge.rig.command(&["audit-verify"]).unwrap();
+    assert_eq!(network.edge.core.stop(), Some(0));
+    network.edge.core.command(&["audit-verify"]).unwrap();
 }
 
 /// The generation of the system secret key in use, and the rotation.
@@ -91,11 +91,11 @@ fn status(network: &Network) -> Option<(u64, Json)> {
 
 /// Replaces the keys because of the stolen machine; returns the steps at which the authority was killed.
 fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<String> {
-    let rig = &network.edge.rig;
-    rig.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
-    rig.operate(&["rotate", "start", "--because-of", LOST]).unwrap();
-    rig.operate(&["rotate", "exclude", &format!("{OFF}-1")]).unwrap();
-    let refused = rig.operate(&["rotate", "start"]).unwrap_err();
+    let fixture = &network.edge.core;
+    fixture.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
+    fixture.operate(&["rotate", "start", "--because-of", LOST]).unwrap();
+    fixture.operate(&["rotate", "exclude", &format!("{OFF}-1")]).unwrap();
+    let refused = fixture.operate(&["rotate", "start"]).unwrap_err();
     assert_eq!(refused.code, Some(5), "one at a time: {refused}");
     let (mut steps, deadline) = (Vec::<String>::new(), Deadline::after(REPLACED_MAX));
     loop {
@@ -115,7 +115,7 @@ fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<Str
         visitors.are_served(&step);
         change(&network.edge, steps.len(), id);
         // The issuer keeps running, with its keys unsealed; the test `kills` also ends the issuer.
-        network.edge.rig.crash();
+        network.edge.core.crash();
         steps.push(step);
     }
     assert_eq!(status(network).unwrap().0, 2);
@@ -123,7 +123,7 @@ fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<Str
 }
 
 /// Makes a change as customers and operators do, a different one at each step.
-fn change(edge: &EdgeRig, step: usize, id: &str) {
+fn change(edge: &EdgeFixture, step: usize, id: &str) {
     let host = "changing.shop.example";
     let (certificate, key) = edge.certificate(&format!("changed{step}"), &[host], false);
     let replace = ["cert", "replace", ZONE, id, "--certificate", &certificate, "--key-file", &key];
@@ -135,20 +135,20 @@ fn change(edge: &EdgeRig, step: usize, id: &str) {
     match step {
         0 => {
             // The machine gets a key of each generation, and leaves again.
-            let keys = Machine::enrol(&edge.rig, NEW).keys(&edge.rig).unwrap();
+            let keys = Machine::enrol(&edge.core, NEW).keys(&edge.core).unwrap();
             let generations: Vec<Generation> = keys.iter().map(|key| key.generation).collect();
             assert_eq!(generations.len(), 2, "{generations:?}");
-            edge.rig.operate(&["machine", "revoke", NEW, "--reason", "not needed"]).unwrap();
+            edge.core.operate(&["machine", "revoke", NEW, "--reason", "not needed"]).unwrap();
         }
-        1 => drop(edge.rig.operate(&["machine", "revoke", "mad-3", "--reason", "broken"]).unwrap()),
+        1 => drop(edge.core.operate(&["machine", "revoke", "mad-3", "--reason", "broken"]).unwrap()),
         _ => {}
     }
 }
 
 /// The ciphertexts of one generation in the store.
-fn ciphertexts(edge: &EdgeRig, generation: u32) -> BTreeMap<RecordKey, Ciphertext> {
+fn ciphertexts(edge: &EdgeFixture, generation: u32) -> BTreeMap<RecordKey, Ciphertext> {
     let mut export = Command::new(BINARY);
-    export.args(["kv", "export", "policy/", "--socket"]).arg(&edge.rig.cluster.node("voter1").socket);
+    export.args(["kv", "export", "policy/", "--socket"]).arg(&edge.core.cluster.node("voter1").socket);
     let (exported, verifier) = (run(&mut export, READY_MAX).unwrap(), edge.edges[0].verifier());
     let record = |line: &str| {
         let record: Json = serde_json::from_str(line).unwrap();
@@ -166,16 +166,16 @@ fn ciphertexts(edge: &EdgeRig, generation: u32) -> BTreeMap<RecordKey, Ciphertex
 }
 
 /// The ciphertexts of a generation that a key opens.
-fn open_to(edge: &EdgeRig, key: &AttributeKey, generation: u32) -> Vec<Ciphertext> {
+fn open_to(edge: &EdgeFixture, key: &AttributeKey, generation: u32) -> Vec<Ciphertext> {
     let all = ciphertexts(edge, generation).into_values();
     all.filter(|ciphertext| key.decrypt(ciphertext).is_ok()).collect()
 }
 
 /// Checks that a key of the previous generation opens none of the current ciphertexts, whichever choice of wires an
 /// attack tries, although it opened the earlier ones.
-fn old_key_opens_nothing(edge: &EdgeRig, key: &AttributeKey, before: &[Ciphertext]) {
+fn old_key_opens_nothing(edge: &EdgeFixture, key: &AttributeKey, before: &[Ciphertext]) {
     assert!(ciphertexts(edge, 1).is_empty(), "ciphertexts of a destroyed generation");
-    assert!(!edge.rig.folder.join("data/issuer/system.1.sealed").exists(), "its secret key");
+    assert!(!edge.core.directory.join("data/issuer/system.1.sealed").exists(), "its secret key");
     let now = ciphertexts(edge, 2);
     assert!(now.len() >= SIZE.policies, "{}", now.len());
     let satisfied = now.values().filter(|ciphertext| ciphertext.could_be_decrypted_with(key.attributes()));
@@ -204,21 +204,21 @@ fn catches_up(network: &Network, certificates: usize) {
     }
 }
 
-/// Restricts the use of keys in a country for a while; other data centres then sign for its visitors.
+/// Restricts the use of keys in a country for a while; other data centers then sign for its visitors.
 fn restrict(network: &Network, visitors: &Visitors) {
     let (policy, center) = RESTRICTED;
-    let rig = &network.edge.rig;
+    let fixture = &network.edge.core;
     let at = network.edge.edge(center).visitors;
     let signers = || (0..SIZE.policies).map(|n| network.visitor().visit(&network.name(n), at).unwrap());
     assert!(signers().any(|visit| visit.center() == center), "{center} signs nothing anyway");
-    let preview = rig.operate(&["restrict", policy, "--acknowledge", "few-holders", "--dry-run"]).unwrap();
+    let preview = fixture.operate(&["restrict", policy, "--acknowledge", "few-holders", "--dry-run"]).unwrap();
     assert!(preview.to_string().contains(center), "{preview}");
-    rig.operate(&["restrict", policy, "--acknowledge", "few-holders"]).unwrap();
+    fixture.operate(&["restrict", policy, "--acknowledge", "few-holders"]).unwrap();
     eventually(REPLACED_MAX, &format!("{center} signs nothing any more"), || {
         signers().all(|visit| visit.center() != center).then_some(())
     });
     visitors.are_served("restricted");
-    rig.operate(&["restrict", "--lift"]).unwrap();
+    fixture.operate(&["restrict", "--lift"]).unwrap();
     eventually(REPLACED_MAX, &format!("{center} signs again"), || {
         signers().any(|visit| visit.center() == center).then_some(())
     });

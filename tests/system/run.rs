@@ -1,7 +1,7 @@
 //! A run: a cluster with clients, watchers and downstreams, and at the end a check of everything that they received.
 //!
 //! Invariant: a run succeeds only if all nodes reached the same state, every key was read back from every copy, both
-//! judges of the history found no broken promise, and every stream was ordered and complete, without gaps or repeats.
+//! checkers of the history found no broken promise, and every stream was ordered and complete, without gaps or repeats.
 
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::Stopwatch;
@@ -23,7 +23,7 @@ pub struct Run {
 
 /// Numbers of a run that succeeded.
 #[derive(Debug)]
-pub struct Judged {
+pub struct Checked {
     /// Numbers of the history.
     pub report: Report,
     /// The history.
@@ -60,7 +60,7 @@ impl Run {
     ///
     /// # Panics
     /// If a promise is broken.
-    pub fn judge(self, name: &str) -> Judged {
+    pub fn evaluate(self, name: &str) -> Checked {
         let Self { cluster, load, tape, readers, clock } = self;
         let (written, lasted) = (load.written(), clock.elapsed());
         load.stop();
@@ -72,24 +72,25 @@ impl Run {
         let streams = Ledger::of(&history).check_watches(&watches, index).and_then(|()| check_tails(&tails, index));
         streams.unwrap_or_else(|fault| panic!("{name}: {fault}"));
         let writes_per_second = written / lasted.as_secs().max(1);
-        let judged = Judged::new(report, history, &watches, &tails);
+        let checked = Checked::new(report, history, &watches, &tails);
         eprintln!(
-            "{name}: judged {} operations on {} keys, {} without an answer; {writes_per_second} writes/s for {} s; index \
+            "{name}: checked {} operations on {} keys, {} without an answer; {writes_per_second} writes/s for {} s; \
+             index \
              {index}; {} changes watched, {} entries followed, {} streams resumed, {} restarted; no violation",
             report.operations,
             report.keys,
             report.unknown,
             lasted.as_secs(),
-            judged.changes,
-            judged.entries,
-            judged.resumed,
-            judged.resyncs,
+            checked.changes,
+            checked.entries,
+            checked.resumed,
+            checked.resyncs,
         );
-        judged
+        checked
     }
 }
 
-impl Judged {
+impl Checked {
     fn new(report: Report, history: History, watches: &[Watch], tails: &[Tail]) -> Self {
         let count = |matches: fn(&WatchItem) -> bool| {
             watches.iter().map(|watch| watch.items.iter().filter(|item| matches(item)).count()).sum::<usize>()

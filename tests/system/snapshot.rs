@@ -110,5 +110,5 @@ fn a_snapshot_replaces_a_purged_log_while_clients_write() {
     assert_eq!(added["voters"].as_array().unwrap().len(), 4, "{added}");
     run.load.await_writes(50);
     assert!(number(&run.cluster, "voter4", "first_log_index").unwrap() > away_from);
-    run.judge("snapshots under load");
+    run.evaluate("snapshots under load");
 }

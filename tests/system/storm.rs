@@ -88,7 +88,7 @@ fn no_answered_write_is_lost_however_often_processes_are_killed() {
     for name in run.cluster.names() {
         run.cluster.await_answer(&name, "/readyz", 200);
     }
-    let judged = run.judge(&format!("{} kills, {} of them of the leader", killed.all, killed.leaders));
-    assert!(judged.report.answered > operations / 2, "most operations must be answered: {:?}", judged.report);
-    assert!(judged.changes > 0 && judged.resumed > 0, "watches must have met the kills");
+    let checked = run.evaluate(&format!("{} kills, {} of them of the leader", killed.all, killed.leaders));
+    assert!(checked.report.answered > operations / 2, "most operations must be answered: {:?}", checked.report);
+    assert!(checked.changes > 0 && checked.resumed > 0, "watches must have met the kills");
 }

@@ -27,7 +27,7 @@ const ROLE: &str = "NEWER_ROLE";
 /// Environment variable with the path of its configuration file.
 const CONFIG: &str = "NEWER_CONFIG";
 /// Time limit of a write with its retries.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of answered writes between two restarts.
 const WRITES_BETWEEN: u64 = 20;
 /// Part of a node's message about entries and files that it cannot read.
@@ -89,7 +89,7 @@ fn replace(run: &mut Run, name: &str, change: impl FnOnce(&mut Program)) {
 #[test]
 fn a_rolling_upgrade_costs_no_write_and_the_new_format_waits_for_the_last_voter() {
     let seed = seed(37);
-    let mix = Mix { impatient: false, deadline: PATIENCE, clients: 8, ..Mix::SMALL };
+    let mix = Mix { short_timeouts: false, deadline: TIMEOUT, clients: 8, ..Mix::SMALL };
     let mut run = Run::begin(tree(Cluster::new(3, seed)), mix, &["relay"], seed);
     let leader = run.cluster.await_leader(None);
     let mut voters = run.cluster.names_of(true);
@@ -139,6 +139,6 @@ fn a_rolling_upgrade_costs_no_write_and_the_new_format_waits_for_the_last_voter(
     run.cluster.change_program(last, upgraded);
     run.cluster.start(last);
 
-    let judged = run.judge("a rolling upgrade");
-    assert_eq!(judged.failed_writes(), 0, "a write failed");
+    let checked = run.evaluate("a rolling upgrade");
+    assert_eq!(checked.failed_writes(), 0, "a write failed");
 }

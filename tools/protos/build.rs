@@ -1,11 +1,12 @@
-//! Generates the code of each `proto/` folder into `OUT_DIR`. The schema compiler is a library: no `protoc` is needed.
+//! Generates the code of each `proto/` directory into `OUT_DIR`. The schema compiler is a library: no `protoc` is
+//! needed.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Folders of schemas, and whether their fields of bytes are `Bytes` and not `Vec<u8>`.
-const FOLDERS: [(&str, bool); 5] = [
+/// Directories of schemas, and whether their fields of bytes are `Bytes` and not `Vec<u8>`.
+const DIRECTORIES: [(&str, bool); 5] = [
     ("authority/api/proto", false),
     ("edge/api/proto", true),
     ("kv/api/proto", true),
@@ -23,8 +24,8 @@ const SECRET: [&str; 4] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    for (folder, has_bytes) in FOLDERS {
-        let (from, to) = (Path::new("../..").join(folder), out.join(folder));
+    for (directory, has_bytes) in DIRECTORIES {
+        let (from, to) = (Path::new("../..").join(directory), out.join(directory));
         println!("cargo:rerun-if-changed={}", from.display());
         let mut schemas = fs::read_dir(&from)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
         schemas.retain(|path| path.extension().is_some_and(|ending| ending == "proto"));
@@ -33,6 +34,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         let builder = tonic_prost_build::configure().out_dir(to).skip_debug(SECRET);
         if has_bytes { builder.bytes(".") } else { builder }.compile_fds(protox::compile(schemas, [from])?)?;
     }
-    println!("cargo:rustc-env=FOLDERS={}", FOLDERS.map(|(folder, _)| folder).join(" "));
+    println!("cargo:rustc-env=DIRECTORIES={}", DIRECTORIES.map(|(directory, _)| directory).join(" "));
     Ok(())
 }

@@ -22,18 +22,18 @@ type Half = [u8; 16];
 
 /// Runs `work` on its own thread; returns the thread's stack, dead frames and all, and the result.
 fn stack_after<T: Send>(work: impl FnOnce() -> T + Send) -> (Vec<u8>, T) {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let (copied, is_copied) = mpsc::channel::<()>();
     thread::scope(|scope| {
         let worker = scope.spawn(move || {
             let result = work();
             let frame = 0_u8;
-            tell.send(std::ptr::from_ref(&frame).addr()).unwrap();
+            sender.send(std::ptr::from_ref(&frame).addr()).unwrap();
             // An error: the other end is dropped once the stack is copied.
             let _ = is_copied.recv();
             result
         });
-        let stack = memory_around(told.recv().unwrap());
+        let stack = memory_around(receiver.recv().unwrap());
         drop(copied);
         (stack, worker.join().unwrap())
     })

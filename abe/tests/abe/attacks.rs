@@ -397,7 +397,7 @@ fn another_authoritys_key_gets_the_same_error_as_a_changed_tag() {
 
 #[test]
 fn the_shipped_api_issues_no_wildcard_and_takes_no_reserved_label() {
-    let mut authority = Authority::new("refusals");
+    let mut authority = Authority::new("rejections");
     let reserved = "internal-boneh-katz-transform-attribute";
     assert!(matches!(Attributes::new([(reserved, "1")]), Err(Error::Attribute { .. })));
     assert!(Policy::parse(&format!("{reserved}: 1")).is_err());
@@ -415,10 +415,9 @@ fn the_shipped_api_issues_no_wildcard_and_takes_no_reserved_label() {
 
 #[test]
 fn the_audit_distinguishes_defective_from_sound_ciphertexts() {
-    let file: serde_json::Value = serde_json::from_slice(
-        &std::fs::read(format!("../../testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap(),
-    )
-    .unwrap();
+    let file: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(format!("{}/testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap())
+            .unwrap();
     let field = |value: &serde_json::Value, name: &str| crate::fixtures::hex(value[name].as_str().unwrap());
     let mut verdicts = BTreeMap::new();
     for case in file["cases"].as_array().unwrap() {

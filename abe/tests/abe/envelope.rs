@@ -106,8 +106,8 @@ fn a_wrapped_secret_opens_under_its_own_context_only() {
     ] {
         assert_eq!(key.unwrap(&other, &wrapped), Err(Error::Rejected), "{what}");
     }
-    let stranger = PolicySecretKey::generate(&mut rng);
-    assert_eq!(stranger.unwrap(&context(), &wrapped), Err(Error::Rejected));
+    let untrusted = PolicySecretKey::generate(&mut rng);
+    assert_eq!(untrusted.unwrap(&context(), &wrapped), Err(Error::Rejected));
 }
 
 #[test]
@@ -199,8 +199,8 @@ fn the_system_secret_key_opens_every_policy_key_and_nothing_else() {
         let rejected = |cluster: &[u8], version| secret.open_policy_key(&ciphertext, cluster, &id, version).err();
         assert_eq!(rejected(b"cluster-2", ONE), Some(Error::Rejected), "cluster");
         assert_eq!(rejected(b"cluster-1", TWO), Some(Error::Rejected), "version");
-        let (_, stranger) = setup(&mut rng).unwrap();
-        let opened = stranger.open_policy_key(&ciphertext, b"cluster-1", &id, ONE);
+        let (_, untrusted) = setup(&mut rng).unwrap();
+        let opened = untrusted.open_policy_key(&ciphertext, b"cluster-1", &id, ONE);
         assert_eq!(opened.err(), Some(Error::Rejected), "another system");
 
         let other = public.encrypt(&mut rng, &policy, b"a customer's secret").unwrap();
@@ -243,8 +243,8 @@ fn a_signature_holds_for_its_record_domain_and_key_only() {
     let mut longer = signature.to_vec();
     longer.push(0);
     assert!(matches!(verifier.verify("policy", b"record", &longer), Err(Error::Malformed { .. })));
-    let stranger = RecordSigningKey::generate(&mut rng).verifying_key();
-    assert_eq!(stranger.verify("policy", b"record", &signature), Err(Error::BadSignature));
+    let untrusted = RecordSigningKey::generate(&mut rng).verifying_key();
+    assert_eq!(untrusted.verify("policy", b"record", &signature), Err(Error::BadSignature));
     assert!(matches!(key.sign("policy", &vec![0; RECORD_BYTES_MAX + 1]), Err(Error::TooLong { .. })));
 }
 

@@ -353,15 +353,15 @@ fn every_regression_input_holds() {
         ("sealed_file", bodies::sealed_file),
     ];
     for (target, body) in bodies {
-        let folder = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
+        let directory = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
         let mut inputs = 0;
-        for entry in std::fs::read_dir(&folder).unwrap() {
+        for entry in std::fs::read_dir(&directory).unwrap() {
             let path = entry.unwrap().path();
             println!("{}", path.display());
             body(&std::fs::read(path).unwrap());
             inputs += 1;
         }
-        assert!(inputs > 0, "{folder} is empty");
+        assert!(inputs > 0, "{directory} is empty");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Interoperability vectors: every case of every file in `testdata/`, and of every file in the folder that the
+//! Interoperability vectors: every case of every file in `testdata/`, and of every file in the directory that the
 //! environment variable `CINNABAR_VECTORS` names.
 //!
 //! The formats are told apart by each file's `format` field; see `testdata/README.md` for where the files come from.
@@ -18,14 +18,14 @@ use serde_json::Value;
 // === The files ===
 
 fn files() -> Vec<PathBuf> {
-    let mut folders = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata")];
-    folders.extend(std::env::var_os("CINNABAR_VECTORS").map(PathBuf::from));
+    let mut directories = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata")];
+    directories.extend(std::env::var_os("CINNABAR_VECTORS").map(PathBuf::from));
     let mut files = Vec::new();
-    for folder in folders {
-        let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    for directory in directories {
+        let entries = std::fs::read_dir(&directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
         let before = files.len();
         files.extend(entries.map(|entry| entry.unwrap().path()).filter(|p| p.extension().is_some_and(|e| e == "json")));
-        assert!(files.len() > before, "{}: no vectors in this folder", folder.display());
+        assert!(files.len() > before, "{}: no vectors in this directory", directory.display());
     }
     files.sort();
     files

@@ -100,7 +100,7 @@ pub struct ProbeCount {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoundTrip {
-    /// The other data centre.
+    /// The other data center.
     #[prost(string, tag = "1")]
     pub data_center: ::prost::alloc::string::String,
     /// Median of the last minutes, in microseconds; 1 µs to 60 s.

@@ -19,7 +19,7 @@ use crate::proto::machine_client::MachineClient as Grpc;
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Deadline of a call. Issuing keys takes time, and may have to wait in a queue.
 pub const CALL_MAX: Duration = Duration::from_secs(30);
-/// Metadata key of a refusal's error code.
+/// Metadata key of a rejection's error code.
 pub const CODE_METADATA: &str = "cinnabar-code";
 
 /// Error of a request to the authority.
@@ -125,12 +125,12 @@ impl MachineClient {
 async fn in_time<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, ClientError> {
     match tokio::time::timeout(CALL_MAX, call).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(refusal(&status)),
+        Ok(Err(status)) => Err(rejection(&status)),
         Err(_) => Err(ClientError::Unreachable("no answer in time".to_owned())),
     }
 }
 
-fn refusal(status: &Status) -> ClientError {
+fn rejection(status: &Status) -> ClientError {
     let code = status.metadata().get(CODE_METADATA).and_then(|code| code.to_str().ok());
     match (code, status.code()) {
         (None, tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Unknown) => {
@@ -161,11 +161,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_keeps_its_code_and_differs_from_no_answer() {
+    fn a_rejection_keeps_its_code_and_differs_from_no_answer() {
         let mut status = Status::unavailable("the system secret keys are sealed");
-        assert!(matches!(refusal(&status), ClientError::Unreachable(_)));
+        assert!(matches!(rejection(&status), ClientError::Unreachable(_)));
         status.metadata_mut().insert(CODE_METADATA, "sealed".parse().unwrap());
-        assert!(matches!(refusal(&status), ClientError::Refused { code, .. } if code == "sealed"));
-        assert!(matches!(refusal(&Status::permission_denied("no")), ClientError::Refused { .. }));
+        assert!(matches!(rejection(&status), ClientError::Refused { code, .. } if code == "sealed"));
+        assert!(matches!(rejection(&Status::permission_denied("no")), ClientError::Refused { .. }));
     }
 }

@@ -1,7 +1,7 @@
 //! Compiler from a customer's policy text to the policy that keys are encrypted under, and its error messages.
 //!
 //! Flow: [`compile`] parses, looks every condition up in the [`Vocabulary`], and replaces it by a machine attribute
-//! (`region: EU` becomes `region_EU: 1`). [`Compiled::unsatisfied`] explains why no data centre holds it. Invariant: a
+//! (`region: EU` becomes `region_EU: 1`). [`Compiled::unsatisfied`] explains why no data center holds it. Invariant: a
 //! word's meaning is never guessed. An unknown word is an error with a caret under it; only the case of a known word is
 //! corrected, as the canonical text shows.
 
@@ -25,7 +25,7 @@ pub const EVERYWHERE: &str = "everywhere";
 pub struct Vocabulary<'a> {
     /// The cluster's schema.
     pub schema: &'a Schema,
-    /// Data centres of the inventory.
+    /// Data centers of the inventory.
     pub data_centers: &'a BTreeSet<DataCenterId>,
     /// Does every live machine hold this compiled label? One that some miss would be false there, even under `not`.
     pub held: &'a dyn Fn(&str) -> bool,
@@ -159,7 +159,7 @@ impl Vocabulary<'_> {
             Label::Country => (self.country(value).map_err(|hint| unknown(no_country(value), hint))?, None),
             Label::DataCenter => {
                 let names = self.data_centers.iter().map(ToString::to_string).collect();
-                let message = format!("there is no data centre `{value}`");
+                let message = format!("there is no data center `{value}`");
                 (respelled(value, &names).ok_or_else(|| unknown(message, suggestion(value, &names)))?, None)
             }
             Label::Listed { values, .. } => {
@@ -315,8 +315,8 @@ impl Compiled {
         }
         let met = |part: Part| met.of(part);
         let (span, hint) = self.fault(met);
-        let message = "no data centre satisfies this policy".to_owned();
-        Some(PolicyProblem { code: "no-data-centre", message, span, hint, text: self.text.clone() })
+        let message = "no data center satisfies this policy".to_owned();
+        Some(PolicyProblem { code: "no-data-center", message, span, hint, text: self.text.clone() })
     }
 
     /// The innermost operator whose sides are each met somewhere but nowhere together, else a condition met nowhere.
@@ -329,11 +329,11 @@ impl Compiled {
         }
         for (n, place) in self.spans.conditions.iter().enumerate() {
             if !met(Part::Condition(n)) {
-                let hint = "no data centre that is up meets this".to_owned();
+                let hint = "no data center that is up meets this".to_owned();
                 return (Span { start: place.label.start, end: place.value.end }, hint);
             }
         }
-        (Span { start: 0, end: self.text.len() }, "no data centre is up".to_owned())
+        (Span { start: 0, end: self.text.len() }, "no data center is up".to_owned())
     }
 
     fn both_hint(&self, operator: usize) -> String {
@@ -342,9 +342,9 @@ impl Compiled {
         let written_and =
             self.spans.operators.get(operator).is_some_and(|span| &self.text[span.start..span.end] == "and");
         match (spans.count() > 1, written_and) {
-            (true, true) => "a data centre cannot be in two countries: did you mean `or`?".to_owned(),
-            (_, true) => "no data centre meets both sides: did you mean `or`?".to_owned(),
-            _ => "no data centre meets both sides".to_owned(),
+            (true, true) => "a data center cannot be in two countries: did you mean `or`?".to_owned(),
+            (_, true) => "no data center meets both sides: did you mean `or`?".to_owned(),
+            _ => "no data center meets both sides".to_owned(),
         }
     }
 

@@ -133,7 +133,7 @@ kinds! {
     Token(CertId) = "token", "token/";
     /// The certificate that a token was made with.
     Maker(CertId) = "maker", "maker/";
-    /// A client of the Keyless door.
+    /// A client of the Keyless listener.
     Client(CertId) = "client", "client/";
     /// The number of new policies that a zone had recently.
     Minted(ZoneId) = "minted", "minted/";

@@ -9,7 +9,7 @@
 //! - [`records`]: the record under each kind of key, and its signature.
 //! - [`verify`]: the only way from bytes to a record that may be used.
 //! - [`trust`]: the CAs that a process trusts while the cluster's CA is replaced.
-//! - [`sealing`]: the offer and the proof for a key that its owner wraps.
+//! - [`prewrap`]: the offer and the proof for a key that its owner wraps.
 //! - [`schema`]: the labels of machines and their possible values.
 //! - [`compile`]: the compiler from a customer's policy text to the policy that keys are encrypted under.
 //! - [`problem`]: the response to a rejected request.
@@ -28,11 +28,11 @@ pub mod keyspace;
 pub mod limits;
 pub mod names;
 pub mod place;
+pub mod prewrap;
 pub mod problem;
 pub mod records;
 pub mod report;
 pub mod schema;
-pub mod sealing;
 pub mod trust;
 pub mod verify;
 pub mod words;

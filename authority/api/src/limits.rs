@@ -9,7 +9,7 @@ pub const RECORD_BYTES_MAX: usize = 64 * 1024 - 1;
 pub const KEY_BYTES_MAX: usize = 512;
 /// Bytes of the name of a zone, machine or secret.
 pub const ID_BYTES_MAX: usize = 63;
-/// Bytes of a data centre's name, which is a word of the policy language.
+/// Bytes of a data center's name, which is a word of the policy language.
 pub const DATA_CENTER_BYTES_MAX: usize = 32;
 /// Bytes of a certificate id: 16 random bytes in hexadecimal.
 pub const CERT_ID_BYTES: usize = 32;
@@ -21,7 +21,7 @@ pub const HOST_LABEL_BYTES_MAX: usize = 63;
 pub const ZONE_DOMAINS_MAX: usize = 64;
 /// Zones of one Keyless client.
 pub const CLIENT_ZONES_MAX: usize = 16;
-/// Data centres whose doors one Keyless client may use.
+/// Data centers whose listeners one Keyless client may use.
 pub const CLIENT_DATA_CENTERS_MAX: usize = 16;
 /// Labels of a schema, the fixed ones counted.
 pub const SCHEMA_LABELS_MAX: usize = 64;

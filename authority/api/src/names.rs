@@ -140,12 +140,12 @@ names! {
     MachineId, "machine", check_id;
     /// A secret of a zone that is not a certificate's key. 1 to 63 of `a-z 0-9 - .`.
     SecretName, "secret", check_id;
-    /// A client of the Keyless door, for operators. 1 to 63 of `a-z 0-9 - .`.
+    /// A client of the Keyless listener, for operators. 1 to 63 of `a-z 0-9 - .`.
     ClientName, "client", check_id;
     /// A certificate: 32 lower-case hexadecimal digits.
     CertId, "certificate id", check_cert;
-    /// A data centre: 1 to 32 of `a-z 0-9 _`, a value of the label `dc`.
-    DataCenterId, "data centre", check_data_center;
+    /// A data center: 1 to 32 of `a-z 0-9 _`, a value of the label `dc`.
+    DataCenterId, "data center", check_data_center;
     /// A hostname in lower-case A-labels, exact or `*.` and at least two labels.
     Hostname, "hostname", check_hostname;
 }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_data_centres_have_their_alphabets() {
+    fn ids_and_data_centers_have_their_alphabets() {
         for good in ["a", "fra-1.rack7", "0"] {
             good.parse::<MachineId>().unwrap();
         }

@@ -21,7 +21,7 @@ pub const CONTENT_TYPE: &str = "application/problem+json";
 /// First part of `type`, relative to the authority's own address; the code follows.
 const TYPE_PREFIX: &str = "/errors/";
 
-/// Declares the codes in one table: name, code, status, number in the facade, title.
+/// Declares the codes in one table: name, code, status, number in the Cloudflare-compatible API, title.
 macro_rules! codes {
     ($($name:ident $code:literal $status:literal $number:literal $title:literal,)*) => {
         /// The reason why a request is refused. `docs/errors.md` explains each code.
@@ -47,8 +47,8 @@ macro_rules! codes {
                 match self { $(Code::$name => $status,)* }
             }
 
-            /// The number in the facade: that of the imitated API if it has one for this, otherwise one of ours, from
-            /// 80,001. Numbers never change.
+            /// The number in the Cloudflare-compatible API: Cloudflare's if it has one for this, otherwise one of ours,
+            /// from 80,001. Numbers never change.
             ///
             /// That API's 2005, a quota for one kind of certificate, is not used here: a zone has one quota, 1212.
             #[must_use]
@@ -110,8 +110,8 @@ codes! {
     UnknownValue "unknown-value" 422 80_032 "The policy names a value that its label cannot have",
     ReservedLabel "reserved-label" 422 80_035 "The policy names a label that is not for policies",
     NotIssuedYet "not-issued-yet" 422 80_036 "Not every machine holds what the policy names yet",
-    NoDataCentre "no-data-centre" 422 80_033 "No data centre satisfies this policy",
-    FewHolders "few-holders" 422 80_034 "Fewer data centres than advised would hold this key",
+    NoDataCenter "no-data-center" 422 80_033 "No data center satisfies this policy",
+    FewHolders "few-holders" 422 80_034 "Fewer data centers than advised would hold this key",
     // Zones.
     ZoneOverlap "zone-overlap" 409 80_040 "The domain overlaps with another zone's",
     DomainMalformed "domain-malformed" 422 80_041 "A zone cannot own this domain",
@@ -123,7 +123,7 @@ codes! {
     RotationNeeded "rotation-needed" 409 80_053
         "The machine's keys have other attributes, which only a rotation changes",
     TooMany "too-many" 422 80_054 "Too many items for one change",
-    LastHolders "last-holders" 409 80_055 "A key would be held by no data centre",
+    LastHolders "last-holders" 409 80_055 "A key would be held by no data center",
     Sealed "sealed" 503 80_056 "The system secret keys are sealed",
     // Rotations.
     RotationUnderWay "rotation-under-way" 409 80_060 "A rotation has not ended yet",
@@ -141,7 +141,7 @@ codes! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem(Box<ProblemDetails>);
 
-/// The reason for a refusal (RFC 9457).
+/// The reason for a rejection (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub struct ProblemDetails {
@@ -235,7 +235,7 @@ impl Problem {
         self
     }
 
-    /// The reason for the refusal.
+    /// The reason for the rejection.
     #[must_use]
     pub fn code(&self) -> Code {
         self.0.code
@@ -378,8 +378,8 @@ mod tests {
 
     #[test]
     fn the_page_of_errors_lists_every_code_with_its_status_number_and_title() {
-        // Refusals of signatures belong to the edge node; a test there compares their table with its code.
-        let (page, _) = PAGE.split_once("\n## Refusals of signatures\n").unwrap();
+        // Rejections of signatures belong to the edge node; a test there compares their table with its code.
+        let (page, _) = PAGE.split_once("\n## Rejections of signatures\n").unwrap();
         let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
         let expected: Vec<String> = Code::ALL
             .iter()

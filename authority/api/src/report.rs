@@ -106,7 +106,7 @@ impl Report {
         &self.address
     }
 
-    /// Round trips to other data centres, in microseconds.
+    /// Round trips to other data centers, in microseconds.
     pub fn round_trips(&self) -> &BTreeMap<DataCenterId, u32> {
         &self.round_trips
     }
@@ -146,12 +146,12 @@ impl TryFrom<proto::ReportRequest> for Report {
         }
         let mut round_trips = BTreeMap::new();
         for proto::RoundTrip { data_center, micros } in list {
-            let data_center = data_center.parse().map_err(|_| malformed("round trips: invalid data centre name"))?;
+            let data_center = data_center.parse().map_err(|_| malformed("round trips: invalid data center name"))?;
             if !(1..=ROUND_TRIP_US_MAX).contains(&micros) {
                 return Err(malformed("round trips: outside 1 us to 60 s"));
             }
             if round_trips.insert(data_center, micros).is_some() {
-                return Err(malformed("round trips: one data centre twice"));
+                return Err(malformed("round trips: one data center twice"));
             }
         }
         if message.upstream_path.len() > UPSTREAM_PATH_MAX {

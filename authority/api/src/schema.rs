@@ -1,6 +1,6 @@
 //! The attribute schema: the labels, their possible values, and the attributes that follow from a machine's facts.
 //!
-//! The scheme of `abe` gives each label one value. Users want sets: a data centre is in several regions and meets
+//! The scheme of `abe` gives each label one value. Users want sets: a data center is in several regions and meets
 //! several standards. So a set `region` with known members becomes one label for each member, `region_EU`, with value
 //! `1` or `0`, and every machine carries all of them, so that `not region: EU` works too. Names of sets hold no `_`, so
 //! no two compiled labels collide by accident; if they do, the schema is refused.
@@ -17,7 +17,7 @@ use crate::names::DataCenterId;
 
 /// The label of the country, ISO 3166-1 alpha-2.
 pub const COUNTRY: &str = "country";
-/// The label of the data centre.
+/// The label of the data center.
 pub const DATA_CENTER: &str = "dc";
 /// The set of regions.
 pub const REGION: &str = "region";
@@ -40,7 +40,7 @@ pub const NO_MEMBER: &str = "0";
 pub enum Label {
     /// A country of ISO 3166-1.
     Country,
-    /// A data centre of the inventory.
+    /// A data center of the inventory.
     DataCenter,
     /// One of these values; machines that set none have the default.
     Listed {
@@ -120,7 +120,7 @@ struct FileLabel {
 pub struct Facts {
     /// ISO 3166-1 alpha-2.
     pub country: String,
-    /// Its data centre.
+    /// Its data center.
     pub data_center: DataCenterId,
     /// Values of listed labels.
     pub values: BTreeMap<String, String>,

@@ -1,6 +1,6 @@
 //! The CAs that a process trusts while the cluster's CA is replaced.
 //!
-//! Flow: [`CaFollower::run`] reports to the authority every [`REPORT_EVERY`] which CAs this process trusts, and gets
+//! Flow: [`CaFollower::run`] reports to the authority every [`REPORT_INTERVAL`] which CAs this process trusts, and gets
 //! the signed record of the newest change. [`CaFollower::follow`] puts the new CA into the trust file, requests a
 //! certificate from it, and takes the old one out once the change has ended.
 //! Invariant: a CA is trusted only if the record-signing key confirms that an operator wants it *and* a CA that is
@@ -29,14 +29,14 @@ use tonic::transport::Channel;
 use crate::records::{CaChange, CaStep};
 use crate::{RecordKey, Verifier};
 
-/// File in a process's data folder that stores the accepted state; operators have one next to their certificate.
+/// File in a process's data directory that stores the accepted state; operators have one next to their certificate.
 pub const TRUST_FILE: &str = "ca-change.toml";
 /// Bytes of that file.
 const TRUST_FILE_BYTES_MAX: usize = 4 * 1024;
 /// Time between two reports.
-pub const REPORT_EVERY: Duration = Duration::from_secs(20);
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// The same while a change is under way.
-pub const REPORT_EVERY_IN_CHANGE: Duration = Duration::from_secs(5);
+pub const REPORT_INTERVAL_IN_CHANGE: Duration = Duration::from_secs(5);
 /// Longest time that a CA change may begin ahead of our clock. One from the far future would outdate all that follow.
 pub const CHANGE_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
 /// Characters on a line of PEM.
@@ -105,12 +105,12 @@ impl CaFollower {
             if certificate != shown {
                 (shown, channels) = (certificate, connect());
             }
-            let (mut pause, mut problem) = (REPORT_EVERY, String::new());
+            let (mut pause, mut problem) = (REPORT_INTERVAL, String::new());
             // Each of them counts who reports.
             for (authority, channel) in &channels {
                 let Some(asked) = shutdown.run_or_stop(follower.ask(channel.clone())).await else { return };
                 match asked {
-                    Ok(true) => pause = REPORT_EVERY_IN_CHANGE,
+                    Ok(true) => pause = REPORT_INTERVAL_IN_CHANGE,
                     Ok(false) => {}
                     Err(error) => problem = format!("{authority}: {error}"),
                 }
@@ -126,7 +126,7 @@ impl CaFollower {
     /// Reports once and follows the answer. Is a change under way?
     ///
     /// # Errors
-    /// The authority's refusal, or why its answer is rejected.
+    /// The authority's rejection, or why its answer is rejected.
     pub async fn ask(self: &Arc<Self>, channel: Channel) -> Result<bool, String> {
         let answer = trust_at(channel, self.tls.authorities()).await.map_err(|status| status.message().to_owned())?;
         let (follower, renew) = (self.clone(), answer.renew);

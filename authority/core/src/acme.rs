@@ -2,7 +2,7 @@
 //!
 //! Flow: [`Acme::run`] starts an attempt for each order that is due. `exchange` takes it through the protocol, and
 //! `https` carries its requests. The terminators answer its challenges (RFC 8737) from the store.
-//! Invariant: the CA is a stranger. Its time, its bytes, and the attempts in all and for each zone are bounded, and
+//! Invariant: the CA is untrusted. Its time, its bytes, and the attempts in all and for each zone are bounded, and
 //! only other attempts wait for it. The account's key is only in this process's memory (docs/adr/0030-acme.md).
 
 mod budget;
@@ -26,12 +26,12 @@ use crate::customers::uploads::certificates::requests::orders::Attempt;
 use crate::customers::uploads::{Upload, Uploads};
 use crate::fleet::reports::Reports;
 use crate::issuer::OURSELVES;
-use crate::limits::{ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNHEARD_WAIT};
+use crate::limits::{ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNREPORTED_WAIT};
 use crate::metrics;
 use crate::problem::Problem;
 
 /// Longest interval between two searches for orders that are due.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between two checks of the machines' reports.
 const ARRIVAL_POLL: Duration = Duration::from_millis(250);
 
@@ -60,7 +60,7 @@ impl Acme {
     pub async fn run(self: Arc<Self>) {
         let mut attempts = JoinSet::new();
         loop {
-            sleep(LOOK_EVERY.min(self.ca.retry().as_duration())).await;
+            sleep(POLL_INTERVAL.min(self.ca.retry().as_duration())).await;
             while attempts.try_join_next().is_some() {}
             self.start(&mut attempts);
         }
@@ -135,12 +135,12 @@ impl Acme {
 
     /// May the CA connect, this long after the log entry was written?
     pub fn has_arrived(&self, index: u64, waited: Duration) -> bool {
-        let (recent, directory) = (self.reports.recent(), self.uploads.publisher.directory().read());
+        let (recent, record_index) = (self.reports.recent(), self.uploads.publisher.record_index().read());
         let has_it = |machine| match recent.get(machine) {
             Some(report) => report.applied_index() >= index,
             // It is down, or it reports to another process.
-            None => waited >= ACME_UNHEARD_WAIT,
+            None => waited >= ACME_UNREPORTED_WAIT,
         };
-        waited >= ACME_ARRIVAL_MAX || directory.trusted().map(|(machine, _)| machine).all(has_it)
+        waited >= ACME_ARRIVAL_MAX || record_index.trusted().map(|(machine, _)| machine).all(has_it)
     }
 }

@@ -22,17 +22,17 @@ use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
 use self::choice::Wanted;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};
 use crate::customers::uploads::{Uploads, wrapped};
 use crate::fleet::reports::Reports;
 use crate::input::certificate;
 use crate::issuer::OURSELVES;
-use crate::limits::{CANARY_AGAIN_MS, CANARY_LOOK_MS, CANARY_RENEWED_S, CANARY_VALID_S};
+use crate::limits::{CANARY_AGAIN_MS, CANARY_POLL_INTERVAL_MS, CANARY_RENEWED_S, CANARY_VALID_S};
 use crate::problem::{Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 use crate::records::serving;
 
 /// Service that keeps the canaries.
@@ -58,10 +58,10 @@ struct Draft {
 impl Canaries {
     /// Keeps the canaries until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let mut pause_ms = CANARY_LOOK_MS;
+        let mut pause_ms = CANARY_POLL_INTERVAL_MS;
         loop {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            pause_ms = CANARY_LOOK_MS;
+            pause_ms = CANARY_POLL_INTERVAL_MS;
             if let Err(problem) = self.look().await {
                 tracing::warn!(problem = problem.detail(), "the canaries are not up to date");
                 // Each attempt may add a line to the audit log.
@@ -81,14 +81,14 @@ impl Canaries {
             return Ok(());
         }
         let wanted = if self.is_on { self.uploads.blocking(choice::wanted).await? } else { Vec::new() };
-        let stored = publisher.directory().read().canaries().clone();
+        let stored = publisher.record_index().read().canaries().clone();
         for (id, info) in &stored {
             if !wanted.iter().any(|one| one.id == *id && info.hostnames == [one.profile.hostname()]) {
                 self.delete(id).await?;
             }
         }
         for one in wanted {
-            let is_due = is_due(&publisher.directory().read(), &one, self.uploads.env.clock.unix_ms());
+            let is_due = is_due(&publisher.record_index().read(), &one, self.uploads.env.clock.unix_ms());
             if is_due {
                 self.issue(one).await?;
             }
@@ -98,16 +98,16 @@ impl Canaries {
 
     /// The share of successful probes for each canary.
     pub fn shares(&self) -> Shares {
-        shares::of(&self.uploads.publisher.directory().read(), &self.reports.recent())
+        shares::of(&self.uploads.publisher.record_index().read(), &self.reports.recent())
     }
 
     async fn delete(&self, id: &CertId) -> Result<(), Problem> {
         let key = RecordKey::Cert(canary::zone(), id.clone());
-        tell(&self.uploads.audit, OURSELVES, "delete canary", &key, &[]).await?;
-        let written = self.uploads.publisher.transact(|directory| {
+        record_action(&self.uploads.audit, OURSELVES, "delete canary", &key, &[]).await?;
+        let written = self.uploads.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if let Some(info) = directory.canaries().get(id) {
-                serving::end(directory, &mut plan, id, &info.hostnames);
+            if let Some(info) = record_index.canaries().get(id) {
+                serving::end(record_index, &mut plan, id, &info.hostnames);
                 plan.end::<Cert>(key.clone());
             }
             Ok::<_, Problem>((plan, ()))
@@ -118,16 +118,17 @@ impl Canaries {
     async fn issue(&self, wanted: Wanted) -> Result<(), Problem> {
         let draft = self.uploads.blocking(move |uploads| Draft::new(uploads, wanted)).await?;
         let details = [("profile", draft.wanted.profile.as_str()), ("policy", draft.wanted.policy.canonical.as_str())];
-        tell(&self.uploads.audit, OURSELVES, "issue canary", &draft.cert.key(), &details).await?;
-        let written = self.uploads.publisher.transact(|directory| Ok((draft.plan(&self.uploads, directory)?, ())));
+        record_action(&self.uploads.audit, OURSELVES, "issue canary", &draft.cert.key(), &details).await?;
+        let written =
+            self.uploads.publisher.transact(|record_index| Ok((draft.plan(&self.uploads, record_index)?, ())));
         written.await.map(drop)
     }
 }
 
 /// Is this canary missing, near its end, or not wrapped to the usable key of its policy?
-fn is_due(directory: &Directory, wanted: &Wanted, now_ms: u64) -> bool {
-    let Some(info) = directory.canaries().get(&wanted.id) else { return true };
-    let usable = Exposure::of(directory).usable(directory, &wanted.policy.id).map(|key| key.record.reference());
+fn is_due(record_index: &RecordIndex, wanted: &Wanted, now_ms: u64) -> bool {
+    let Some(info) = record_index.canaries().get(&wanted.id) else { return true };
+    let usable = Exposure::of(record_index).usable(record_index, &wanted.policy.id).map(|key| key.record.reference());
     usable != Some(info.policy) || info.candidate.not_after_s <= now_ms / 1_000 + CANARY_RENEWED_S
 }
 
@@ -141,9 +142,9 @@ impl Draft {
         let checked = checked.map_err(|error| internal("a canary's certificate", &error))?;
         let private_key = checked.private_key_pkcs8.ok_or_else(|| internal("a canary's key", &"it is missing"))?;
         let next = {
-            let directory = uploads.publisher.directory().read();
-            let is_missing = Exposure::of(&directory).usable(&directory, &wanted.policy.id).is_none();
-            is_missing.then(|| KeyRequirements::of(&directory, &wanted.policy.id)).transpose()?
+            let record_index = uploads.publisher.record_index().read();
+            let is_missing = Exposure::of(&record_index).usable(&record_index, &wanted.policy.id).is_none();
+            is_missing.then(|| KeyRequirements::of(&record_index, &wanted.policy.id)).transpose()?
         };
         let policy_key = next.map(|next| NewKey::make(&wanted.policy, next, &uploads.cluster, &*uploads.env.rng));
         let cert = Cert {
@@ -167,32 +168,32 @@ impl Draft {
     }
 
     /// Plans its records; an empty plan if the records have changed in the meantime, perhaps by another process.
-    fn plan(&self, uploads: &Uploads, directory: &Directory) -> Result<Plan, Problem> {
+    fn plan(&self, uploads: &Uploads, record_index: &RecordIndex) -> Result<Plan, Problem> {
         let (mut plan, mut cert, now_ms) = (Plan::new(), self.cert.clone(), uploads.env.clock.unix_ms());
         let policy = &self.wanted.policy;
         // Is its name used by another canary, or its id under another name?
         let is_taken =
-            directory.canaries().iter().any(|(id, info)| (*id == cert.id) != (info.hostnames == cert.hostnames));
-        let is_outdated = directory.rotations().restriction_id() != policy.restriction();
-        if is_taken || is_outdated || !is_due(directory, &self.wanted, now_ms) {
+            record_index.canaries().iter().any(|(id, info)| (*id == cert.id) != (info.hostnames == cert.hostnames));
+        let is_outdated = record_index.rotations().restriction_id() != policy.restriction();
+        if is_taken || is_outdated || !is_due(record_index, &self.wanted, now_ms) {
             return Ok(plan);
         }
-        let record = match (Exposure::of(directory).usable(directory, &policy.id), &self.policy_key) {
+        let record = match (Exposure::of(record_index).usable(record_index, &policy.id), &self.policy_key) {
             (Some(usable), _) => {
                 plan.rest_on(usable.record.key());
                 &usable.record
             }
-            (None, Some(new)) if new.is_next(directory) => {
+            (None, Some(new)) if new.is_next(record_index) => {
                 new.put(&mut plan);
                 new.record()
             }
             (None, _) => return Ok(plan),
         };
-        rest_on_rules(directory, &mut plan);
+        rest_on_rules(record_index, &mut plan);
         cert.policy = record.reference();
         let (rng, cluster) = (&*uploads.env.rng, &uploads.cluster);
         cert.wrapped_key = wrapped(rng, record.public_key, &cert.context(cluster), &self.private_key)?;
-        serving::put(directory, &mut plan, &cert, &[]);
+        serving::put(record_index, &mut plan, &cert, &[]);
         plan.put(cert);
         Ok(plan)
     }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-pub use cinnabar_custody::remote::IssuerSocket;
+pub use cinnabar_key_storage::remote::IssuerSocket;
 use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::telemetry::LogConfig;
 use cinnabar_runtime::{AcceptorLimits, ClusterId, TlsFiles};
@@ -18,7 +18,7 @@ pub const VOTERS_MAX: usize = 16;
 pub struct AuthorityConfig {
     /// The cluster; must be the one in the certificate and the one that `init` was given.
     pub cluster: ClusterId,
-    /// The folder `serve` that `init` made: the key that signs records, audit log, control socket.
+    /// The directory `serve` that `init` made: the key that signs records, audit log, control socket.
     pub data_dir: PathBuf,
     /// The issuer's process, which has the system secret keys and the CA's key.
     pub issuer: IssuerSocket,
@@ -45,7 +45,7 @@ pub struct AuthorityConfig {
     pub metrics_listen: Option<SocketAddr>,
     /// Certificate authority, certificate (role `authority`) and key.
     pub tls: TlsFiles,
-    /// The inventory: data centres and machines. Read again on SIGHUP.
+    /// The inventory: data centers and machines. Read again on SIGHUP.
     pub inventory: PathBuf,
     /// The attribute schema; if left out, the default one. Read again on SIGHUP.
     #[serde(default)]

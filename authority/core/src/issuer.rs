@@ -14,21 +14,21 @@ use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::{PublicKey, SecretBytes};
 use cinnabar_authority_api::records::{Content, PolicyCiphertext, PolicyRef, State};
 use cinnabar_authority_api::{Checked, Generation, MachineId, RecordKey};
-pub use cinnabar_custody::calls::Access;
-use cinnabar_custody::calls::PublicKeyDigest;
-use cinnabar_custody::directory::{CustodyError, of_custody};
-use cinnabar_custody::remote::Remote;
-use cinnabar_custody::start::on_core;
+pub use cinnabar_key_storage::calls::Access;
+use cinnabar_key_storage::calls::PublicKeyDigest;
+use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
+use cinnabar_key_storage::remote::Remote;
+use cinnabar_key_storage::start::on_core;
 use cinnabar_runtime::Env;
 use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::digest::sha256;
 use crate::metrics::policy_keys_opened;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::Publisher;
+use crate::records::record_index::RecordIndex;
 
 /// Actor in the audit log for work that no person requested.
 pub const OURSELVES: &str = "authority";
@@ -39,7 +39,7 @@ pub struct Issuer {
     pub publisher: Arc<Publisher>,
     /// Client of the issuer's process, which has the system secret keys.
     pub keys: Arc<Remote>,
-    /// Gets a line before each act.
+    /// Gets a line before each action.
     pub audit: Arc<Audit>,
     /// Clocks and randomness.
     pub env: Env,
@@ -53,15 +53,15 @@ impl Issuer {
     /// # Errors
     /// `sealed`, with the command for operators; `unavailable` when the issuer's process does not answer.
     pub fn check_open(&self) -> Result<(), Problem> {
-        if self.keys.state()?.remaining_ms > 0 { Ok(()) } else { Err(of_custody(&CustodyError::Sealed)) }
+        if self.keys.state()?.remaining_ms > 0 { Ok(()) } else { Err(of_key_storage(&KeyStorageError::Sealed)) }
     }
 
     /// Updates the state of the keys, unless all generations in use are known to be open.
     pub async fn refresh(&self) {
         let is_open = {
-            let directory = self.publisher.directory().read();
-            let mut in_use = directory.systems().values().filter(|system| system.state != State::Destroyed);
-            in_use.all(|system| self.is_open(&directory, system.generation))
+            let record_index = self.publisher.record_index().read();
+            let mut in_use = record_index.systems().values().filter(|system| system.state != State::Destroyed);
+            in_use.all(|system| self.is_open(&record_index, system.generation))
         };
         if !is_open {
             self.keys.refresh().await;
@@ -69,29 +69,29 @@ impl Issuer {
     }
 
     /// Is the secret key of a generation open, and does it belong to the public key in the records?
-    pub fn is_open(&self, directory: &Directory, generation: Generation) -> bool {
-        self.access(directory, generation) == Access::Open
+    pub fn is_open(&self, record_index: &RecordIndex, generation: Generation) -> bool {
+        self.access(record_index, generation) == Access::Open
     }
 
     /// Can machines get keys of a generation? True if it is open, or if the issuer's process makes their keys
     /// unattended.
-    pub fn serves_machines(&self, directory: &Directory, generation: Generation) -> bool {
-        let system = directory.systems().get(&generation);
+    pub fn serves_machines(&self, record_index: &RecordIndex, generation: Generation) -> bool {
+        let system = record_index.systems().get(&generation);
         system.is_some_and(|system| self.keys.serves_machines(generation, &system.public_key))
     }
 
     /// Access to the secret key of a generation that is in use.
-    pub fn access(&self, directory: &Directory, generation: Generation) -> Access {
-        let system = directory.systems().get(&generation);
+    pub fn access(&self, record_index: &RecordIndex, generation: Generation) -> Access {
+        let system = record_index.systems().get(&generation);
         system.map_or(Access::Missing, |system| self.keys.access(generation, &system.public_key))
     }
 
     /// The generations in use whose secret keys this process does not have.
     pub fn missing(&self) -> Vec<Generation> {
-        let directory = self.publisher.directory().read();
-        let in_use = directory.systems().values().filter(|system| system.state != State::Destroyed);
+        let record_index = self.publisher.record_index().read();
+        let in_use = record_index.systems().values().filter(|system| system.state != State::Destroyed);
         let missing = in_use.map(|system| system.generation);
-        missing.filter(|generation| self.access(&directory, *generation) == Access::Missing).collect()
+        missing.filter(|generation| self.access(&record_index, *generation) == Access::Missing).collect()
     }
 
     /// The generations whose secret keys the issuer has, open or sealed; empty while that is not known.
@@ -111,10 +111,10 @@ impl Issuer {
             Err(problem) => return problem,
         };
         let is_open = state.open.iter().any(|(open, _)| *open == generation);
-        of_custody(&match state.remaining_ms {
-            0 => CustodyError::Sealed,
-            _ if state.here.contains(&generation) && !is_open => CustodyError::GenerationSealed(generation),
-            _ => CustodyError::NoGeneration(generation),
+        of_key_storage(&match state.remaining_ms {
+            0 => KeyStorageError::Sealed,
+            _ if state.here.contains(&generation) && !is_open => KeyStorageError::GenerationSealed(generation),
+            _ => KeyStorageError::NoGeneration(generation),
         })
     }
 
@@ -127,17 +127,17 @@ impl Issuer {
     pub async fn policy_key(&self, policy: &PolicyRef, why: &'static str) -> Result<PolicySecretKey, Problem> {
         self.refresh().await;
         let (record, generations) = {
-            let directory = self.publisher.directory().read();
+            let record_index = self.publisher.record_index().read();
             let unknown = || Problem::new(Code::NotFound, format!("There is no key of policy {}.", policy.id.0));
-            let record = directory.policy(policy).ok_or_else(unknown)?.record.clone();
+            let record = record_index.policy(policy).ok_or_else(unknown)?.record.clone();
             let (open, closed): (Vec<Generation>, Vec<Generation>) =
-                directory.encrypted_for(policy).partition(|generation| self.is_open(&directory, *generation));
+                record_index.encrypted_for(policy).partition(|generation| self.is_open(&record_index, *generation));
             if let ([], [newest, ..]) = (&open[..], &closed[..]) {
                 return Err(self.closed(*newest));
             }
             (record, open)
         };
-        tell(&self.audit, OURSELVES, "open policy key", &record.key(), &[("why", why)]).await?;
+        record_action(&self.audit, OURSELVES, "open policy key", &record.key(), &[("why", why)]).await?;
         for generation in generations {
             let key = RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation);
             let found = self.publisher.read::<PolicyCiphertext>(&key).await?;
@@ -173,9 +173,9 @@ impl Issuer {
 
     /// The public key of a generation, as the records have it.
     fn public_key(&self, generation: Generation) -> Result<PublicKeyDigest, Problem> {
-        let directory = self.publisher.directory().read();
-        let system = directory.systems().get(&generation);
-        let system = system.ok_or_else(|| of_custody(&CustodyError::NoGeneration(generation)))?;
+        let record_index = self.publisher.record_index().read();
+        let system = record_index.systems().get(&generation);
+        let system = system.ok_or_else(|| of_key_storage(&KeyStorageError::NoGeneration(generation)))?;
         Ok(sha256(&system.public_key))
     }
 
@@ -187,16 +187,17 @@ impl Issuer {
     pub async fn new_generation(&self) -> Result<(Generation, PublicKey), Problem> {
         self.refresh().await;
         let (active, after) = {
-            let directory = self.publisher.directory().read();
+            let record_index = self.publisher.record_index().read();
             let unready = || Problem::new(Code::Unavailable, "The system has no generation yet.");
-            let active = directory.active_system().ok_or_else(unready)?.generation;
-            if !self.is_open(&directory, active) {
+            let active = record_index.active_system().ok_or_else(unready)?.generation;
+            if !self.is_open(&record_index, active) {
                 return Err(self.closed(active));
             }
-            // A later one may have been cancelled, with its files in a folder that is lost.
-            (active, directory.systems().last_key_value().map_or(active, |(last, _)| *last))
+            // A later one may have been cancelled, with its files in a directory that is lost.
+            (active, record_index.systems().last_key_value().map_or(active, |(last, _)| *last))
         };
-        tell(&self.audit, OURSELVES, "make system key pair", &format!("after generation {active}"), &[]).await?;
+        record_action(&self.audit, OURSELVES, "make system key pair", &format!("after generation {active}"), &[])
+            .await?;
         self.keys.new_generation((active, self.public_key(active)?), after).await
     }
 
@@ -209,7 +210,8 @@ impl Issuer {
         if !self.keys.state()?.here.contains(&generation) {
             return Ok(());
         }
-        tell(&self.audit, OURSELVES, "destroy system secret key", &format!("generation {generation}"), &[]).await?;
+        record_action(&self.audit, OURSELVES, "destroy system secret key", &format!("generation {generation}"), &[])
+            .await?;
         self.keys.destroy_generation(generation).await
     }
 

@@ -25,4 +25,4 @@ pub mod watch;
 pub use cinnabar_authority_api::words;
 
 use cinnabar_authority_api::problem;
-use cinnabar_custody::{audit, digest, failpoint};
+use cinnabar_key_storage::{audit, digest, failpoint};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
-pub use cinnabar_custody::limits::{AUDIT_LINES_MAX, CERTIFICATE_DAYS, ISSUER_CALLS_MAX, RENEWED_AFTER_END};
+pub use cinnabar_key_storage::limits::{AUDIT_LINES_MAX, CERTIFICATE_DAYS, ISSUER_CALLS_MAX, RENEWED_AFTER_END};
 use cinnabar_runtime::AcceptorLimits;
 
 // === Names ===
@@ -101,9 +101,9 @@ pub const CUSTOMERS_ROOM: RequestRoom = RequestRoom {
     working_per_client_max: 8,
     body_bytes_max: BODY_BYTES_MAX,
 };
-/// Room for the requests of callers without credentials: machines that enrol. All machines of a data centre may do so
+/// Room for the requests of callers without credentials: machines that enrol. All machines of a data center may do so
 /// at the same time from one address, so complete requests have no separate limit per address.
-pub const STRANGERS_ROOM: RequestRoom = RequestRoom {
+pub const UNAUTHENTICATED_ROOM: RequestRoom = RequestRoom {
     arriving_max: 512,
     arriving_per_client_max: 32,
     arrived_max: 512,
@@ -114,11 +114,12 @@ pub const STRANGERS_ROOM: RequestRoom = RequestRoom {
 };
 /// Largest total of all bodies in memory, in bytes.
 pub const BODIES_BYTES_MAX: usize = 176 * 1024 * 1024;
-const _: () = assert!(OPERATORS_ROOM.bytes() + CUSTOMERS_ROOM.bytes() + STRANGERS_ROOM.bytes() <= BODIES_BYTES_MAX);
+const _: () =
+    assert!(OPERATORS_ROOM.bytes() + CUSTOMERS_ROOM.bytes() + UNAUTHENTICATED_ROOM.bytes() <= BODIES_BYTES_MAX);
 // A signing request as PEM, with escaped line ends.
 const _: () = assert!(cinnabar_runtime::pki::REQUEST_BYTES_MAX / 3 * 4 + 2 * 1024 < ENROLMENT_BYTES_MAX);
 
-/// Largest part of a refused body that is received and dropped, in bytes, so that the client reads the refusal. For a
+/// Largest part of a refused body that is received and dropped, in bytes, so that the client reads the rejection. For a
 /// longer body, the connection is closed.
 pub const BODY_DISCARDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Longest time to receive and drop a refused body, in seconds.
@@ -150,7 +151,7 @@ const _: () = assert!(BODY_BYTES_MAX >= 2 * PEM_BYTES_MAX + PEM_BYTES_MAX / 16 +
 
 // === Zones ===
 
-/// Default minimum of data centres that should hold a key of a zone.
+/// Default minimum of data centers that should hold a key of a zone.
 pub const DATA_CENTERS_MIN_DEFAULT: u16 = 3;
 /// Default limit of certificates and secrets in a zone.
 pub const ZONE_KEYS_DEFAULT: u32 = 1_000;
@@ -182,7 +183,7 @@ pub const ZONE_CHANGES_DEFAULT: u32 = 120;
 pub const ZONE_TOKENS_MAX: usize = 64;
 /// Maximum number of operators' tokens.
 pub const OPERATOR_TOKENS_MAX: usize = 64;
-/// Clients of the Keyless door. Every edge node keeps their records in memory.
+/// Clients of the Keyless listener. Every edge node keeps their records in memory.
 pub const CLIENTS_MAX: usize = 1024;
 /// Time for which the tokens of a revoked certificate are kept, in ms: an operator who revoked the wrong one has a day
 /// to notice.
@@ -208,7 +209,7 @@ const _: () = assert!(CIPHERTEXTS_BYTES_MAX < cinnabar_kv_api::limits::BATCH_BYT
 // === Wrapping keys again ===
 
 /// Certificates' keys and other secrets that are wrapped again in one pass; the next pass begins at once.
-pub const REWRAPPED_PER_LOOK: usize = 200_000;
+pub const REWRAPPED_PER_PASS: usize = 200_000;
 /// Keys that are read, wrapped again and written together. Other writes wait for this one: some ten milliseconds.
 pub const REWRAPPED_AT_ONCE: usize = 128;
 /// Number of such batches that are processed at the same time; each is written separately.
@@ -265,7 +266,7 @@ pub const ACME_POLL_FIRST: Duration = Duration::from_millis(250);
 /// Longest pause between two polls.
 pub const ACME_POLL_MAX: Duration = Duration::from_secs(5);
 /// Wait for a challenge to reach machines that do not report to this process: more than the time between two reports.
-pub const ACME_UNHEARD_WAIT: Duration = Duration::from_secs(12);
+pub const ACME_UNREPORTED_WAIT: Duration = Duration::from_secs(12);
 /// Longest wait for a challenge to reach all machines.
 pub const ACME_ARRIVAL_MAX: Duration = Duration::from_secs(30);
 /// Default pause after the first failed attempt, in ms; it doubles with each further one.
@@ -294,7 +295,7 @@ pub const COMPARED_SETS_MAX: usize = 1024;
 // === Canaries ===
 
 /// Time between two checks of the canaries, in ms.
-pub const CANARY_LOOK_MS: u64 = 5_000;
+pub const CANARY_POLL_INTERVAL_MS: u64 = 5_000;
 /// Time to the next check after one that failed, in ms.
 pub const CANARY_AGAIN_MS: u64 = 60_000;
 /// Validity of a canary's certificate, in seconds: 90 days.
@@ -303,7 +304,7 @@ pub const CANARY_VALID_S: u64 = 90 * 24 * 3600;
 pub const CANARY_RENEWED_S: u64 = 30 * 24 * 3600;
 /// Lead in keys that a policy needs to take the profile of another, in percent. Without it, each upload could do so.
 pub const CANARY_LEAD_PERCENT: usize = 25;
-/// Most data centres that are named as the worst of a profile.
+/// Most data centers that are named as the worst of a profile.
 pub const CANARY_WORST_MAX: usize = 3;
 
 // === Expiring certificates ===
@@ -361,7 +362,7 @@ pub const SILENT_END_S_MAX: u64 = 1;
 pub const CONNECTION_END_S_MAX: u64 = 15;
 
 /// Interval at which the authority checks its own certificate; it then also repeats a failed renewal.
-pub const OWN_CERTIFICATE_LOOK: Duration = Duration::from_secs(600);
+pub const OWN_CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// Machines whose attribute keys are made at the same time. However many machines request keys, some calls stay free
 /// for the policy keys of a rotation.
 pub const ISSUED_AT_ONCE: usize = 8;
@@ -416,7 +417,7 @@ pub const VOTER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub const VOTER_STATUS_AGE_MAX: Duration = Duration::from_secs(2);
 /// Machines on one page of the list of nodes; also the largest number of relays in it.
 pub const NODES_PAGE: usize = 1_000;
-/// Number of round trips after which a page ends with the current data centre.
+/// Number of round trips after which a page ends with the current data center.
 pub const ROUND_TRIPS_PAGE: usize = 10_000;
 
 // === Exposed keys ===

@@ -42,7 +42,7 @@ use self::issue::World;
 pub use self::revoke::Selection;
 use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::tokens::{self, ENROLMENT_MS, Pins, PresentedToken, Provisioner, TokenMaker, mint};
 use crate::digest::sha256;
 use crate::failpoint;
@@ -53,8 +53,8 @@ use crate::issuer::certifier::Certifier;
 use crate::limits::ISSUED_AT_ONCE;
 use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, Publisher};
+use crate::records::record_index::RecordIndex;
 use crate::words;
 
 /// Largest number of expired enrolment tokens that are deleted when a new one is made.
@@ -129,8 +129,8 @@ impl Machines {
         &self.pins.cluster
     }
 
-    fn directory(&self) -> RwLockReadGuard<'_, Directory> {
-        self.deps.publisher.directory().read()
+    fn record_index(&self) -> RwLockReadGuard<'_, RecordIndex> {
+        self.deps.publisher.record_index().read()
     }
 
     fn rng(&self) -> &dyn Rng {
@@ -152,7 +152,7 @@ impl Machines {
         self.grant(by, None, machine).await
     }
 
-    /// Makes an enrolment token for a provisioner: only for a machine of its data centres that never enrolled.
+    /// Makes an enrolment token for a provisioner: only for a machine of its data centers that never enrolled.
     ///
     /// # Errors
     /// As [`Machines::token`]; `forbidden`.
@@ -167,11 +167,11 @@ impl Machines {
         machine: &MachineId,
     ) -> Result<Grant, Problem> {
         let inventory = self.deps.inventory.load_full();
-        let check = |directory: &Directory| {
-            let facts = World { cluster: self.cluster(), directory, inventory: &inventory }.facts(machine)?;
-            only_in.map_or(Ok(()), |own| check_newcomer(directory, machine, &facts.data_center, own))
+        let check = |record_index: &RecordIndex| {
+            let facts = World { cluster: self.cluster(), record_index, inventory: &inventory }.facts(machine)?;
+            only_in.map_or(Ok(()), |own| check_newcomer(record_index, machine, &facts.data_center, own))
         };
-        check(&self.directory())?;
+        check(&self.record_index())?;
         let now_ms = self.now_ms();
         let expires_ms = (now_ms + ENROLMENT_MS).min(by.expires_ms);
         let scope = if only_in.is_some() { TokenScope::NewMachine } else { TokenScope::Machine }(machine.clone());
@@ -179,16 +179,16 @@ impl Machines {
             mint(self.rng(), scope, machine.as_str(), expires_ms).map_err(|error| internal("no randomness", &error))?;
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", token.id.as_str())];
-        tell(&self.deps.audit, &by.actor(), "create enrolment token", &subject, &details).await?;
-        let written = self.deps.publisher.transact(|directory| {
-            check(directory)?;
+        record_action(&self.deps.audit, &by.actor(), "create enrolment token", &subject, &details).await?;
+        let written = self.deps.publisher.transact(|record_index| {
+            check(record_index)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
             if only_in.is_some() {
                 plan.rest_on(RecordKey::Enrolled(machine.clone())).rest_on(RecordKey::Machine(machine.clone()));
             }
-            for old in replaced(directory, machine, now_ms) {
-                tokens::end(&mut plan, directory, &old);
+            for old in replaced(record_index, machine, now_ms) {
+                tokens::end(&mut plan, record_index, &old);
             }
             by.put(&mut plan, token.clone());
             Ok::<_, Problem>((plan, ()))
@@ -211,11 +211,11 @@ impl Machines {
         let presented = PresentedToken::parse(token.trim()).map_err(refused)?;
         let inventory = self.deps.inventory.load_full();
         let now_ms = self.now_ms();
-        let admit = |directory: &Directory| {
-            let machine = presented.machine(directory, now_ms)?;
-            World { cluster: self.cluster(), directory, inventory: &inventory }.newcomer(&machine)
+        let admit = |record_index: &RecordIndex| {
+            let machine = presented.machine(record_index, now_ms)?;
+            World { cluster: self.cluster(), record_index, inventory: &inventory }.newcomer(&machine)
         };
-        let machine = admit(&self.directory())?.id;
+        let machine = admit(&self.record_index())?.id;
         let key_sha256 = sha256(&read_request(request)?.public_key_der());
         // The certificate is made before the token ends, so that an error here does not use up the token. It is
         // returned afterwards.
@@ -223,12 +223,12 @@ impl Machines {
         let key = hex::encode(key_sha256);
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", presented.id().as_str()), ("key", key.as_str())];
-        tell(&self.deps.audit, &identity.to_string(), "enrol machine", &subject, &details).await?;
-        let written = self.deps.publisher.transact(|directory| {
-            let record = admit(directory)?;
+        record_action(&self.deps.audit, &identity.to_string(), "enrol machine", &subject, &details).await?;
+        let written = self.deps.publisher.transact(|record_index| {
+            let record = admit(record_index)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
-            tokens::end(&mut plan, directory, presented.id());
+            tokens::end(&mut plan, record_index, presented.id());
             plan.put(record);
             plan.put(Enrolled { id: machine.clone(), key_sha256, at_ms: now_ms });
             Ok::<_, Problem>((plan, ()))
@@ -248,10 +248,10 @@ impl Machines {
         self.check_time(caller)?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
-        let check = |directory: &Directory| {
-            World { cluster: self.cluster(), directory, inventory: &inventory }.admitted(caller).map(drop)
+        let check = |record_index: &RecordIndex| {
+            World { cluster: self.cluster(), record_index, inventory: &inventory }.admitted(caller).map(drop)
         };
-        check(&self.directory())?;
+        check(&self.record_index())?;
         if sha256(&read_request(request)?.public_key_der()) != caller.key_sha256 {
             let detail = "It is for a different key than the machine's certificate.";
             let problem = Problem::new(Code::RequestUnusable, detail).at("/certificate_request");
@@ -261,14 +261,14 @@ impl Machines {
         let (certificate, identity) = self.certify(machine, request).await?;
         let key = hex::encode(caller.key_sha256);
         let subject = RecordKey::Machine(machine.clone());
-        tell(&self.deps.audit, &identity.to_string(), "renew certificate", &subject, &[("key", &key)]).await?;
+        record_action(&self.deps.audit, &identity.to_string(), "renew certificate", &subject, &[("key", &key)]).await?;
         // Checked again, against the store: the machine may have been revoked meanwhile.
-        let confirmed = self.deps.publisher.transact(|directory| {
-            check(directory)?;
+        let confirmed = self.deps.publisher.transact(|record_index| {
+            check(record_index)?;
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
             plan.rest_on(RecordKey::Machine(machine.clone()));
-            if directory.enrolled(machine).is_some() {
+            if record_index.enrolled(machine).is_some() {
                 plan.rest_on(RecordKey::Enrolled(machine.clone()));
             } else {
                 plan.put(Enrolled { id: machine.clone(), key_sha256: caller.key_sha256, at_ms: self.now_ms() });
@@ -291,7 +291,7 @@ impl Machines {
     }
 
     async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<(Certificate, Identity), Problem> {
-        let identity = cinnabar_custody::calls::identity(self.cluster(), machine)?;
+        let identity = cinnabar_key_storage::calls::identity(self.cluster(), machine)?;
         Ok((self.deps.ca.certify(machine, request).await?, identity))
     }
 
@@ -307,7 +307,8 @@ impl Machines {
         self.check_time(caller)?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
-        World { cluster: self.cluster(), directory: &self.directory(), inventory: &inventory }.admitted(caller)?;
+        World { cluster: self.cluster(), record_index: &self.record_index(), inventory: &inventory }
+            .admitted(caller)?;
         // A machine that gives up while it waits has caused no work yet. A machine whose turn it is gets all its keys
         // at once.
         let turn = self.issuing.acquire().await;
@@ -315,26 +316,27 @@ impl Machines {
         let inventory = self.deps.inventory.load_full();
         self.deps.issuer.refresh().await;
         let (open, newest) = self.open_generations();
-        let decide = |directory: &Directory| {
-            let world = World { cluster: self.cluster(), directory, inventory: &inventory };
+        let decide = |record_index: &RecordIndex| {
+            let world = World { cluster: self.cluster(), record_index, inventory: &inventory };
             world.admitted(caller)?;
             world.issue_of(machine, |generation| open.contains(&generation))
         };
-        let issue = decide(&self.directory())?;
+        let issue = decide(&self.record_index())?;
         if issue.keys.is_empty() {
             return Err(self.deps.issuer.closed(newest));
         }
         self.deps.reports.count_issue(machine)?;
         let details = [("generations", issue.generations()), ("attributes", issue.attributes())];
         let details = details.each_ref().map(|(name, text)| (*name, text.as_str()));
-        tell(&self.deps.audit, &format!("machine {machine}"), "issue machine keys", &issue.key(), &details).await?;
+        record_action(&self.deps.audit, &format!("machine {machine}"), "issue machine keys", &issue.key(), &details)
+            .await?;
         let mut keys = Vec::with_capacity(issue.keys.len());
         for (generation, pairs) in &issue.keys {
             let key = self.deps.issuer.machine_key(machine, *generation, pairs).await?;
             keys.push(MachineKey { generation: *generation, key });
         }
-        let written = self.deps.publisher.transact(|directory| {
-            let again = decide(directory)?;
+        let written = self.deps.publisher.transact(|record_index| {
+            let again = decide(record_index)?;
             if again.keys != issue.keys {
                 return Err(Problem::new(Code::Conflict, "The machine's permitted keys changed concurrently; retry."));
             }
@@ -359,9 +361,10 @@ impl Machines {
 
     /// The generations for which machines can get keys now, and the newest generation.
     fn open_generations(&self) -> (BTreeSet<Generation>, Generation) {
-        let directory = self.directory();
-        let all = directory.systems().keys().copied();
-        let open = all.clone().filter(|generation| self.deps.issuer.serves_machines(&directory, *generation)).collect();
+        let record_index = self.record_index();
+        let all = record_index.systems().keys().copied();
+        let open =
+            all.clone().filter(|generation| self.deps.issuer.serves_machines(&record_index, *generation)).collect();
         (open, all.max().unwrap_or(Generation::FIRST))
     }
 
@@ -376,11 +379,11 @@ impl Machines {
         self.check_time(caller)?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
-        let read = |directory: &Directory| {
-            let world = World { cluster: self.cluster(), directory, inventory: &inventory };
+        let read = |record_index: &RecordIndex| {
+            let world = World { cluster: self.cluster(), record_index, inventory: &inventory };
             world.admitted(caller).map(|info| info.record(machine))
         };
-        let known = read(&self.directory())?;
+        let known = read(&self.record_index())?;
         let listed = inventory.address(machine);
         let address = listed.unwrap_or(report.address()).to_owned();
         let refused_at = report.refuses_record().then_some(report.applied_index());
@@ -401,8 +404,8 @@ impl Machines {
         if !self.deps.reports.may_move(machine) {
             return Ok(());
         }
-        let written = self.deps.publisher.transact(|directory| {
-            let mut record = read(directory)?;
+        let written = self.deps.publisher.transact(|record_index| {
+            let mut record = read(record_index)?;
             record.address.clone_from(&address);
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Revoked(machine.clone()));
@@ -418,9 +421,9 @@ impl Machines {
     /// one, which somebody replaced while the authority did not run. The rate limit of changes of its address applies.
     fn write_again(&self, machine: &MachineId, index: u64) {
         let key = RecordKey::Machine(machine.clone());
-        let is_seen = self.directory().standing(&key).mod_index <= index;
+        let is_seen = self.record_index().standing(&key).mod_index <= index;
         if is_seen && self.deps.reports.may_move(machine) {
-            self.deps.publisher.directory().write().doubt(&key);
+            self.deps.publisher.record_index().write().doubt(&key);
         }
     }
 
@@ -443,8 +446,11 @@ impl Machines {
         }
         let inventory = self.deps.inventory.load_full();
         let mut revocation = {
-            let directory = self.directory();
-            plan_revocation(World { cluster: self.cluster(), directory: &directory, inventory: &inventory }, selection)?
+            let record_index = self.record_index();
+            plan_revocation(
+                World { cluster: self.cluster(), record_index: &record_index, inventory: &inventory },
+                selection,
+            )?
         };
         if dry_run || revocation.machines.is_empty() {
             return Ok(revocation);
@@ -456,11 +462,11 @@ impl Machines {
         let names = revocation.machines.iter().map(MachineId::as_str).collect::<Vec<_>>().join(" ");
         let details = [("machines", names.as_str()), ("reason", reason), ("where", filter)];
         let subject = words::count(revocation.machines.len(), "machine", "machines");
-        tell(&self.deps.audit, actor, "revoke machines", &subject, &details).await?;
+        record_action(&self.deps.audit, actor, "revoke machines", &subject, &details).await?;
         let at_ms = self.now_ms();
-        let written = self.deps.publisher.transact_urgently(|directory| {
+        let written = self.deps.publisher.transact_urgently(|record_index| {
             let mut plan = Plan::new();
-            let left = revocation.machines.iter().filter(|id| !directory.revoked().contains_key(*id));
+            let left = revocation.machines.iter().filter(|id| !record_index.revoked().contains_key(*id));
             for id in left {
                 plan.put(Revoked { id: id.clone(), at_ms, reason: reason.to_owned() });
             }
@@ -471,7 +477,7 @@ impl Machines {
         Ok(revocation)
     }
 
-    /// Removes a data centre from the holders of every policy: its machines get no new requests.
+    /// Removes a data center from the holders of every policy: its machines get no new requests.
     ///
     /// # Errors
     /// `not-found`; `last-holders` when a key in use would have no holder and `force` is not set; `unavailable`.
@@ -485,7 +491,7 @@ impl Machines {
         self.set_state(actor, data_center, MachineState::Draining, force, dry_run).await
     }
 
-    /// Adds a data centre to the holders again.
+    /// Adds a data center to the holders again.
     ///
     /// # Errors
     /// `not-found`, `unavailable`.
@@ -503,13 +509,13 @@ impl Machines {
     ) -> Result<Drained, Problem> {
         let _one_at_a_time = self.draining.lock().await;
         let (effects, pieces) = {
-            let directory = self.directory();
-            let known = directory.machines().values().any(|machine| machine.data_center == *data_center);
+            let record_index = self.record_index();
+            let known = record_index.machines().values().any(|machine| machine.data_center == *data_center);
             if !known && !self.deps.inventory.load().data_centers.contains_key(data_center) {
-                return Err(Problem::new(Code::NotFound, format!("There is no data centre {data_center}.")));
+                return Err(Problem::new(Code::NotFound, format!("There is no data center {data_center}.")));
             }
-            let pieces = pieces(&directory, data_center, to, DRAIN_OPS_MAX, DRAIN_BYTES_MAX);
-            (effects(&directory, data_center, to), pieces)
+            let pieces = pieces(&record_index, data_center, to, DRAIN_OPS_MAX, DRAIN_BYTES_MAX);
+            (effects(&record_index, data_center, to), pieces)
         };
         let machines = pieces.iter().map(Vec::len).sum();
         if dry_run {
@@ -518,16 +524,16 @@ impl Machines {
         if let (false, Some(effect)) = (force, effects.iter().find(|effect| effect.is_fatal())) {
             return Err(last_holders(data_center, effect));
         }
-        let act = if to == MachineState::Draining { "drain data centre" } else { "undrain data centre" };
+        let action = if to == MachineState::Draining { "drain data center" } else { "undrain data center" };
         let (count, forced) = (machines.to_string(), force.to_string());
         let details = [("machines", count.as_str()), ("forced", forced.as_str())];
-        tell(&self.deps.audit, actor, act, data_center, &details).await?;
+        record_action(&self.deps.audit, actor, action, data_center, &details).await?;
         let mut index = 0;
         for piece in &pieces {
-            let written = self.deps.publisher.transact_urgently(|directory| {
+            let written = self.deps.publisher.transact_urgently(|record_index| {
                 let mut plan = Plan::new();
                 for id in piece {
-                    if let Some(info) = directory.machines().get(id).filter(|info| info.state != to) {
+                    if let Some(info) = record_index.machines().get(id).filter(|info| info.state != to) {
                         let mut record = info.record(id);
                         record.state = to;
                         plan.put(record);
@@ -544,11 +550,11 @@ impl Machines {
     /// most a second old.
     pub fn active_on(&self, zone: &ZoneId, id: &CertId) -> Option<ActiveOn> {
         let arrivals = self.arrivals();
-        let directory = self.directory();
-        let cert = directory.certs().get(&(zone.clone(), id.clone()))?;
-        let policy = directory.policy(&cert.policy)?.record.policy().ok()?;
-        let index = directory.standing(&RecordKey::Cert(zone.clone(), id.clone())).mod_index;
-        drop(directory);
+        let record_index = self.record_index();
+        let cert = record_index.certs().get(&(zone.clone(), id.clone()))?;
+        let policy = record_index.policy(&cert.policy)?.record.policy().ok()?;
+        let index = record_index.standing(&RecordKey::Cert(zone.clone(), id.clone())).mod_index;
+        drop(record_index);
         Some(arrivals.count(&policy, index))
     }
 
@@ -557,14 +563,14 @@ impl Machines {
         let mut kept = self.arrivals.lock();
         match kept.as_ref().filter(|kept| kept.is_fresh(now)) {
             Some(fresh) => fresh.clone(),
-            None => kept.insert(Arc::new(Arrivals::new(&self.directory(), &self.deps.reports, now))).clone(),
+            None => kept.insert(Arc::new(Arrivals::new(&self.record_index(), &self.deps.reports, now))).clone(),
         }
     }
 
     /// One page of machines in order of their ids, starting after the id `after`.
     pub fn list(&self, after: Option<&MachineId>, len: usize) -> Vec<MachineView> {
-        let (directory, inventory) = (self.directory(), self.deps.inventory.load());
-        let world = World { cluster: self.cluster(), directory: &directory, inventory: &inventory };
+        let (record_index, inventory) = (self.record_index(), self.deps.inventory.load());
+        let world = World { cluster: self.cluster(), record_index: &record_index, inventory: &inventory };
         view::page(world, &self.deps.reports, after, len)
     }
 
@@ -573,8 +579,8 @@ impl Machines {
     /// # Errors
     /// `machine-unknown`.
     pub fn status(&self, machine: &MachineId) -> Result<MachineView, Problem> {
-        let (directory, inventory) = (self.directory(), self.deps.inventory.load());
-        let world = World { cluster: self.cluster(), directory: &directory, inventory: &inventory };
+        let (record_index, inventory) = (self.record_index(), self.deps.inventory.load());
+        let world = World { cluster: self.cluster(), record_index: &record_index, inventory: &inventory };
         let unknown = || Problem::new(Code::MachineUnknown, format!("There is no machine {machine}."));
         view::view(world, &self.deps.reports, machine).ok_or_else(unknown)
     }
@@ -586,17 +592,17 @@ fn is_at(address: &str, source: Option<IpAddr>) -> bool {
 }
 
 /// Enrolment tokens that a new one replaces, and some expired ones.
-fn replaced(directory: &Directory, machine: &MachineId, now_ms: u64) -> Vec<CertId> {
-    let machines = directory.tokens().filter(|token| token.scope.machine().is_some());
+fn replaced(record_index: &RecordIndex, machine: &MachineId, now_ms: u64) -> Vec<CertId> {
+    let machines = record_index.tokens().filter(|token| token.scope.machine().is_some());
     let (same, others): (Vec<&Token>, Vec<&Token>) = machines.partition(|token| token.scope.machine() == Some(machine));
     let lapsed = others.into_iter().filter(|token| token.expires_ms != 0 && token.expires_ms < now_ms);
     same.into_iter().chain(lapsed.take(SWEPT_MAX)).map(|token| token.id.clone()).collect()
 }
 
-/// May a provisioner of these data centres enrol this machine? A machine that enrolled before is in use: with a token,
+/// May a provisioner of these data centers enrol this machine? A machine that enrolled before is in use: with a token,
 /// another host could take its place.
 fn check_newcomer(
-    directory: &Directory,
+    record_index: &RecordIndex,
     machine: &MachineId,
     data_center: &DataCenterId,
     own: &BTreeSet<DataCenterId>,
@@ -606,10 +612,10 @@ fn check_newcomer(
         Err(problem.hint("An operator creates its token: `cinnabar machine token`."))
     };
     if !own.contains(data_center) {
-        return refused(format!("The certificate does not name the data centre of machine {machine}."));
+        return refused(format!("The certificate does not name the data center of machine {machine}."));
     }
     // Either record shows it, also if the store has lost the other.
-    if directory.enrolled(machine).is_some() || directory.machines().contains_key(machine) {
+    if record_index.enrolled(machine).is_some() || record_index.machines().contains_key(machine) {
         return refused(format!("Machine {machine} enrolled before."));
     }
     Ok(())
@@ -617,9 +623,9 @@ fn check_newcomer(
 
 fn plan_revocation(world: World<'_>, selection: &Selection) -> Result<Revocation, Problem> {
     let meant = select(world, selection)?;
-    let blast_radius = blast_radius(world.directory, &meant);
+    let blast_radius = blast_radius(world.record_index, &meant);
     let (already, machines): (BTreeSet<_>, BTreeSet<_>) =
-        meant.into_iter().partition(|id| world.directory.revoked().contains_key(id));
+        meant.into_iter().partition(|id| world.record_index.revoked().contains_key(id));
     if machines.len() > REVOKED_AT_ONCE_MAX {
         let detail = format!("{} machines match; one change revokes at most {REVOKED_AT_ONCE_MAX}.", machines.len());
         return Err(
@@ -631,7 +637,7 @@ fn plan_revocation(world: World<'_>, selection: &Selection) -> Result<Revocation
 
 fn last_holders(data_center: &DataCenterId, effect: &Effect) -> Problem {
     let Effect { canonical, keys, .. } = effect;
-    let detail = format!("{data_center} is the last data centre that holds `{canonical}`, with {keys} keys under it.");
+    let detail = format!("{data_center} is the last data center that holds `{canonical}`, with {keys} keys under it.");
     Problem::new(Code::LastHolders, detail).hint("Widen the policy first, or force it.")
 }
 

@@ -1,8 +1,8 @@
 //! The authority's metrics, without those of its HTTP server. Most of them are updated every few seconds.
 
 use cinnabar_authority_api::{Generation, Kind, RecordError};
-use cinnabar_custody::metrics::describe_system_keys;
-pub use cinnabar_custody::metrics::system_keys;
+use cinnabar_key_storage::metrics::describe_system_keys;
+pub use cinnabar_key_storage::metrics::system_keys;
 use metrics::{Counter, counter, gauge};
 
 cinnabar_runtime::metric_names! {
@@ -32,7 +32,7 @@ cinnabar_runtime::metric_names! {
     WITHOUT_HOLDERS = "cinnabar_authority_policies_without_holders",
         describe_gauge("Policies in use that no live machine satisfies");
     FEW_HOLDERS = "cinnabar_authority_policies_below_redundancy",
-        describe_gauge("Policies in use that fewer data centres hold than a zone's minimum");
+        describe_gauge("Policies in use that fewer data centers hold than a zone's minimum");
     EXPIRING = "cinnabar_authority_certificates_expiring",
         describe_gauge("Customers' certificates that expire soon, with a name that no later one serves");
     EXPIRED = "cinnabar_authority_certificates_expired",
@@ -41,7 +41,7 @@ cinnabar_runtime::metric_names! {
         describe_gauge("Policies in use that lost holders since they were accepted, counted for each zone");
     SILENT = "cinnabar_authority_machines_silent",
         describe_gauge("Machines in service that have not reported for a minute");
-    DRAINING = "cinnabar_authority_machines_draining", describe_gauge("Machines of drained data centres");
+    DRAINING = "cinnabar_authority_machines_draining", describe_gauge("Machines of drained data centers");
     CHANGED = "cinnabar_authority_machines_changed",
         describe_gauge("Machines whose key attributes differ from the inventory");
     /// Messages to the webhook by `result` (`sent`, `failed`).

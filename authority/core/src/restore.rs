@@ -1,4 +1,4 @@
 //! The changes that a store restored from a backup has lost, found in the audit log.
 
-pub mod acts;
+pub mod actions;
 pub mod machines;

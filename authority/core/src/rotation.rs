@@ -26,7 +26,7 @@ use cinnabar_authority_api::http::{Blocker, RotationStatus, RotationView, Step};
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, Rotation, State, System};
 use cinnabar_authority_api::{Generation, MachineId};
-use cinnabar_custody::directory::{CustodyError, of_custody};
+use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
 use cinnabar_runtime::Env;
 use parking_lot::Mutex;
 
@@ -34,22 +34,22 @@ use self::others::{PeerTallies, Tally};
 use self::progress::Observations;
 pub use self::progress::{Next, Progress};
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::{GenerationReports, Reports};
 use crate::issuer::{Access, Issuer};
 use crate::machines::issue::World;
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::RecordIndex;
 use crate::records::signers::record_key_view;
 use crate::rotation::wrapping::{Pending, pending};
 use crate::{failpoint, metrics};
 
 /// Time between two checks of a rotation that waits.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Largest number of waits that the refusal of an early end names.
-const TOLD_MAX: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Largest number of waits that the rejection of an early end names.
+const LISTED_MAX: usize = 5;
 
 /// Change that an operator makes to the rotation that is under way.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Rotations {
                 tracing::warn!(problem = problem.detail(), "the rotation cannot continue; retrying");
             }
             if !matches!(done, Ok(true)) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -151,37 +151,37 @@ impl Rotations {
 
     /// The rotation that is under way.
     fn current(&self, hearing: &GenerationReports) -> Option<(Rotation, Progress)> {
-        let directory = self.publisher.directory().read();
-        let active = directory.active_system().map(|system| system.generation);
-        let rotation = directory.rotations().current().cloned();
-        let progress = rotation.as_ref().map(|rotation| self.progress(&directory, rotation, hearing));
+        let record_index = self.publisher.record_index().read();
+        let active = record_index.active_system().map(|system| system.generation);
+        let rotation = record_index.rotations().current().cloned();
+        let progress = rotation.as_ref().map(|rotation| self.progress(&record_index, rotation, hearing));
         metrics::rotation(active, progress.as_ref().map(Progress::left));
         rotation.zip(progress)
     }
 
-    fn progress(&self, directory: &Directory, rotation: &Rotation, hearing: &GenerationReports) -> Progress {
-        let access = |generation| self.issuer.access(directory, generation);
+    fn progress(&self, record_index: &RecordIndex, rotation: &Rotation, hearing: &GenerationReports) -> Progress {
+        let access = |generation| self.issuer.access(record_index, generation);
         let others = self.others.tally(rotation.generation.get(), self.env.clock.now());
         Progress::of(
             rotation,
-            &Observations { directory, hearing, others, pending: pending(directory), access: &access },
+            &Observations { record_index, hearing, others, pending: pending(record_index), access: &access },
         )
     }
 
     /// The newest rotation, what it waits for, and the restriction.
     pub fn status(&self) -> RotationStatus {
         let hearing = self.reports.hearing();
-        let directory = self.publisher.directory().read();
+        let record_index = self.publisher.record_index().read();
         let mut status = RotationStatus {
-            generation: directory.active_system().map_or(0, |system| system.generation.get()),
-            rotation: directory.rotations().newest().map(|rotation| {
-                let progress = self.progress(&directory, rotation, &hearing);
+            generation: record_index.active_system().map_or(0, |system| system.generation.get()),
+            rotation: record_index.rotations().newest().map(|rotation| {
+                let progress = self.progress(&record_index, rotation, &hearing);
                 progress.view(rotation)
             }),
-            restriction: directory.rotations().restriction().map(Into::into),
-            record_key: record_key_view(directory.verifier().signers()),
+            restriction: record_index.rotations().restriction().map(Into::into),
+            record_key: record_key_view(record_index.verifier().signers()),
         };
-        drop(directory);
+        drop(record_index);
         // `waits_for` names sealed keys already.
         let fault = self.fault.lock().clone().filter(|problem| problem.code() != Code::Sealed);
         if let (Some(rotation), Some(problem)) = (status.rotation.as_mut().filter(|one| one.state != "ended"), fault) {
@@ -212,10 +212,10 @@ impl Rotations {
             ended_ms: 0,
         };
         let active = {
-            let directory = self.publisher.directory().read();
-            let active = self.may_start(&directory, &because)?.generation;
+            let record_index = self.publisher.record_index().read();
+            let active = self.may_start(&record_index, &because)?.generation;
             if dry_run {
-                return self.foresee(&directory, &rotation(next_number(&directory)?, active));
+                return self.foresee(&record_index, &rotation(next_number(&record_index)?, active));
             }
             active
         };
@@ -224,12 +224,12 @@ impl Rotations {
             _ => String::new(),
         };
         let details = [("because", named(&because)), ("machines", machines.as_str())];
-        tell(&self.audit, actor, "start rotation", &format!("generation {active}"), &details).await?;
+        record_action(&self.audit, actor, "start rotation", &format!("generation {active}"), &details).await?;
         let (generation, public) = self.issuer.new_generation().await?;
         let public_key = bytes::Bytes::from(public.to_bytes());
-        let written = self.publisher.transact(|directory| {
-            let System { generation: replaces, mode, .. } = *self.may_start(directory, &because)?;
-            let mut number = next_number(directory)?;
+        let written = self.publisher.transact(|record_index| {
+            let System { generation: replaces, mode, .. } = *self.may_start(record_index, &because)?;
+            let mut number = next_number(record_index)?;
             let mut plan = Plan::new();
             // Numbers that another start used up: each gets a record. Other writes depend on the next number being
             // unused, and must notice this start.
@@ -259,37 +259,37 @@ impl Rotations {
     }
 
     /// The active generation, if it may be replaced now.
-    fn may_start<'a>(&self, directory: &'a Directory, because: &Because) -> Result<&'a System, Problem> {
+    fn may_start<'a>(&self, record_index: &'a RecordIndex, because: &Because) -> Result<&'a System, Problem> {
         let under_way = |what: String| {
             let hint = "`cinnabar rotate status` shows what it waits for.";
             Problem::new(Code::RotationUnderWay, what).hint(hint)
         };
-        if let Some(current) = directory.rotations().current() {
+        if let Some(current) = record_index.rotations().current() {
             return Err(under_way(format!("The rotation to generation {} has not ended.", current.generation)));
         }
         let unready = || Problem::new(Code::Unavailable, "The system has no generation yet.");
-        let active = directory.active_system().ok_or_else(unready)?;
+        let active = record_index.active_system().ok_or_else(unready)?;
         let is_other = |system: &&System| system.generation != active.generation && system.state != State::Destroyed;
-        if let Some(other) = directory.systems().values().find(is_other) {
+        if let Some(other) = record_index.systems().values().find(is_other) {
             return Err(under_way(format!("Generation {} is still in use.", other.generation)));
         }
         if let Because::Machines(machines) = because {
-            let (cluster, inventory) = (directory.verifier().cluster(), self.inventory.load());
-            let world = World { cluster, directory, inventory: &inventory };
+            let (cluster, inventory) = (record_index.verifier().cluster(), self.inventory.load());
+            let world = World { cluster, record_index, inventory: &inventory };
             machines.iter().try_for_each(|id| check_lost(world, id))?;
         }
         Ok(active)
     }
 
-    fn foresee(&self, directory: &Directory, rotation: &Rotation) -> Result<RotationStatus, Problem> {
+    fn foresee(&self, record_index: &RecordIndex, rotation: &Rotation) -> Result<RotationStatus, Problem> {
         let (hearing, access) = (self.reports.hearing(), |_: Generation| Access::Open);
         let (pending, others) = (Pending::default(), Tally::default());
-        let seen = Observations { directory, hearing: &hearing, others, pending, access: &access };
+        let seen = Observations { record_index, hearing: &hearing, others, pending, access: &access };
         Ok(RotationStatus {
             generation: rotation.replaces.get(),
             rotation: Some(Progress::of(rotation, &seen).view(rotation)),
-            restriction: directory.rotations().restriction().map(Into::into),
-            record_key: record_key_view(directory.verifier().signers()),
+            restriction: record_index.rotations().restriction().map(Into::into),
+            record_key: record_key_view(record_index.verifier().signers()),
         })
     }
 
@@ -297,10 +297,10 @@ impl Rotations {
     /// the only one left.
     async fn check_replaced(&self, generation: Generation) -> Result<(), Problem> {
         self.issuer.refresh().await;
-        let directory = self.publisher.directory().read();
-        let old = directory.rotations().of(generation).map(|rotation| rotation.replaces);
-        match old.filter(|old| self.issuer.access(&directory, *old) == Access::Missing) {
-            Some(old) => Err(of_custody(&CustodyError::NoGeneration(old))),
+        let record_index = self.publisher.record_index().read();
+        let old = record_index.rotations().of(generation).map(|rotation| rotation.replaces);
+        match old.filter(|old| self.issuer.access(&record_index, *old) == Access::Missing) {
+            Some(old) => Err(of_key_storage(&KeyStorageError::NoGeneration(old))),
             None => Ok(()),
         }
     }
@@ -311,12 +311,12 @@ impl Rotations {
     /// `not-found` when there is none; `machine-unknown`, `too-many`; `rotation-waits` for an end without force while
     /// it waits for something; `rotation-switched` when it is too late to cancel it; `unavailable`.
     pub async fn change(&self, actor: &str, change: Change) -> Result<RotationStatus, Problem> {
-        let generation = planned(&self.publisher.directory().read(), &change)?.0;
+        let generation = planned(&self.publisher.record_index().read(), &change)?.0;
         if change == Change::Cancel {
             self.check_replaced(generation).await?;
         }
         let subject = format!("generation {generation}");
-        let act = match &change {
+        let action = match &change {
             Change::Pause => "pause rotation",
             Change::Resume => "resume rotation",
             Change::Exclude(_) => "exclude machine from rotation",
@@ -325,8 +325,8 @@ impl Rotations {
             Change::Cancel => "cancel rotation",
         };
         let machine = if let Change::Exclude(machine) = &change { machine.as_str() } else { "" };
-        tell(&self.audit, actor, act, &subject, &[("machine", machine)]).await?;
-        let written = self.publisher.transact(|directory| Ok::<_, Problem>((planned(directory, &change)?.1, ())));
+        record_action(&self.audit, actor, action, &subject, &[("machine", machine)]).await?;
+        let written = self.publisher.transact(|record_index| Ok::<_, Problem>((planned(record_index, &change)?.1, ())));
         written.await?;
         Ok(self.status())
     }
@@ -338,14 +338,14 @@ impl Rotations {
         if waits.is_empty() {
             return Ok(status);
         }
-        let told = waits.iter().take(TOLD_MAX).map(|waiting| match &waiting.machine {
+        let message = waits.iter().take(LISTED_MAX).map(|waiting| match &waiting.machine {
             Some(machine) => format!("{machine} ({})", waiting.reason),
             None => waiting.reason.clone(),
         });
-        let told = told.collect::<Vec<_>>().join("; ");
+        let message = message.collect::<Vec<_>>().join("; ");
         let more =
-            if waits.len() > TOLD_MAX { format!(", and {} more", waits.len() - TOLD_MAX) } else { String::new() };
-        let refused = Problem::new(Code::RotationWaits, format!("It waits: {told}{more}."));
+            if waits.len() > LISTED_MAX { format!(", and {} more", waits.len() - LISTED_MAX) } else { String::new() };
+        let refused = Problem::new(Code::RotationWaits, format!("It waits: {message}{more}."));
         Err(match status.rotation.as_ref().and_then(consequence) {
             Some(hint) => refused.hint(hint),
             None => refused,
@@ -358,8 +358,8 @@ fn consequence(rotation: &RotationView) -> Option<String> {
     let machines: Vec<&str> =
         rotation.waits_for.iter().filter_map(|waits| Some(waits.machine.as_ref()?.as_str())).collect();
     let first = machines.first()?;
-    let more = if machines.len() > TOLD_MAX { " and others" } else { "" };
-    let named = machines[..machines.len().min(TOLD_MAX)].join(", ") + more;
+    let more = if machines.len() > LISTED_MAX { " and others" } else { "" };
+    let named = machines[..machines.len().min(LISTED_MAX)].join(", ") + more;
     Some(match rotation.step {
         Step::Prove => format!(
             "With force it does not wait for proofs: whichever of {named} cannot open its keys by the new generation has \
@@ -373,13 +373,13 @@ fn consequence(rotation: &RotationView) -> Option<String> {
 }
 
 /// The rotation's generation, and the plan that writes the change.
-fn planned(directory: &Directory, change: &Change) -> Result<(Generation, Plan), Problem> {
-    let current = directory.rotations().current().filter(|rotation| !directory.is_cancelled(rotation));
+fn planned(record_index: &RecordIndex, change: &Change) -> Result<(Generation, Plan), Problem> {
+    let current = record_index.rotations().current().filter(|rotation| !record_index.is_cancelled(rotation));
     let none = || Problem::new(Code::NotFound, "No rotation is under way.");
     let mut rotation = current.cloned().ok_or_else(none)?;
-    apply(&mut rotation, change, directory)?;
+    apply(&mut rotation, change, record_index)?;
     let (generation, mut plan) = (rotation.generation, Plan::new());
-    if let (Change::Cancel, Some(system)) = (change, directory.systems().get(&generation)) {
+    if let (Change::Cancel, Some(system)) = (change, record_index.systems().get(&generation)) {
         plan.put(System { state: State::Destroyed, ..system.clone() });
     }
     plan.put(rotation);
@@ -414,17 +414,17 @@ fn no_number() -> Problem {
 }
 
 /// The number after that of the newest generation, also if that was destroyed.
-fn next_number(directory: &Directory) -> Result<Generation, Problem> {
-    let last = directory.systems().last_key_value().map(|(generation, _)| *generation);
+fn next_number(record_index: &RecordIndex) -> Result<Generation, Problem> {
+    let last = record_index.systems().last_key_value().map(|(generation, _)| *generation);
     last.map_or(Some(Generation::FIRST), Generation::next).ok_or_else(no_number)
 }
 
 /// Refuses a rotation because of a machine that would get the same attributes in the new generation.
 fn check_lost(world: World<'_>, id: &MachineId) -> Result<(), Problem> {
-    if world.directory.revoked().contains_key(id) {
+    if world.record_index.revoked().contains_key(id) {
         return Ok(());
     }
-    if !world.directory.machines().contains_key(id) {
+    if !world.record_index.machines().contains_key(id) {
         return Err(Problem::new(Code::MachineUnknown, format!("There is no machine {id}.")).at("/machines"));
     }
     if world.loses_attributes(id) {
@@ -436,13 +436,13 @@ fn check_lost(world: World<'_>, id: &MachineId) -> Result<(), Problem> {
         .hint("Revoke it first (`cinnabar machine revoke`), or give it other attributes in the inventory."))
 }
 
-fn apply(rotation: &mut Rotation, change: &Change, directory: &Directory) -> Result<(), Problem> {
+fn apply(rotation: &mut Rotation, change: &Change, record_index: &RecordIndex) -> Result<(), Problem> {
     match change {
         Change::Pause => rotation.paused = true,
         Change::Resume => rotation.paused = false,
         Change::Finish { force } => rotation.forced |= force,
         Change::Cancel => {
-            let state = directory.systems().get(&rotation.generation).map(|system| system.state);
+            let state = record_index.systems().get(&rotation.generation).map(|system| system.state);
             if state != Some(State::Prepared) {
                 let detail = format!("Generation {} is in use already.", rotation.generation);
                 return Err(
@@ -453,7 +453,7 @@ fn apply(rotation: &mut Rotation, change: &Change, directory: &Directory) -> Res
             rotation.paused = false;
         }
         Change::Exclude(machine) => {
-            if !directory.machines().contains_key(machine) {
+            if !record_index.machines().contains_key(machine) {
                 return Err(
                     Problem::new(Code::MachineUnknown, format!("There is no machine {machine}.")).at("/machine")
                 );

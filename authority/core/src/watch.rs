@@ -1,7 +1,7 @@
 //! Watch: checks the holders of all policies in use again whenever machines join, leave, drain, are revoked or fall
 //! silent.
 //!
-//! Flow: [`Watch::run`] notices a change; [`evaluate`] finds policies that too few data centres hold, and machines
+//! Flow: [`Watch::run`] notices a change; [`evaluate`] finds policies that too few data centers hold, and machines
 //! whose keys are out of date; the result goes to metrics, to operators ([`Alarms`]), to the [`webhook`] and to
 //! customers ([`Watch::warnings`]). Invariant: the result of an evaluation depends only on its arguments. It takes
 //! milliseconds for a thousand policies and machines.
@@ -33,16 +33,16 @@ use crate::fleet::preview::{RoundTrips, latency};
 use crate::fleet::reports::Reports;
 use crate::machines::changes::{compare, lost};
 use crate::metrics;
-use crate::records::directory::Directory;
 use crate::records::holders::HolderIndex;
 use crate::records::publisher::Publisher;
+use crate::records::record_index::RecordIndex;
 use crate::words::count;
 
 /// Interval at which changes are checked for.
 const TICK: Duration = Duration::from_secs(1);
 /// Longest time between two evaluations: the policies in use, the measured round trips and the reporting machines can
 /// change without a notice.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after an evaluation, as a multiple of its duration.
 const SHARE: u32 = 20;
 /// Maximum number of policies that an alarm names.
@@ -62,34 +62,36 @@ fn show(alarms: &Alarms) {
 
 /// The machines that accept requests and report. If none of them reports, this process is assumed to be unreachable,
 /// and all of them count.
-pub fn answering(directory: &Directory, silent: &HashSet<MachineId>) -> HolderIndex {
-    let is_cut_off = is_cut_off(directory, silent);
-    let machines = directory.live().filter(|(id, _)| is_cut_off || !silent.contains(*id));
-    HolderIndex::new(machines.filter_map(|(_, machine)| Some((&machine.data_center, directory.newest_words(machine)?))))
+pub fn answering(record_index: &RecordIndex, silent: &HashSet<MachineId>) -> HolderIndex {
+    let is_cut_off = is_cut_off(record_index, silent);
+    let machines = record_index.live().filter(|(id, _)| is_cut_off || !silent.contains(*id));
+    HolderIndex::new(
+        machines.filter_map(|(_, machine)| Some((&machine.data_center, record_index.newest_words(machine)?))),
+    )
 }
 
-fn is_cut_off(directory: &Directory, silent: &HashSet<MachineId>) -> bool {
-    directory.live().all(|(id, _)| silent.contains(id))
+fn is_cut_off(record_index: &RecordIndex, silent: &HashSet<MachineId>) -> bool {
+    record_index.live().all(|(id, _)| silent.contains(id))
 }
 
 /// Evaluates all policies in use. `silent` are machines that do not report, `index` contains those that do.
 pub fn evaluate(
-    directory: &Directory,
+    record_index: &RecordIndex,
     silent: &HashSet<MachineId>,
     index: &HolderIndex,
     inventory: &Inventory,
 ) -> Alarms {
     let mut alarms = Alarms { silent: silent.len(), ..Alarms::default() };
-    alarms.all_silent = !silent.is_empty() && is_cut_off(directory, silent);
+    alarms.all_silent = !silent.is_empty() && is_cut_off(record_index, silent);
     let mut holders: HashMap<PolicyId, usize> = HashMap::new();
     let (mut none, mut few) = (BTreeSet::new(), BTreeSet::new());
-    for (name, zone) in directory.zones() {
+    for (name, zone) in record_index.zones() {
         let mut used: BTreeMap<PolicyId, usize> = BTreeMap::new();
-        for (reference, keys) in directory.uses().of(name).into_iter().flatten() {
+        for (reference, keys) in record_index.uses().of(name).into_iter().flatten() {
             *used.entry(reference.id.0).or_default() += keys;
         }
         for (id, keys) in used {
-            let Some(info) = directory.newest_policy(&id) else { continue };
+            let Some(info) = record_index.newest_policy(&id) else { continue };
             let Some(circuit) = info.circuit() else { continue };
             let count = *holders.entry(id).or_insert_with(|| index.holders(circuit).len());
             let least = zone.limits.data_centers_min;
@@ -100,7 +102,7 @@ pub fn evaluate(
                 continue;
             }
             few.insert(id);
-            let least = wanted(least, accepted(directory, name, &id));
+            let least = wanted(least, accepted(record_index, name, &id));
             if count < least {
                 let (policy, canonical) = (id.to_string(), info.record.canonical.clone());
                 alarms.policies.push(WeakPolicy { policy, canonical, zone: name.clone(), holders: count, least, keys });
@@ -110,29 +112,29 @@ pub fn evaluate(
     (alarms.without_holders, alarms.below_minimum, alarms.weak) = (none.len(), few.len(), alarms.policies.len());
     alarms.policies.sort_by(|a, b| (a.holders, b.keys, &a.policy).cmp(&(b.holders, a.keys, &b.policy)));
     alarms.policies.truncate(POLICIES_NAMED_MAX);
-    out_of_date(directory, inventory, &mut alarms);
+    out_of_date(record_index, inventory, &mut alarms);
     alarms
 }
 
 /// The holders and waits that a zone accepted with its last upload under a policy.
-fn accepted<'a>(directory: &'a Directory, zone: &ZoneId, id: &PolicyId) -> Option<&'a Accepted> {
+fn accepted<'a>(record_index: &'a RecordIndex, zone: &ZoneId, id: &PolicyId) -> Option<&'a Accepted> {
     // A restriction gives a policy another id; the zone accepted the policy under the earlier one.
-    directory.accepted(zone, id).or_else(|| directory.accepted(zone, &directory.rotations().own(id)))
+    record_index.accepted(zone, id).or_else(|| record_index.accepted(zone, &record_index.rotations().own(id)))
 }
 
-/// Number of data centres that should hold a zone's keys under a policy: its minimum, or fewer if it accepted fewer; at
+/// Number of data centers that should hold a zone's keys under a policy: its minimum, or fewer if it accepted fewer; at
 /// least one.
 fn wanted(least: u16, accepted: Option<&Accepted>) -> usize {
     accepted.map_or(least, |accepted| least.min(accepted.holders)).max(1).into()
 }
 
 /// Finds machines whose keys are out of date. A rotation in progress corrects that already.
-fn out_of_date(directory: &Directory, inventory: &Inventory, alarms: &mut Alarms) {
-    let (None, Some((_, schema))) = (directory.rotations().current(), directory.schema()) else { return };
-    let machines = compare(directory, schema, inventory);
+fn out_of_date(record_index: &RecordIndex, inventory: &Inventory, alarms: &mut Alarms) {
+    let (None, Some((_, schema))) = (record_index.rotations().current(), record_index.schema()) else { return };
+    let machines = compare(record_index, schema, inventory);
     alarms.changed = machines.iter().filter(|machine| machine.is_changed()).count();
     alarms.unlisted = machines.iter().filter(|machine| machine.is_unlisted()).count();
-    alarms.lost = lost(directory, &machines);
+    alarms.lost = lost(record_index, &machines);
 }
 
 /// Result of one evaluation, with the index that it used.
@@ -184,9 +186,9 @@ impl Watch {
         let (mut seen, mut pause) = (None, Duration::ZERO);
         let mut last = self.clock.now();
         loop {
-            let changes = self.publisher.directory().read().changes();
+            let changes = self.publisher.record_index().read().changes();
             let since = self.clock.now().duration_since(last);
-            if since >= pause && (seen != Some(changes) || since >= LOOK_EVERY) {
+            if since >= pause && (seen != Some(changes) || since >= POLL_INTERVAL) {
                 let (this, begun) = (self.clone(), self.clock.now());
                 // Runs outside the asynchronous threads. An evaluation that panics is repeated later.
                 if let Err(error) = blocking(move || this.look()).await {
@@ -203,11 +205,11 @@ impl Watch {
     pub fn look(&self) {
         let inventory = self.inventory.load_full();
         let (index, alarms) = {
-            let directory = self.publisher.directory().read();
-            let silent = self.reports.silent_machines(directory.live().map(|(id, _)| id));
-            let index = answering(&directory, &silent);
-            let mut alarms = evaluate(&directory, &silent, &index, &inventory);
-            alarms.ending = expiry::count(&directory, self.clock.unix_ms() / 1_000);
+            let record_index = self.publisher.record_index().read();
+            let silent = self.reports.silent_machines(record_index.live().map(|(id, _)| id));
+            let index = answering(&record_index, &silent);
+            let mut alarms = evaluate(&record_index, &silent, &index, &inventory);
+            alarms.ending = expiry::count(&record_index, self.clock.unix_ms() / 1_000);
             (index, alarms)
         };
         show(&alarms);
@@ -226,40 +228,41 @@ impl Watch {
 
     /// Warnings for the owner of a certificate. Costs milliseconds.
     pub fn warnings(&self, zone: &ZoneId, id: &CertId) -> Vec<Warning> {
-        let directory = self.publisher.directory().read();
-        let policy = directory.certs().get(&(zone.clone(), id.clone())).map(|info| info.policy);
-        policy.and_then(|policy| self.warnings_of(&directory, zone, &policy)).unwrap_or_default()
+        let record_index = self.publisher.record_index().read();
+        let policy = record_index.certs().get(&(zone.clone(), id.clone())).map(|info| info.policy);
+        policy.and_then(|policy| self.warnings_of(&record_index, zone, &policy)).unwrap_or_default()
     }
 
-    fn warnings_of(&self, directory: &Directory, zone: &ZoneId, policy: &PolicyRef) -> Option<Vec<Warning>> {
+    fn warnings_of(&self, record_index: &RecordIndex, zone: &ZoneId, policy: &PolicyRef) -> Option<Vec<Warning>> {
         let findings = self.findings.load();
         if findings.index.centers().is_empty() {
             // There was no evaluation yet, or there is no machine.
             return None;
         }
         let id = policy.id.0;
-        let holders = findings.index.holders(directory.policy(policy)?.circuit()?);
-        let accepted = accepted(directory, zone, &id);
-        let least = wanted(directory.zones().get(zone)?.limits.data_centers_min, accepted);
+        let holders = findings.index.holders(record_index.policy(policy)?.circuit()?);
+        let accepted = accepted(record_index, zone, &id);
+        let least = wanted(record_index.zones().get(zone)?.limits.data_centers_min, accepted);
         let mut warnings = Vec::new();
         let mut warn = |code, message, regions| {
             warnings.push(Warning::new(code, "warning", message, regions));
         };
         if holders.is_empty() {
-            warn("no-holders", "No data centre can use this key at the moment.".to_owned(), Vec::new());
+            warn("no-holders", "No data center can use this key at the moment.".to_owned(), Vec::new());
             return Some(warnings);
         }
         if holders.len() < least {
-            let holding = count(holders.len(), "data centre holds", "data centres hold");
+            let holding = count(holders.len(), "data center holds", "data centers hold");
             warn("few-holders", format!("Only {holding} this key at the moment, of {least}."), Vec::new());
         }
         if let Some(accepted) = accepted {
             let waits = self.waits(&findings, id, &holders);
             let slower = slower(accepted, &waits.regions);
             if !slower.is_empty() {
-                let told = slower.iter().map(|(region, before, now)| format!("{region} {now:.0} ms ({before:.0} ms)"));
-                let told = told.collect::<Vec<_>>().join(", ");
-                let message = format!("New connections wait longer than when it was stored: {told}.");
+                let description =
+                    slower.iter().map(|(region, before, now)| format!("{region} {now:.0} ms ({before:.0} ms)"));
+                let description = description.collect::<Vec<_>>().join(", ");
+                let message = format!("New connections wait longer than when it was stored: {description}.");
                 warn("slower-region", message, slower.iter().map(|(region, ..)| (*region).to_owned()).collect());
             }
         }

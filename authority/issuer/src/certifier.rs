@@ -6,7 +6,7 @@
 
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::client::Certificate;
-use cinnabar_custody::calls::identity;
+use cinnabar_key_storage::calls::identity;
 use cinnabar_runtime::pki::{CertificateRequest, PkiError, Validity, is_issued_by};
 use cinnabar_runtime::{Identity, Role};
 use x509_parser::extensions::GeneralName;
@@ -61,7 +61,7 @@ pub fn renewable(ca: &IssuingCa, old: &[u8]) -> Result<Identity, Problem> {
     if !issuers.any(is_by) {
         return Err(refused("another CA issued it"));
     }
-    let identity = holder(&certificate).ok_or_else(|| refused("it names no member of the cluster"))?;
+    let identity = subject(&certificate).ok_or_else(|| refused("it names no member of the cluster"))?;
     if identity.role == Role::Edge || identity.cluster != *issuing.ca.cluster() {
         return Err(refused("it is an edge machine's, or of another cluster"));
     }
@@ -74,7 +74,7 @@ pub fn renewable(ca: &IssuingCa, old: &[u8]) -> Result<Identity, Problem> {
 }
 
 /// The one identity in a certificate.
-fn holder(certificate: &X509Certificate<'_>) -> Option<Identity> {
+fn subject(certificate: &X509Certificate<'_>) -> Option<Identity> {
     let names = certificate.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),

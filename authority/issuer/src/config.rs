@@ -15,7 +15,7 @@ use self::hours::Hours;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuerConfig {
-    /// The folder `issuer` that `init` made: system secret keys, the CA's key, audit log, control socket.
+    /// The directory `issuer` that `init` made: system secret keys, the CA's key, audit log, control socket.
     pub data_dir: PathBuf,
     /// The socket at which `serve` calls it.
     pub socket: PathBuf,

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::Generation;
-use cinnabar_custody::control::{Answer, Approval, Handler, IssuedPem, Request};
-use cinnabar_custody::opening::Credential;
-use cinnabar_custody::recipients::{self, KeySelection, NewRecipients};
+use cinnabar_key_storage::control::{Answer, Approval, Handler, IssuedPem, Request};
+use cinnabar_key_storage::opening::Credential;
+use cinnabar_key_storage::recipients::{self, KeySelection, NewRecipients};
 use cinnabar_runtime::Env;
 
 use crate::approvals::{Approvals, check_stopped};
 use crate::audit::{AUDIT_FILE, Audit, Entry};
-use crate::custody::{Custody, Opener};
 use crate::issue::issue;
+use crate::key_storage::{KeyStorage, Opener};
 use crate::problem::Problem;
 
 /// The issuer's state, shared by its two sockets.
 #[derive(Clone)]
 pub struct Context {
     /// The sealed keys.
-    pub custody: Arc<Custody>,
+    pub key_storage: Arc<KeyStorage>,
     /// The issuer's audit log.
     pub audit: Arc<Audit>,
     /// Operators' approvals.
@@ -34,12 +34,12 @@ impl Handler for Context {
         match request {
             Request::Status => {}
             Request::Reseal => {
-                self.custody.reseal();
-                self.tell(actor, "reseal", &[])?;
+                self.key_storage.reseal();
+                self.record(actor, "reseal", &[])?;
             }
             Request::Issue { passphrase, wanted } => {
                 let opener = Opener::Passphrase(&passphrase.to_secret());
-                return issue(&self.custody, &self.audit, opener, actor, &wanted, &self.env).map(Some);
+                return issue(&self.key_storage, &self.audit, opener, actor, &wanted, &self.env).map(Some);
             }
             Request::Approve { with, what } => self.approve(actor, &with, what)?,
             Request::Recipients { with, wanted } => self.change_recipients(actor, &with, &wanted)?,
@@ -49,24 +49,24 @@ impl Handler for Context {
     }
 
     async fn status(&self) -> Answer {
-        let waits_for = self.approvals.check_keys(&self.custody, self.env.clock.now()).err();
-        let status = Answer::status(&self.custody, &self.audit, Some(self.custody.state()));
-        Answer { waits_for: waits_for.as_ref().map(told).unwrap_or_default(), ..status }
+        let waits_for = self.approvals.check_keys(&self.key_storage, self.env.clock.now()).err();
+        let status = Answer::status(&self.key_storage, &self.audit, Some(self.key_storage.state()));
+        Answer { waits_for: waits_for.as_ref().map(message).unwrap_or_default(), ..status }
     }
 }
 
 impl Context {
-    fn tell(&self, actor: &str, act: &'static str, details: &[(&'static str, &str)]) -> Result<(), String> {
-        let entry = Entry { actor, act, subject: "system secret keys", details };
+    fn record(&self, actor: &str, action: &'static str, details: &[(&'static str, &str)]) -> Result<(), String> {
+        let entry = Entry { actor, action, subject: "system secret keys", details };
         self.audit.append(&entry).map(drop).map_err(|error| error.to_string())
     }
 
     /// Accepts an operator's approval, after writing it to the audit log.
     fn approve(&self, actor: &str, with: &Credential, what: Approval) -> Result<(), String> {
         with.open(|opener| {
-            let by = self.approvals.person(&self.custody, what, opener)?;
+            let by = self.approvals.person(&self.key_storage, what, opener)?;
             let (what_text, with) = (what.to_string(), format!("operator key {by}"));
-            self.tell(actor, "approve", &[("what", &what_text), ("with", &with)])?;
+            self.record(actor, "approve", &[("what", &what_text), ("with", &with)])?;
             self.approvals.give(what, by, self.env.clock.now());
             Ok(())
         })
@@ -74,16 +74,16 @@ impl Context {
 
     /// Unseals the system secret keys, after writing the user and the kind of key to the audit log.
     fn unseal(&self, actor: &str, with: &Credential, only: Option<Generation>, seconds: u64) -> Result<(), String> {
-        let allowed = self.approvals.unsealing(&self.custody, Duration::from_secs(seconds), &*self.env.clock);
-        let (time, is_approved) = allowed.map_err(|problem| told(&problem))?;
+        let allowed = self.approvals.unsealing(&self.key_storage, Duration::from_secs(seconds), &*self.env.clock);
+        let (time, is_approved) = allowed.map_err(|problem| message(&problem))?;
         let (for_s, of) = (time.as_secs().to_string(), only.map_or_else(|| "all".to_owned(), |only| only.to_string()));
         with.open(|opener| {
             let with = match opener {
                 Opener::Passphrase(_) => "passphrase".to_owned(),
                 Opener::Operator(key) => format!("operator key {}", key.public_key().fingerprint()),
             };
-            self.tell(actor, "unseal", &[("seconds", &for_s), ("generations", &of), ("with", &with)])?;
-            self.custody.unseal_of(only, opener, time).map(drop).map_err(|error| error.to_string())
+            self.record(actor, "unseal", &[("seconds", &for_s), ("generations", &of), ("with", &with)])?;
+            self.key_storage.unseal_of(only, opener, time).map(drop).map_err(|error| error.to_string())
         })?;
         if is_approved {
             self.approvals.use_up(Approval::Unseal);
@@ -94,10 +94,12 @@ impl Context {
     fn change_recipients(&self, actor: &str, with: &Credential, wanted: &NewRecipients) -> Result<(), String> {
         let is_system = wanted.which == KeySelection::System;
         if is_system {
-            self.approvals.check_recipients(&self.custody, self.env.clock.now()).map_err(|problem| told(&problem))?;
+            self.approvals
+                .check_recipients(&self.key_storage, self.env.clock.now())
+                .map_err(|problem| message(&problem))?;
         }
-        recipients::change(&self.custody, &self.audit, actor, with, wanted, |secret, opener, to| {
-            self.custody.change_recipients(secret, opener, to, &*self.env.rng)
+        recipients::change(&self.key_storage, &self.audit, actor, with, wanted, |secret, opener, to| {
+            self.key_storage.change_recipients(secret, opener, to, &*self.env.rng)
         })?;
         if is_system {
             self.approvals.use_up(Approval::Recipients);
@@ -106,24 +108,24 @@ impl Context {
     }
 }
 
-/// Seals keys to other recipients in a folder over which no process runs. Nobody can give approvals then, so it is
+/// Seals keys to other recipients in a directory over which no process runs. Nobody can give approvals then, so it is
 /// refused if they are needed.
 ///
 /// # Errors
 /// As [`recipients::change`].
-pub fn change_stopped(folder: &Path, with: &Credential, wanted: &NewRecipients, env: &Env) -> Result<(), String> {
-    let custody = Custody::open(folder, env.clock.clone()).map_err(|error| error.to_string())?;
+pub fn change_stopped(directory: &Path, with: &Credential, wanted: &NewRecipients, env: &Env) -> Result<(), String> {
+    let key_storage = KeyStorage::open(directory, env.clock.clone()).map_err(|error| error.to_string())?;
     if wanted.which == KeySelection::System {
-        check_stopped(&custody, folder, env.clock.now())?;
+        check_stopped(&key_storage, directory, env.clock.now())?;
     }
-    let audit = Audit::open(&folder.join(AUDIT_FILE), custody.cluster(), env.clock.clone());
+    let audit = Audit::open(&directory.join(AUDIT_FILE), key_storage.cluster(), env.clock.clone());
     let audit = Arc::new(audit.map_err(|error| error.to_string())?);
-    let context = Context { custody: Arc::new(custody), audit, approvals: Arc::default(), env: env.clone() };
+    let context = Context { key_storage: Arc::new(key_storage), audit, approvals: Arc::default(), env: env.clone() };
     context.change_recipients("local user", with, wanted)
 }
 
 /// A problem in one line.
-fn told(problem: &Problem) -> String {
+fn message(problem: &Problem) -> String {
     format!("{} {}", problem.detail(), problem.advice().unwrap_or_default())
 }
 
@@ -135,8 +137,8 @@ mod tests {
     use base64ct::{Base64, Encoding};
     use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
     use cinnabar_authority_api::records::Mode;
-    use cinnabar_custody::control::{Control, ask};
-    use cinnabar_custody::opening::EncodedSecret;
+    use cinnabar_key_storage::control::{Control, ask};
+    use cinnabar_key_storage::opening::EncodedSecret;
     use cinnabar_runtime::Shutdown;
     use cinnabar_runtime::env::SystemRng;
     use cinnabar_runtime::pki::Validity;
@@ -144,7 +146,7 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::*;
-    use crate::custody::{CaSource, NewSystem};
+    use crate::key_storage::{CaSource, NewSystem};
 
     /// The allocator of the binary: the content of freed memory depends on it.
     #[global_allocator]
@@ -178,7 +180,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_passphrase_is_nowhere_in_memory_once_it_was_answered() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let operator = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
         let to = [Recipient::Operator(operator.public_key())];
         let env = Env::system();
@@ -190,10 +192,12 @@ mod tests {
             records: &to,
             system: &to,
         };
-        let custody = Custody::init(&folder.path().join("keys"), &new, &SystemRng, env.clock.clone()).unwrap().custody;
-        let audit = Audit::open(&folder.path().join("audit"), custody.cluster(), env.clock.clone()).unwrap();
-        let context = Context { custody: Arc::new(custody), audit: Arc::new(audit), approvals: Arc::default(), env };
-        let control = Control::bind(folder.path()).unwrap();
+        let key_storage =
+            KeyStorage::init(&directory.path().join("keys"), &new, &SystemRng, env.clock.clone()).unwrap().key_storage;
+        let audit = Audit::open(&directory.path().join("audit"), key_storage.cluster(), env.clock.clone()).unwrap();
+        let context =
+            Context { key_storage: Arc::new(key_storage), audit: Arc::new(audit), approvals: Arc::default(), env };
+        let control = Control::bind(directory.path()).unwrap();
         let shutdown = Shutdown::new();
         let served = tokio::spawn(control.serve(context, shutdown.clone()));
         // Three bytes that JSON escapes, then 33 that base64 encodes separately, repeated many times: the search also
@@ -210,7 +214,7 @@ mod tests {
         assert!(is_in_memory(&inverted), "the search finds what is there");
         let request =
             Request::Unseal { with: Credential::OperatorKey(EncodedSecret::new(text)), seconds: 60, generation: None };
-        let answer = ask(folder.path(), &request).await.unwrap();
+        let answer = ask(directory.path(), &request).await.unwrap();
         drop(request);
         assert!(!answer.error.is_empty(), "it is no operator's key");
         shutdown.trigger();

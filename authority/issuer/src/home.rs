@@ -1,4 +1,4 @@
-//! Location of the issuer's folder, with which keys that were restored from a backup are detected.
+//! Location of the issuer's directory, with which keys that were restored from a backup are detected.
 //!
 //! The file [`HOME_FILE`] contains a digest of this machine's id and of the file's own creation time and inode: a file
 //! that is restored from a backup has others. A copy of the whole disk is not detected.
@@ -13,18 +13,18 @@ use cinnabar_runtime::file::{PRIVATE, read_bounded};
 
 use crate::digest::sha256;
 
-/// Name of the file in the issuer's folder that contains the folder's location.
+/// Name of the file in the issuer's directory that contains the directory's location.
 pub const HOME_FILE: &str = "home";
 /// Length of a SHA-256 in hexadecimal digits.
 const DIGEST_CHARS: usize = 64;
 const MACHINE_ID: &str = "/etc/machine-id";
 
-/// Is a folder still at its stored location?
+/// Is a directory still at its stored location?
 ///
 /// # Errors
 /// Errors of the operating system.
-pub fn is_home(folder: &Path) -> io::Result<bool> {
-    let path = folder.join(HOME_FILE);
+pub fn is_home(directory: &Path) -> io::Result<bool> {
+    let path = directory.join(HOME_FILE);
     match read_bounded(&path, DIGEST_CHARS) {
         Ok(kept) => Ok(kept == place(&fs::metadata(&path)?).as_bytes()),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge) => Ok(false),
@@ -32,15 +32,15 @@ pub fn is_home(folder: &Path) -> io::Result<bool> {
     }
 }
 
-/// Stores the present location of a folder.
+/// Stores the present location of a directory.
 ///
 /// # Errors
 /// Errors of the operating system.
-pub fn settle(folder: &Path) -> io::Result<()> {
-    if is_home(folder)? {
+pub fn settle(directory: &Path) -> io::Result<()> {
+    if is_home(directory)? {
         return Ok(());
     }
-    let path = folder.join(HOME_FILE);
+    let path = directory.join(HOME_FILE);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -49,7 +49,7 @@ pub fn settle(folder: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(PRIVATE).open(&path)?;
     file.write_all(place(&file.metadata()?).as_bytes())?;
     file.sync_all()?;
-    File::open(folder)?.sync_all()
+    File::open(directory)?.sync_all()
 }
 
 fn place(file: &Metadata) -> String {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_restored_from_a_copy_is_detected() {
+    fn a_directory_restored_from_a_copy_is_detected() {
         let outer = tempfile::tempdir().unwrap();
         let [live, backup] = ["live", "backup"].map(|name| outer.path().join(name));
         fs::create_dir(&live).unwrap();

@@ -1,12 +1,12 @@
 //! Certificates for the cluster's processes, except edge machines, which enrol.
 
-use cinnabar_custody::control::{CertificateSpec, IssuedPem};
-use cinnabar_custody::opening::EncodedSecret;
+use cinnabar_key_storage::control::{CertificateSpec, IssuedPem};
+use cinnabar_key_storage::opening::EncodedSecret;
 use cinnabar_runtime::pki::{CertificateAuthority, San, Validity};
 use cinnabar_runtime::{Env, Identity, Role};
 
 use crate::audit::{Audit, Entry};
-use crate::custody::{Custody, Opener};
+use crate::key_storage::{KeyStorage, Opener};
 
 /// Longest validity of such a certificate, in days.
 pub const CERTIFICATE_DAYS_MAX: u32 = 397;
@@ -17,7 +17,7 @@ pub const CERTIFICATE_DAYS_MAX: u32 = 397;
 /// # Errors
 /// Message for the operator.
 pub fn issue(
-    custody: &Custody,
+    key_storage: &KeyStorage,
     audit: &Audit,
     opener: Opener<'_>,
     actor: &str,
@@ -25,10 +25,10 @@ pub fn issue(
     env: &Env,
 ) -> Result<IssuedPem, String> {
     check(wanted)?;
-    let ca = custody.ca(opener).map_err(|error| error.to_string())?;
+    let ca = key_storage.ca(opener).map_err(|error| error.to_string())?;
     let mut issued = issue_by(&ca, audit, actor, wanted, env)?;
     // With the link, processes that trust only the previous CA accept the certificate, too.
-    let (link, _) = custody.ca_before().map_err(|error| error.to_string())?;
+    let (link, _) = key_storage.ca_before().map_err(|error| error.to_string())?;
     issued.certificate.push_str(&link.unwrap_or_default());
     Ok(issued)
 }
@@ -61,7 +61,7 @@ pub fn issue_by(
     let names = wanted.dns.iter().cloned().chain(ips).collect::<Vec<_>>().join(" ");
     let details = [("days", days.as_str()), ("names", &names)];
     audit
-        .append(&Entry { actor, act: "issue certificate", subject: &subject, details: &details })
+        .append(&Entry { actor, action: "issue certificate", subject: &subject, details: &details })
         .map_err(|error| error.to_string())?;
     let dns = wanted.dns.iter().cloned().map(San::Dns);
     let sans: Vec<San> = dns.chain(wanted.ip.iter().copied().map(San::Ip)).collect();

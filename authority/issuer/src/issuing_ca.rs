@@ -6,19 +6,19 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cinnabar_custody::calls::{CaAct, NextCa};
+use cinnabar_key_storage::calls::{CaAction, NextCa};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use cinnabar_runtime::threads::blocking;
 use tokio::sync::Mutex;
 
-use crate::custody::{Custody, CustodyError};
+use crate::key_storage::{KeyStorage, KeyStorageError};
 use crate::limits::CA_DAYS;
 use crate::problem::{Code, Problem, internal};
 
 /// The CA that issues, and its successor.
 pub struct IssuingCa {
-    custody: Arc<Custody>,
+    key_storage: Arc<KeyStorage>,
     pub(super) env: Env,
     current: ArcSwap<ActiveCa>,
     /// Held while the next CA's files change.
@@ -43,14 +43,14 @@ impl ActiveCa {
 }
 
 impl IssuingCa {
-    /// Issues with this CA until the next one in the same folder replaces it.
-    pub fn of(ca: Arc<CertificateAuthority>, custody: Arc<Custody>, env: Env) -> Self {
-        let (link, last) = custody.ca_before().unwrap_or_else(|error| {
+    /// Issues with this CA until the next one in the same directory replaces it.
+    pub fn of(ca: Arc<CertificateAuthority>, key_storage: Arc<KeyStorage>, env: Env) -> Self {
+        let (link, last) = key_storage.ca_before().unwrap_or_else(|error| {
             tracing::error!(%error, "certificates of the CA before this one are not renewed");
             (None, None)
         });
         let current = ArcSwap::from_pointee(ActiveCa { ca, link: link.unwrap_or_default(), last });
-        Self { custody, env, current, changing: Mutex::default() }
+        Self { key_storage, env, current, changing: Mutex::default() }
     }
 
     /// The CA that issues now, with the files that its certificates need.
@@ -63,14 +63,14 @@ impl IssuingCa {
         self.current.load().ca.clone()
     }
 
-    /// Has this act been done already? `certificate_pem` is the certificate of its CA.
-    pub fn is_settled(&self, certificate_pem: &str, act: CaAct) -> bool {
+    /// Has this action been done already? `certificate_pem` is the certificate of its CA.
+    pub fn is_settled(&self, certificate_pem: &str, action: CaAction) -> bool {
         let current = self.current.load();
         let issues = current.ca.certificate_pem() == certificate_pem;
-        match act {
-            CaAct::Check => issues,
-            CaAct::Use { keep_last } => issues && (keep_last || current.last.is_none()),
-            CaAct::Drop => false,
+        match action {
+            CaAction::Check => issues,
+            CaAction::Use { keep_last } => issues && (keep_last || current.last.is_none()),
+            CaAction::Drop => false,
         }
     }
 
@@ -82,40 +82,40 @@ impl IssuingCa {
     pub async fn make_next(&self, fresh: bool) -> Result<NextCa, Problem> {
         let _one_at_a_time = self.changing.lock().await;
         let (ca, env) = (self.ca(), self.env.clone());
-        self.with_custody(move |custody| {
-            custody.make_next_ca(&ca, Validity::days(CA_DAYS, env.clock.unix_ms()), fresh, &*env.rng)
+        self.with_key_storage(move |key_storage| {
+            key_storage.make_next_ca(&ca, Validity::days(CA_DAYS, env.clock.unix_ms()), fresh, &*env.rng)
         })
         .await
     }
 
-    /// Carries out an act on the CA that was made.
+    /// Carries out an action on the CA that was made.
     ///
     /// # Errors
-    /// `unavailable` when it is in another issuer's folder; `internal`.
-    pub async fn with_next(&self, certificate_pem: &str, act: CaAct) -> Result<(), Problem> {
+    /// `unavailable` when it is in another issuer's directory; `internal`.
+    pub async fn with_next(&self, certificate_pem: &str, action: CaAction) -> Result<(), Problem> {
         let _one_at_a_time = self.changing.lock().await;
-        if self.is_settled(certificate_pem, act) {
+        if self.is_settled(certificate_pem, action) {
             return Ok(());
         }
         let wanted = certificate_pem.to_owned();
-        match act {
-            CaAct::Check => self.with_custody(move |custody| custody.check_next_ca(&wanted)).await,
-            CaAct::Use { keep_last } => self.use_next(wanted, keep_last).await,
-            CaAct::Drop => self.with_custody(move |custody| custody.drop_next_ca(&wanted)).await,
+        match action {
+            CaAction::Check => self.with_key_storage(move |key_storage| key_storage.check_next_ca(&wanted)).await,
+            CaAction::Use { keep_last } => self.use_next(wanted, keep_last).await,
+            CaAction::Drop => self.with_key_storage(move |key_storage| key_storage.drop_next_ca(&wanted)).await,
         }
     }
 
     async fn use_next(&self, certificate_pem: String, keep_last: bool) -> Result<(), Problem> {
         let current = self.current();
         if current.ca.certificate_pem() == certificate_pem {
-            self.with_custody(Custody::forget_last_ca).await?;
+            self.with_key_storage(KeyStorage::forget_last_ca).await?;
             let (ca, link) = (current.ca.clone(), current.link.clone());
             self.current.store(Arc::new(ActiveCa { ca, link, last: None }));
             return Ok(());
         }
-        let used = self.with_custody(move |custody| {
-            let ca = custody.use_next_ca(&certificate_pem, keep_last)?;
-            Ok((ca, custody.ca_before()?))
+        let used = self.with_key_storage(move |key_storage| {
+            let ca = key_storage.use_next_ca(&certificate_pem, keep_last)?;
+            Ok((ca, key_storage.ca_before()?))
         });
         let (ca, (link, last)) = used.await?;
         self.current.store(Arc::new(ActiveCa { ca: Arc::new(ca), link: link.unwrap_or_default(), last }));
@@ -123,18 +123,19 @@ impl IssuingCa {
         Ok(())
     }
 
-    async fn with_custody<T: Send + 'static>(
+    async fn with_key_storage<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Custody) -> Result<T, CustodyError> + Send + 'static,
+        work: impl FnOnce(&KeyStorage) -> Result<T, KeyStorageError> + Send + 'static,
     ) -> Result<T, Problem> {
         let failed = "the CA's key";
-        let custody = self.custody.clone();
-        let done = blocking(move || work(&custody)).await;
+        let key_storage = self.key_storage.clone();
+        let done = blocking(move || work(&key_storage)).await;
         done.map_err(|error| internal(failed, &error))?.map_err(|error| match error {
-            CustodyError::NoNextCa => {
+            KeyStorageError::NoNextCa => {
                 let detail = "The issuer of this authority does not have the new CA.";
                 Problem::new(Code::Unavailable, detail).hint(
-                    "Copy the `ca.*` files from a backup, or from the folder of the issuer that made it, and restart \
+                    "Copy the `ca.*` files from a backup, or from the directory of the issuer that made it, and \
+                     restart \
                      this one. If they are lost, run `cinnabar rotate ca cancel`; after the new CA has issued, run \
                      `cinnabar rotate ca start` again with the old CA's files from a backup.",
                 )

@@ -7,30 +7,30 @@ use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_abe::{Ciphertext, PublicKey, SecretBytes, SystemSecretKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::PolicyRef;
-use cinnabar_custody::calls::State;
-use cinnabar_custody::directory::of_custody;
-use cinnabar_custody::start::on_core;
+use cinnabar_key_storage::calls::State;
+use cinnabar_key_storage::directory::of_key_storage;
+use cinnabar_key_storage::start::on_core;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::random::generator;
 use tokio::sync::Semaphore;
 
 use crate::attributes::make_key;
-use crate::custody::{Custody, CustodyError, Opener, Status};
 use crate::digest::sha256;
+use crate::key_storage::{KeyStorage, KeyStorageError, Opener, Status};
 use crate::problem::{Problem, internal};
 
 /// The system secret keys of this process.
 pub struct LocalKeys {
     /// Has the keys while they are unsealed.
-    pub custody: Arc<Custody>,
+    pub key_storage: Arc<KeyStorage>,
     /// Randomness.
     pub env: Env,
     /// One permit for each piece of work that keeps a core busy.
     pub cores: Arc<Semaphore>,
 }
 
-impl Custody {
-    /// State of the keys in this process. Reads the folder.
+impl KeyStorage {
+    /// State of the keys in this process. Reads the directory.
     pub fn state(&self) -> State {
         let here = self.generations().unwrap_or_default();
         let remaining_ms = match self.status() {
@@ -54,16 +54,16 @@ impl LocalKeys {
         public_key: [u8; 32],
         ciphertext: Vec<u8>,
     ) -> Result<PolicySecretKey, Problem> {
-        let custody = self.custody.clone();
-        let open = move || -> Result<PolicySecretKey, CustodyError> {
+        let key_storage = self.key_storage.clone();
+        let open = move || -> Result<PolicySecretKey, KeyStorageError> {
             let ciphertext = Ciphertext::from_bytes(&ciphertext)?;
-            let (cluster, id, version) = (custody.cluster().as_str().as_bytes(), policy.id.0, policy.version.0);
-            let opened = custody
+            let (cluster, id, version) = (key_storage.cluster().as_str().as_bytes(), policy.id.0, policy.version.0);
+            let opened = key_storage
                 .with_system_key(generation, |system| system.open_policy_key(&ciphertext, cluster, &id, version))??;
             let is_right = *opened.public_key().as_bytes() == public_key;
             if is_right { Ok(opened) } else { Err(cinnabar_abe::Error::Rejected.into()) }
         };
-        on_core(&self.cores, open).await?.map_err(|error| of_custody(&error))
+        on_core(&self.cores, open).await?.map_err(|error| of_key_storage(&error))
     }
 
     /// Makes a machine's attribute key. With `by`, that key opens the system secret key only for this call.
@@ -76,16 +76,16 @@ impl LocalKeys {
         generation: Generation,
         pairs: Vec<(String, String)>,
     ) -> Result<SecretBytes, Problem> {
-        let (custody, rng) = (self.custody.clone(), self.env.rng.clone());
+        let (key_storage, rng) = (self.key_storage.clone(), self.env.rng.clone());
         let make = move || -> Result<SecretBytes, Problem> {
             let key = make_key(&pairs, |attributes| {
                 let mut random = generator(&*rng).map_err(|error| internal("no randomness", &error))?;
                 let keygen = |system: &SystemSecretKey| system.keygen(&mut random, attributes);
                 let made = match &by {
-                    Some(key) => custody.with_sealed_key(generation, Opener::Operator(key), keygen),
-                    None => custody.with_system_key(generation, keygen),
+                    Some(key) => key_storage.with_sealed_key(generation, Opener::Operator(key), keygen),
+                    None => key_storage.with_system_key(generation, keygen),
                 };
-                made.map_err(|error| of_custody(&error))?.map_err(|error| internal("a machine's key", &error))
+                made.map_err(|error| of_key_storage(&error))?.map_err(|error| internal("a machine's key", &error))
             })?;
             Ok(key.to_bytes())
         };
@@ -95,15 +95,15 @@ impl LocalKeys {
     /// Makes the key pair of the next generation after `after`, sealed to the recipients of `last`.
     ///
     /// # Errors
-    /// As [`Custody::add_generation`].
+    /// As [`KeyStorage::add_generation`].
     pub async fn new_generation(
         &self,
         last: Generation,
         after: Generation,
     ) -> Result<(Generation, PublicKey), Problem> {
-        let (custody, rng) = (self.custody.clone(), self.env.rng.clone());
-        let make = move || custody.add_generation(last, after, &*rng);
-        on_core(&self.cores, make).await?.map_err(|error| of_custody(&error))
+        let (key_storage, rng) = (self.key_storage.clone(), self.env.rng.clone());
+        let make = move || key_storage.add_generation(last, after, &*rng);
+        on_core(&self.cores, make).await?.map_err(|error| of_key_storage(&error))
     }
 
     /// Destroys a generation's secret key permanently. A missing one is no error.
@@ -111,10 +111,10 @@ impl LocalKeys {
     /// # Errors
     /// `internal`.
     pub async fn destroy_generation(&self, generation: Generation) -> Result<(), Problem> {
-        let custody = self.custody.clone();
-        match on_core(&self.cores, move || custody.destroy_generation(generation)).await? {
-            Ok(()) | Err(CustodyError::NoGeneration(_)) => Ok(()),
-            Err(error) => Err(of_custody(&error)),
+        let key_storage = self.key_storage.clone();
+        match on_core(&self.cores, move || key_storage.destroy_generation(generation)).await? {
+            Ok(()) | Err(KeyStorageError::NoGeneration(_)) => Ok(()),
+            Err(error) => Err(of_key_storage(&error)),
         }
     }
 }

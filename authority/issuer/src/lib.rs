@@ -1,7 +1,7 @@
 //! The issuer: the part of the authority that has the system secret keys and the key of the cluster's CA.
 //!
 //! [`server`] answers `cinnabar-authority serve`, and [`control`] answers operators. [`keys`] uses the system secret
-//! keys, and [`certifier`] and [`issue`] use the CA, after the checks of [`approvals`]. [`custody`] keeps the keys
+//! keys, and [`certifier`] and [`issue`] use the CA, after the checks of [`approvals`]. [`key_storage`] keeps the keys
 //! sealed, and [`new_system`] creates them.
 //!
 //! Invariant: its program links no code that parses a customer's request; `deny.toml` enforces that.
@@ -12,10 +12,10 @@ pub mod attributes;
 pub mod certifier;
 pub mod config;
 pub mod control;
-pub mod custody;
 pub mod home;
 pub mod issue;
 pub mod issuing_ca;
+pub mod key_storage;
 pub mod keys;
 pub mod limits;
 pub mod metrics;
@@ -26,4 +26,4 @@ pub mod server;
 pub mod testing;
 
 use cinnabar_authority_api::problem;
-use cinnabar_custody::{audit, digest};
+use cinnabar_key_storage::{audit, digest};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use cinnabar_custody::limits::{
+pub use cinnabar_key_storage::limits::{
     CERTIFICATE_DAYS, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX, RENEWED_AFTER_END,
 };
 

@@ -1,6 +1,6 @@
 //! `cinnabar-issuer`: the only program that opens or creates the system secret keys and the CA's key.
 //!
-//! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 no authority is running in this folder, 64 error in the
+//! Exit codes: 0 success, 1 failure, 2 wrong usage, 3 no authority is running in this directory, 64 error in the
 //! configuration.
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
@@ -17,20 +17,20 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::records::Mode;
 use cinnabar_authority_api::{DataCenterId, Generation};
-use cinnabar_custody::audit::{AUDIT_FILE, Audit};
-use cinnabar_custody::control::{self, Answer, Approval, CertificateSpec, IssuedPem, Request, ask_blocking};
-use cinnabar_custody::directory::{KeyDirectory, UNSEAL_USUAL};
-use cinnabar_custody::opening::{Credential, EncodedSecret};
-use cinnabar_custody::passphrase::{PassphraseArgs, Source};
-use cinnabar_custody::recipients::{self, KeySelection};
-use cinnabar_custody::start::ProcessArgs;
-use cinnabar_custody::{creation, folders};
 use cinnabar_issuer::config::IssuerConfig;
 use cinnabar_issuer::control::change_stopped;
-use cinnabar_issuer::custody::{CaSource, Custody, Opener};
+use cinnabar_issuer::key_storage::{CaSource, KeyStorage, Opener};
 use cinnabar_issuer::new_system::{self, Openers};
 use cinnabar_issuer::operator_keys::{self, Shares};
 use cinnabar_issuer::{issue, server};
+use cinnabar_key_storage::audit::{AUDIT_FILE, Audit};
+use cinnabar_key_storage::control::{self, Answer, Approval, CertificateSpec, IssuedPem, Request, ask_blocking};
+use cinnabar_key_storage::directory::{KeyDirectory, UNSEAL_USUAL};
+use cinnabar_key_storage::opening::{Credential, EncodedSecret};
+use cinnabar_key_storage::passphrase::{PassphraseArgs, Source};
+use cinnabar_key_storage::recipients::{self, KeySelection};
+use cinnabar_key_storage::start::ProcessArgs;
+use cinnabar_key_storage::{creation, directories};
 use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::id::data_center_name;
 use cinnabar_runtime::pki::CertificateAuthority;
@@ -127,7 +127,7 @@ impl ApprovalArgs {
 
 #[derive(Args)]
 struct RecipientsArgs {
-    /// Folder with the sealed keys.
+    /// Directory with the sealed keys.
     #[arg(long)]
     dir: PathBuf,
     /// Keys to seal to other recipients; without this option, the command only shows who can open each key.
@@ -148,7 +148,7 @@ struct InitArgs {
     /// Name of the cluster: 1 to 63 of a-z, 0-9 and '-'. It is part of every key and record and cannot be changed.
     #[arg(long)]
     cluster: ClusterId,
-    /// Folder that will contain the folders `issuer` and `serve` with the sealed keys; new or empty.
+    /// Directory that will contain the directories `issuer` and `serve` with the sealed keys; new or empty.
     #[arg(long)]
     dir: PathBuf,
     /// Mark the system as a demonstration; this cannot be changed.
@@ -166,21 +166,21 @@ struct InitArgs {
     /// Public key of an operator who can open all sealed keys, too; may be repeated.
     #[arg(long, value_name = "KEY")]
     operator_key: Vec<OperatorPublicKey>,
-    /// Folder with ca.pem and ca.key, if the cluster has a CA already; remove ca.key afterwards.
+    /// Directory with ca.pem and ca.key, if the cluster has a CA already; remove ca.key afterwards.
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
 }
 
 #[derive(Args)]
 struct IssueArgs {
-    /// Folder with the sealed keys.
+    /// Directory with the sealed keys.
     #[arg(long)]
     dir: PathBuf,
-    /// Role of the holder: voter, replica, authority, operator, service, scraper or provisioner. Edge machines enrol
+    /// Role of the subject: voter, replica, authority, operator, service, scraper or provisioner. Edge machines enrol
     /// instead.
     #[arg(long)]
     role: Role,
-    /// The holder's name in the cluster.
+    /// The subject's name in the cluster.
     #[arg(long)]
     name: NodeName,
     /// A host name for the certificate; may be repeated.
@@ -189,7 +189,7 @@ struct IssueArgs {
     /// An address for the certificate; may be repeated.
     #[arg(long)]
     ip: Vec<IpAddr>,
-    /// A data centre whose new machines a provisioner may enrol; may be repeated.
+    /// A data center whose new machines a provisioner may enrol; may be repeated.
     #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
     data_center: Vec<DataCenterId>,
     /// Validity in days.
@@ -207,16 +207,16 @@ struct IssueArgs {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Create a system: its CA, record-signing key and system key pair, sealed separately, in one folder for each
+    /// Create a system: its CA, record-signing key and system key pair, sealed separately, in one directory for each
     /// process.
     Init(InitArgs),
-    /// Issue a certificate of the cluster: OUT.pem, OUT.key, and ca.pem in the same folder.
+    /// Issue a certificate of the cluster: OUT.pem, OUT.key, and ca.pem in the same directory.
     Issue(IssueArgs),
     /// Run the issuer: it has the system secret keys and the CA key, and uses them for `cinnabar-authority serve`.
     Serve(ProcessArgs),
     /// Load the system secret keys into the running issuer's memory for a limited time, to issue machines' keys.
     Unseal {
-        /// Folder with the sealed keys.
+        /// Directory with the sealed keys.
         #[arg(long)]
         dir: PathBuf,
         /// Duration, such as 15m; at most 8h.
@@ -230,7 +230,7 @@ enum Command {
     },
     /// Approve an action that needs several operators, according to the issuer's configuration.
     Approve {
-        /// Folder with the sealed keys.
+        /// Directory with the sealed keys.
         #[arg(long)]
         dir: PathBuf,
         #[command(flatten)]
@@ -255,7 +255,7 @@ enum Command {
     },
     /// Remove the system secret keys from the running issuer's memory now.
     Reseal {
-        /// Folder with the sealed keys.
+        /// Directory with the sealed keys.
         #[arg(long)]
         dir: PathBuf,
     },
@@ -309,42 +309,42 @@ fn init(args: InitArgs) -> Result<Value, ProcessError> {
     Ok(json!({
         "cluster": cluster.to_string(),
         "mode": format!("{mode:?}").to_lowercase(),
-        "folder": dir.display().to_string(),
+        "directory": dir.display().to_string(),
         "record_key": hex::encode(fresh.records.verifying_key().to_bytes()),
         "generation": 1,
     }))
 }
 
-/// Requests the certificate from the authority that is running in the folder, or opens the sealed key itself if none
+/// Requests the certificate from the authority that is running in the directory, or opens the sealed key itself if none
 /// is.
 fn issue(args: IssueArgs) -> Result<Value, ProcessError> {
     let IssueArgs { dir, role, name, mut dns, ip, data_center, days, out, force, passphrase } = args;
     dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
-    let (dir, wanted) = (&folders::issuer(&dir), &CertificateSpec { role, name, dns, ip, days });
+    let (dir, wanted) = (&directories::issuer(&dir), &CertificateSpec { role, name, dns, ip, days });
     let env = Env::system();
-    let custody = Custody::open(dir, env.clock.clone()).map_err(failed)?;
-    let secret = passphrase.source().read(&format!("the authority of {}", custody.cluster())).map_err(failed)?;
-    let identity = Identity { cluster: custody.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
+    let key_storage = KeyStorage::open(dir, env.clock.clone()).map_err(failed)?;
+    let secret = passphrase.source().read(&format!("the authority of {}", key_storage.cluster())).map_err(failed)?;
+    let identity = Identity { cluster: key_storage.cluster().clone(), role: wanted.role, name: wanted.name.clone() };
     let request = Request::Issue { passphrase: encoded(&secret)?, wanted: wanted.clone() };
     let IssuedPem { certificate, key, ca } = match ask_blocking(dir, &request) {
         Ok(Answer { issued: Some(issued), .. }) => issued,
         Ok(answer) => return Err(failed(answer.error)),
         Err(_) => {
-            let log = Audit::open(&dir.join(AUDIT_FILE), custody.cluster(), env.clock.clone()).map_err(failed)?;
-            issue::issue(&custody, &log, Opener::Passphrase(&secret), "local user", wanted, &env).map_err(failed)?
+            let log = Audit::open(&dir.join(AUDIT_FILE), key_storage.cluster(), env.clock.clone()).map_err(failed)?;
+            issue::issue(&key_storage, &log, Opener::Passphrase(&secret), "local user", wanted, &env).map_err(failed)?
         }
     };
     let with = |ending: &str| file::with_ending(&out, ending);
-    let folder = file::folder(&out);
+    let directory = file::directory(&out);
     let wrong = |path: &Path, error: std::io::Error| failed(format!("{}: {error}", path.display()));
-    std::fs::create_dir_all(folder).map_err(|error| wrong(folder, error))?;
+    std::fs::create_dir_all(directory).map_err(|error| wrong(directory, error))?;
     let write = |path: PathBuf, text: &str, mode, force| {
         file::write_synced(&path, text.as_bytes(), mode, force).map_err(|error| wrong(&path, error))
     };
     write(with(".key"), key.expose(), file::PRIVATE, force)?;
     write(with(".pem"), &certificate, file::PUBLIC, force)?;
-    if !folder.join("ca.pem").exists() {
-        write(folder.join("ca.pem"), &ca, file::PUBLIC, false)?;
+    if !directory.join("ca.pem").exists() {
+        write(directory.join("ca.pem"), &ca, file::PUBLIC, false)?;
     }
     Ok(json!({
         "identity": identity.to_string(),
@@ -375,36 +375,41 @@ fn operator_key_of(file: Option<PathBuf>, shares: &[PathBuf]) -> Result<Option<C
 fn recipients_of(args: RecipientsArgs) -> Result<Value, ProcessError> {
     let dir = args.dir;
     if let Some(which) = args.key {
-        let folder = if which == KeySelection::Records { folders::serve(&dir) } else { folders::issuer(&dir) };
+        let directory =
+            if which == KeySelection::Records { directories::serve(&dir) } else { directories::issuer(&dir) };
         let with = args.with.read("what they are sealed to now")?;
         let new = args.to_passphrase_file.map(|path| Source::File(path).read("what they are sealed to next"));
         let passphrase = new.transpose().map_err(failed)?.as_ref().map(encoded).transpose()?;
         let operators = args.to_operator_key.iter().map(ToString::to_string).collect();
-        change_recipients(&folder, with, recipients::NewRecipients { which, operators, passphrase })?;
+        change_recipients(&directory, with, recipients::NewRecipients { which, operators, passphrase })?;
     }
     list_recipients(&dir)
 }
 
 fn list_recipients(dir: &Path) -> Result<Value, ProcessError> {
     let mut report = serde_json::Map::new();
-    for folder in [folders::issuer(dir), folders::serve(dir)] {
-        let custody = KeyDirectory::open(&folder).map_err(failed)?;
-        let list = recipients::list(&custody).map_err(failed)?;
+    for directory in [directories::issuer(dir), directories::serve(dir)] {
+        let key_storage = KeyDirectory::open(&directory).map_err(failed)?;
+        let list = recipients::list(&key_storage).map_err(failed)?;
         report.extend(list.into_iter().map(|(secret, who)| (secret.to_string(), who.into())));
     }
     Ok(Value::Object(report))
 }
 
-/// Sends the change to the process that is running in the folder, or changes the sealed files itself if none is.
-fn change_recipients(folder: &Path, with: Credential, wanted: recipients::NewRecipients) -> Result<(), ProcessError> {
+/// Sends the change to the process that is running in the directory, or changes the sealed files itself if none is.
+fn change_recipients(
+    directory: &Path,
+    with: Credential,
+    wanted: recipients::NewRecipients,
+) -> Result<(), ProcessError> {
     let request = Request::Recipients { with, wanted };
-    match ask_blocking(folder, &request) {
+    match ask_blocking(directory, &request) {
         Ok(answer) if answer.error.is_empty() => return Ok(()),
         Ok(answer) => return Err(failed(answer.error)),
         Err(_) => {}
     }
     let Request::Recipients { with, wanted } = request else { unreachable!("it was made above") };
-    change_stopped(folder, &with, &wanted, &Env::system()).map_err(failed)
+    change_stopped(directory, &with, &wanted, &Env::system()).map_err(failed)
 }
 
 /// Creates an operator's key pair in two files, or with its secret half in shares.
@@ -440,8 +445,8 @@ fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
 
 /// Sends a request to the issuer. When this returns, `serve` knows the new state.
 fn ask_issuer(dir: &Path, request: &Request) -> Result<Value, ProcessError> {
-    let answer = control::report(&folders::issuer(dir), request)?;
+    let answer = control::report(&directories::issuer(dir), request)?;
     // `serve` reads the issuer's state when it gets a request. If it is not running, there is nothing to update.
-    let _ = ask_blocking(&folders::serve(dir), &Request::Status);
+    let _ = ask_blocking(&directories::serve(dir), &Request::Status);
     Ok(answer)
 }

@@ -1,7 +1,7 @@
 //! Metrics of the issuer's process, in addition to those that it shares with `serve`.
 
-use cinnabar_custody::calls::Call;
-use cinnabar_custody::metrics::describe_system_keys;
+use cinnabar_key_storage::calls::Call;
+use cinnabar_key_storage::metrics::describe_system_keys;
 use metrics::{Counter, counter, describe_counter};
 
 /// Calls by `call` and `result` (`done`, `refused`).

@@ -1,21 +1,21 @@
-//! Creation of a new system: its secrets, sealed separately, in one folder for each process of the authority.
+//! Creation of a new system: its secrets, sealed separately, in one directory for each process of the authority.
 
 use std::path::Path;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{OperatorPublicKey, PassphraseCost, Recipient};
 use cinnabar_authority_api::records::Mode;
-use cinnabar_custody::control::IssuedPem;
-use cinnabar_custody::creation::Creation;
-use cinnabar_custody::folders;
-use cinnabar_custody::opening::EncodedSecret;
+use cinnabar_key_storage::control::IssuedPem;
+use cinnabar_key_storage::creation::Creation;
+use cinnabar_key_storage::directories;
+use cinnabar_key_storage::opening::EncodedSecret;
 use cinnabar_runtime::pki::Validity;
 use cinnabar_runtime::{ClusterId, Env};
 
 use crate::approvals::Approvals;
 use crate::audit::{AUDIT_FILE, Audit};
-use crate::custody::{CaSource, Custody, CustodyError, NewCustody, NewSystem};
 use crate::issue::issue_by;
+use crate::key_storage::{CaSource, KeyStorage, KeyStorageError, NewKeyStorage, NewSystem};
 use crate::limits::CA_DAYS;
 
 /// The passphrases and operators' keys that open the secrets of a new system.
@@ -30,11 +30,11 @@ pub struct Openers<'a> {
     pub operators: &'a [OperatorPublicKey],
 }
 
-/// Creates the secrets of a new system in the folders `issuer` and `serve` of `dir`, which is new or empty. Without an
-/// `existing` CA, the cluster gets a new one.
+/// Creates the secrets of a new system in the directories `issuer` and `serve` of `dir`, which is new or empty. Without
+/// an `existing` CA, the cluster gets a new one.
 ///
 /// # Errors
-/// As [`Custody::init`].
+/// As [`KeyStorage::init`].
 pub fn make(
     dir: &Path,
     cluster: &ClusterId,
@@ -42,7 +42,7 @@ pub fn make(
     existing: Option<CaSource<'_>>,
     openers: &Openers<'_>,
     env: &Env,
-) -> Result<NewCustody, CustodyError> {
+) -> Result<NewKeyStorage, KeyStorageError> {
     // A demonstration protects nothing, and tests create many of them.
     let cost = if mode == Mode::Demo { PassphraseCost::LEAST } else { PassphraseCost::default() };
     let recipients = |passphrase| {
@@ -53,10 +53,10 @@ pub fn make(
     let fresh_ca = CaSource::New(Validity::days(CA_DAYS, env.clock.unix_ms()));
     let ca_source = existing.unwrap_or(fresh_ca);
     let new = NewSystem { cluster, mode, ca_source, ca: &ca, records: &records, system: &system };
-    let fresh = Custody::init(dir, &new, &*env.rng, env.clock.clone())?;
-    let issuer = folders::issuer(dir);
+    let fresh = KeyStorage::init(dir, &new, &*env.rng, env.clock.clone())?;
+    let issuer = directories::issuer(dir);
     let settled = Approvals::default().over(&issuer);
-    settled.map_err(|source| CustodyError::File { path: issuer, source })?;
+    settled.map_err(|source| KeyStorageError::File { path: issuer, source })?;
     Ok(fresh)
 }
 
@@ -73,7 +73,7 @@ pub fn create(creation: &Creation, env: &Env) -> Result<Vec<IssuedPem>, String> 
     let openers =
         Openers { records: &first, ca: &first, system: other.as_ref().unwrap_or(&first), operators: &operators };
     let fresh = make(dir, cluster, Mode::Production, None, &openers, env).map_err(|error| error.to_string())?;
-    let audit = Audit::open(&folders::issuer(dir).join(AUDIT_FILE), cluster, env.clock.clone());
+    let audit = Audit::open(&directories::issuer(dir).join(AUDIT_FILE), cluster, env.clock.clone());
     let audit = audit.map_err(|error| error.to_string())?;
     creation.certificates.iter().map(|wanted| issue_by(&fresh.ca, &audit, "local user", wanted, env)).collect()
 }

@@ -15,14 +15,14 @@ use std::time::Duration;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{Fingerprint, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
-use cinnabar_custody::calls::{
-    self, ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAct, Call, PublicKeyDigest, Secret, identity, receive,
+use cinnabar_key_storage::calls::{
+    self, ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAction, Call, PublicKeyDigest, Secret, identity, receive,
     send,
 };
-use cinnabar_custody::control::{Approval, Control};
-use cinnabar_custody::directory::of_custody;
-use cinnabar_custody::metrics::system_keys;
-use cinnabar_custody::start::{cores, finish, open_folder, until_shutdown};
+use cinnabar_key_storage::control::{Approval, Control};
+use cinnabar_key_storage::directory::of_key_storage;
+use cinnabar_key_storage::metrics::system_keys;
+use cinnabar_key_storage::start::{cores, finish, open_directory, until_shutdown};
 use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::health::{self, Health};
@@ -36,12 +36,12 @@ use tokio::time::{Instant, sleep, timeout};
 use self::unattended::Unattended;
 use crate::approvals::Approvals;
 use crate::audit::Audit;
-use crate::audit::acts::{resume, tell};
+use crate::audit::actions::{record_action, resume};
 use crate::certifier::{certify, renew, renewable};
 use crate::config::{IssuerConfig, IssuerLimits};
 use crate::control::Context;
-use crate::custody::{Custody, Opener, Secret as Sealed};
 use crate::issuing_ca::IssuingCa;
+use crate::key_storage::{KeyStorage, Opener, Secret as Sealed};
 use crate::keys::LocalKeys;
 use crate::limits::{GENERATIONS_SKIPPED_MAX, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
 use crate::metrics;
@@ -50,7 +50,7 @@ use crate::problem::{Code, Problem};
 /// Maximum time for a caller to send its call, and to read its answer.
 const CALLER_MAX: Duration = Duration::from_secs(5);
 /// Interval at which the gauges are updated.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The period in which calls are counted.
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -72,21 +72,21 @@ pub async fn run(
     // Before anything is counted: earlier counts would be lost.
     let prometheus = telemetry::install_metrics(&shutdown).map_err(failed)?;
     metrics::describe();
-    let (directory, audit) = open_folder(&conf.data_dir, &env)?;
-    let custody = Arc::new(Custody::over(directory, env.clock.clone()));
-    if custody.has(Sealed::Records) {
-        let problem = "the key that signs records is here: name the folder `issuer` that `init` made";
+    let (directory, audit) = open_directory(&conf.data_dir, &env)?;
+    let key_storage = Arc::new(KeyStorage::over(directory, env.clock.clone()));
+    if key_storage.has(Sealed::Records) {
+        let problem = "the key that signs records is here: name the directory `issuer` that `init` made";
         return Err(config(format!("data_dir: {}: {problem}", conf.data_dir.display())));
     }
-    let ca = Arc::new(custody.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
+    let ca = Arc::new(key_storage.ca(Opener::Passphrase(&passphrase)).map_err(failed)?);
     drop(passphrase);
     let control = Control::bind(&conf.data_dir).map_err(failed)?;
     let unattended = Unattended::read(&conf.unattended, &*env.clock)?;
     if let Some(unattended) = &unattended {
-        tell_of(unattended, &custody, &audit).await?;
+        record_unattended(unattended, &key_storage, &audit).await?;
     }
     let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
-    let context = Context { custody, audit: audit.clone(), approvals: approvals(&conf, nobody)?, env };
+    let context = Context { key_storage, audit: audit.clone(), approvals: approvals(&conf, nobody)?, env };
     shutdown.spawn(control.serve(context.clone(), shutdown.clone()));
     let users = if conf.users.is_empty() { vec![rustix::process::geteuid().as_raw()] } else { conf.users };
     let listener = bind(&conf.socket, &users)?;
@@ -123,14 +123,19 @@ fn approvals(conf: &IssuerConfig, nobody: Option<Fingerprint>) -> Result<Arc<App
 }
 
 /// Records in the audit log, at the start, that machines get keys without an operator.
-async fn tell_of(unattended: &Unattended, custody: &Custody, audit: &Arc<Audit>) -> Result<(), ProcessError> {
+async fn record_unattended(
+    unattended: &Unattended,
+    key_storage: &KeyStorage,
+    audit: &Arc<Audit>,
+) -> Result<(), ProcessError> {
     let key = format!("operator key {}", unattended.public_key().fingerprint());
-    if unattended.generations(custody).is_empty() {
+    if unattended.generations(key_storage).is_empty() {
         let hint = "`cinnabar-issuer recipients` seals the system secret keys to it";
         tracing::error!(key, hint, "unattended.credential opens no system secret key");
     }
-    let told = tell(audit, "issuer", "issue machine keys unattended", &"system secret keys", &[("with", &key)]).await;
-    told.map_err(|problem| failed(problem.detail()))
+    let recorded =
+        record_action(audit, "issuer", "issue machine keys unattended", &"system secret keys", &[("with", &key)]).await;
+    recorded.map_err(|problem| failed(problem.detail()))
 }
 
 /// Binds the socket, and replaces one that a dead process left.
@@ -161,8 +166,8 @@ pub struct Server {
 impl Server {
     /// Answers these users within these limits.
     pub fn new(context: Context, ca: Arc<CertificateAuthority>, users: Vec<u32>, limits: &IssuerLimits) -> Self {
-        let Context { custody, audit, approvals, env } = context;
-        let keys = LocalKeys { custody, env, cores: cores() };
+        let Context { key_storage, audit, approvals, env } = context;
+        let keys = LocalKeys { key_storage, env, cores: cores() };
         let hourly = |key, most| Hourly::new(key, most, &*keys.env.clock);
         Self {
             machine_keys: hourly("limits.machine_keys", limits.machine_keys),
@@ -171,7 +176,7 @@ impl Server {
             renewals: hourly("limits.certificates", limits.certificates),
             connections: Admission::new(ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX),
             unattended: None,
-            ca: IssuingCa::of(ca, keys.custody.clone(), keys.env.clone()),
+            ca: IssuingCa::of(ca, keys.key_storage.clone(), keys.env.clone()),
             keys,
             audit,
             approvals,
@@ -209,7 +214,7 @@ impl Server {
         metrics::call(name, done.is_ok()).increment(1);
         let answer = match done {
             Ok(answer) => answer,
-            Err(problem) => Answer::Refused(calls::Refusal::from(&problem)),
+            Err(problem) => Answer::Refused(calls::Rejection::from(&problem)),
         };
         timeout(CALLER_MAX, send::<ANSWER_BYTES_MAX>(&mut stream, &answer)).await?
     }
@@ -217,11 +222,11 @@ impl Server {
     /// Executes one call.
     ///
     /// # Errors
-    /// The reason for a refusal.
+    /// The reason for a rejection.
     pub async fn act(&self, actor: &str, call: Call) -> Result<Answer, Problem> {
         let now = self.keys.env.clock.now();
         if !matches!(call, Call::State) {
-            self.approvals.check_keys(&self.keys.custody, now)?;
+            self.approvals.check_keys(&self.keys.key_storage, now)?;
         }
         match call {
             Call::State => Ok(Answer::State(self.state())),
@@ -232,7 +237,8 @@ impl Server {
                     let detail = format!("Generation {after} is too far after generation {last}.");
                     return Err(Problem::new(Code::Conflict, detail));
                 }
-                tell(&self.audit, actor, "make system key pair", &format!("after generation {last}"), &[]).await?;
+                record_action(&self.audit, actor, "make system key pair", &format!("after generation {last}"), &[])
+                    .await?;
                 let (generation, public) = self.keys.new_generation(last, after).await?;
                 Ok(Answer::Generation { generation, public_key: public.to_bytes() })
             }
@@ -244,7 +250,7 @@ impl Server {
                 let pairs = pairs.collect::<Vec<_>>().join(" ");
                 let opened_by = if by.is_some() { "credential" } else { "operator" };
                 let details = [("generation", number.as_str()), ("attributes", &pairs), ("opened_by", opened_by)];
-                tell(&self.audit, actor, "issue machine key", &machine, &details).await?;
+                record_action(&self.audit, actor, "issue machine key", &machine, &details).await?;
                 Ok(Answer::Key(Secret(self.keys.machine_key_by(by, generation, attributes).await?)))
             }
             Call::PolicyKey { generation, policy, public_key, ciphertext, why } => {
@@ -253,7 +259,7 @@ impl Server {
                 let subject = format!("policy {} version {}", policy.id.0, policy.version.0);
                 let number = generation.to_string();
                 let details = [("generation", number.as_str()), ("why", &why)];
-                tell(&self.audit, actor, "open policy key", &subject, &details).await?;
+                record_action(&self.audit, actor, "open policy key", &subject, &details).await?;
                 let opened = self.keys.policy_key(generation, policy, public_key, ciphertext).await?;
                 Ok(Answer::Key(Secret(opened.to_bytes())))
             }
@@ -261,7 +267,7 @@ impl Server {
             Call::CertifyMachine { machine, request } => {
                 self.certificates.count(&*self.keys.env.clock)?;
                 let subject = identity(self.ca.ca().cluster(), &machine)?;
-                tell(&self.audit, actor, "issue certificate", &subject, &[]).await?;
+                record_action(&self.audit, actor, "issue certificate", &subject, &[]).await?;
                 let issued = certify(&self.ca, &machine, &request)?;
                 let (certificate_pem, not_after_s) = (issued.certificate_pem, issued.not_after_s);
                 Ok(Answer::Certificate { certificate_pem, not_after_s })
@@ -269,17 +275,17 @@ impl Server {
             Call::RenewCertificate { certificate, request } => {
                 let subject = renewable(&self.ca, &certificate)?;
                 self.renewals.count(&*self.keys.env.clock)?;
-                tell(&self.audit, actor, "renew certificate", &subject, &[]).await?;
+                record_action(&self.audit, actor, "renew certificate", &subject, &[]).await?;
                 let certificate_pem = renew(&self.ca, &subject, &certificate, &request)?;
                 Ok(Answer::Certificate { certificate_pem, not_after_s: 0 })
             }
             Call::TakeStore { store } => {
-                self.approvals.check(&self.keys.custody, Approval::RestoredStore(store), now)?;
-                tell(&self.audit, actor, "take restored store", &store, &[]).await?;
+                self.approvals.check(&self.keys.key_storage, Approval::RestoredStore(store), now)?;
+                record_action(&self.audit, actor, "take restored store", &store, &[]).await?;
                 Ok(Answer::Done)
             }
             Call::MakeCa { fresh } => self.make_ca(actor, fresh).await,
-            Call::UseCa { certificate_pem, act } => self.use_ca(actor, &certificate_pem, act).await,
+            Call::UseCa { certificate_pem, action } => self.use_ca(actor, &certificate_pem, action).await,
         }
     }
 
@@ -290,8 +296,10 @@ impl Server {
         health.check_ready("system_keys", move || {
             let now = server.keys.env.clock.now();
             // Sealed keys are not a fault: operators open them only for a limited time.
-            let restored = server.approvals.check_keys(&server.keys.custody, now);
-            restored.map(|()| server.keys.custody.state().to_string()).map_err(|problem| problem.detail().to_owned())
+            let restored = server.approvals.check_keys(&server.keys.key_storage, now);
+            restored
+                .map(|()| server.keys.key_storage.state().to_string())
+                .map_err(|problem| problem.detail().to_owned())
         });
         let audit = self.audit.clone();
         health.check_ready("audit_log", move || match audit.failing() {
@@ -306,53 +314,53 @@ impl Server {
         loop {
             let state = self.state();
             system_keys(state.remaining_ms > 0, state.unattended_alarm);
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     fn state(&self) -> calls::State {
-        let (mut state, now) = (self.keys.custody.state(), self.keys.env.clock.now());
+        let (mut state, now) = (self.keys.key_storage.state(), self.keys.env.clock.now());
         let is_kept = |generation: &Generation| {
-            self.approvals.check(&self.keys.custody, Approval::Destroy(*generation), now).is_err()
+            self.approvals.check(&self.keys.key_storage, Approval::Destroy(*generation), now).is_err()
         };
         state.kept = state.here.iter().copied().filter(is_kept).collect();
-        let is_ours = self.approvals.check_keys(&self.keys.custody, now).is_ok();
+        let is_ours = self.approvals.check_keys(&self.keys.key_storage, now).is_ok();
         if let Some(unattended) = self.unattended.as_ref().filter(|_| is_ours) {
-            state.unattended = unattended.generations(&self.keys.custody);
+            state.unattended = unattended.generations(&self.keys.key_storage);
             state.unattended_alarm = unattended.is_above(&*self.keys.env.clock);
         }
         state
     }
 
     async fn make_ca(&self, actor: &str, fresh: bool) -> Result<Answer, Problem> {
-        self.approvals.check(&self.keys.custody, Approval::Ca, self.keys.env.clock.now())?;
-        tell(&self.audit, actor, "make CA", &"cluster CA", &[]).await?;
+        self.approvals.check(&self.keys.key_storage, Approval::Ca, self.keys.env.clock.now())?;
+        record_action(&self.audit, actor, "make CA", &"cluster CA", &[]).await?;
         let made = self.ca.make_next(fresh).await?;
         Ok(Answer::Ca { certificate_pem: made.certificate_pem, link_pem: made.link_pem })
     }
 
-    /// Needs no separate approval: every new CA in this folder was created with one.
-    async fn use_ca(&self, actor: &str, certificate_pem: &str, act: CaAct) -> Result<Answer, Problem> {
-        if self.ca.is_settled(certificate_pem, act) {
+    /// Needs no separate approval: every new CA in this directory was created with one.
+    async fn use_ca(&self, actor: &str, certificate_pem: &str, action: CaAction) -> Result<Answer, Problem> {
+        if self.ca.is_settled(certificate_pem, action) {
             return Ok(Answer::Done);
         }
-        match act {
-            CaAct::Check => {}
-            CaAct::Use { keep_last } => {
+        match action {
+            CaAction::Check => {}
+            CaAction::Use { keep_last } => {
                 let details = [("certificates of the last one are renewed", if keep_last { "yes" } else { "no" })];
-                tell(&self.audit, actor, "replace CA", &"cluster CA", &details).await?;
+                record_action(&self.audit, actor, "replace CA", &"cluster CA", &details).await?;
             }
-            CaAct::Drop => tell(&self.audit, actor, "drop new CA", &"cluster CA", &[]).await?,
+            CaAction::Drop => record_action(&self.audit, actor, "drop new CA", &"cluster CA", &[]).await?,
         }
-        self.ca.with_next(certificate_pem, act).await?;
-        if act != CaAct::Check {
+        self.ca.with_next(certificate_pem, action).await?;
+        if action != CaAction::Check {
             self.approvals.use_up(Approval::Ca);
         }
         Ok(Answer::Done)
     }
 
     async fn destroy(&self, actor: &str, generation: Generation) -> Result<Answer, Problem> {
-        let here = self.keys.custody.generations().map_err(|error| of_custody(&error))?;
+        let here = self.keys.key_storage.generations().map_err(|error| of_key_storage(&error))?;
         if !here.contains(&generation) {
             return Ok(Answer::Done);
         }
@@ -360,9 +368,9 @@ impl Server {
             let detail = format!("Generation {generation} is the only one: its secret key stays.");
             return Err(Problem::new(Code::Conflict, detail));
         }
-        self.approvals.check(&self.keys.custody, Approval::Destroy(generation), self.keys.env.clock.now())?;
+        self.approvals.check(&self.keys.key_storage, Approval::Destroy(generation), self.keys.env.clock.now())?;
         let subject = format!("generation {generation}");
-        tell(&self.audit, actor, "destroy system secret key", &subject, &[]).await?;
+        record_action(&self.audit, actor, "destroy system secret key", &subject, &[]).await?;
         self.keys.destroy_generation(generation).await?;
         Ok(Answer::Done)
     }
@@ -370,12 +378,12 @@ impl Server {
     /// Is the secret key of this generation open, and does it belong to the public key in the records?
     fn check(&self, generation: Generation, public_key: &PublicKeyDigest) -> Result<(), Problem> {
         self.check_open(generation)?;
-        match self.keys.custody.state().access(generation, public_key) {
+        match self.keys.key_storage.state().access(generation, public_key) {
             Access::Open => Ok(()),
             Access::Sealed | Access::Missing => {
                 let detail = format!("The secret key of generation {generation} belongs to another public key.");
                 Err(Problem::new(Code::Sealed, detail)
-                    .hint("Copy the right `system.*` files into the issuer's folder."))
+                    .hint("Copy the right `system.*` files into the issuer's directory."))
             }
         }
     }
@@ -391,14 +399,14 @@ impl Server {
             Ok(()) => return Ok(None),
             Err(sealed) => sealed,
         };
-        let can = |one: &&Unattended| one.generations(&self.keys.custody).contains(&(generation, *public_key));
+        let can = |one: &&Unattended| one.generations(&self.keys.key_storage).contains(&(generation, *public_key));
         let unattended = self.unattended.as_ref().filter(can).ok_or(sealed)?;
         unattended.count(&*self.keys.env.clock)?;
         Ok(Some(unattended.key()))
     }
 
     fn check_open(&self, generation: Generation) -> Result<(), Problem> {
-        self.keys.custody.with_system_key(generation, |_| ()).map_err(|error| of_custody(&error))
+        self.keys.key_storage.with_system_key(generation, |_| ()).map_err(|error| of_key_storage(&error))
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_authority_api::records::Mode;
-use cinnabar_custody::directory::{KeyDirectory, UNSEAL_MAX};
-use cinnabar_custody::remote::{IssuerSocket, Remote};
+use cinnabar_key_storage::directory::{KeyDirectory, UNSEAL_MAX};
+use cinnabar_key_storage::remote::{IssuerSocket, Remote};
 use cinnabar_runtime::{ClusterId, Env, local};
 use tempfile::TempDir;
 use tokio_util::task::AbortOnDropHandle;
@@ -14,13 +14,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::audit::Audit;
 use crate::config::IssuerLimits;
 use crate::control::Context;
-use crate::custody::{CaSource, Custody, NewCustody, NewSystem, Opener};
+use crate::key_storage::{CaSource, KeyStorage, NewKeyStorage, NewSystem, Opener};
 use crate::server::Server;
 
 /// A running issuer that needs no approvals. It accepts no connection after it is dropped.
 pub struct TestIssuer {
     /// Its keys. After a change, refresh [`TestIssuer::remote`].
-    pub custody: Arc<Custody>,
+    pub key_storage: Arc<KeyStorage>,
     /// Its directory, opened a second time.
     pub directory: Arc<KeyDirectory>,
     /// A client that knows its state.
@@ -33,11 +33,11 @@ impl TestIssuer {
     /// Starts an issuer over its directory of keys. Only the CA's key is open.
     pub async fn start(path: &Path, operator: &OperatorSecretKey, env: &Env) -> Self {
         let temporary = tempfile::tempdir().expect("a temporary directory");
-        let custody = Arc::new(Custody::open(path, env.clock.clone()).expect("the directory has keys"));
-        let ca = Arc::new(custody.ca(Opener::Operator(operator)).expect("the operator opens the CA"));
-        let audit = Audit::open(&temporary.path().join("audit"), custody.cluster(), env.clock.clone());
+        let key_storage = Arc::new(KeyStorage::open(path, env.clock.clone()).expect("the directory has keys"));
+        let ca = Arc::new(key_storage.ca(Opener::Operator(operator)).expect("the operator opens the CA"));
+        let audit = Audit::open(&temporary.path().join("audit"), key_storage.cluster(), env.clock.clone());
         let audit = Arc::new(audit.expect("the log is new"));
-        let context = Context { custody: custody.clone(), audit, approvals: Arc::default(), env: env.clone() };
+        let context = Context { key_storage: key_storage.clone(), audit, approvals: Arc::default(), env: env.clone() };
         let socket = temporary.path().join("issuer.sock");
         let listener = local::bind(&socket, None).expect("the socket is new");
         let server = Server::new(context, ca, vec![rustix::process::geteuid().as_raw()], &IssuerLimits::default());
@@ -45,18 +45,18 @@ impl TestIssuer {
         let remote = Arc::new(Remote::new(&IssuerSocket { socket, user: None }));
         remote.refresh().await;
         let directory = Arc::new(KeyDirectory::open(path).expect("it was opened before"));
-        Self { custody, directory, remote, _accepting: accepting, _socket_and_log: temporary }
+        Self { key_storage, directory, remote, _accepting: accepting, _socket_and_log: temporary }
     }
 
     /// Unseals the system secret keys for the rest of the test.
     pub async fn unseal(&self, operator: &OperatorSecretKey) {
-        self.custody.unseal(Opener::Operator(operator), UNSEAL_MAX).expect("the operator opens the keys");
+        self.key_storage.unseal(Opener::Operator(operator), UNSEAL_MAX).expect("the operator opens the keys");
         self.remote.refresh().await;
     }
 
     /// Removes the system secret keys from memory.
     pub async fn reseal(&self) {
-        self.custody.reseal();
+        self.key_storage.reseal();
         self.remote.refresh().await;
     }
 }
@@ -68,8 +68,8 @@ pub fn new_system(
     ca_source: CaSource<'_>,
     operator: &OperatorSecretKey,
     env: &Env,
-) -> NewCustody {
+) -> NewKeyStorage {
     let to = [Recipient::Operator(operator.public_key())];
     let new = NewSystem { cluster, mode: Mode::Production, ca_source, ca: &to, records: &to, system: &to };
-    Custody::init(dir, &new, &*env.rng, env.clock.clone()).expect("the directory is new")
+    KeyStorage::init(dir, &new, &*env.rng, env.clock.clone()).expect("the directory is new")
 }

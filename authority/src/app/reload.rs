@@ -19,7 +19,7 @@ use cinnabar_runtime::{ClusterId, ProcessError, file};
 use serde::{Deserialize, Serialize};
 
 use crate::app::{App, put_what_is_missing};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::config::AuthorityConfig;
 use crate::digest::sha256;
 use crate::fleet::inventory::{INVENTORY_BYTES_MAX, Inventory};
@@ -32,9 +32,9 @@ const SCHEMA_BYTES_MAX: usize = 1024 * 1024;
 /// Length of the digest that confirms files, in bytes.
 const CONFIRM_BYTES: usize = 8;
 /// Maximum number of changed machines that the audit log names; it also has the count of all.
-const MACHINES_TOLD_MAX: usize = 1_000;
+const MACHINES_LOGGED_MAX: usize = 1_000;
 
-/// Name of the file in the data folder with the schema and the inventory that were applied last.
+/// Name of the file in the data directory with the schema and the inventory that were applied last.
 pub const TAKEN_FILE: &str = "taken.json";
 const TAKEN_FORMAT: u8 = 1;
 /// Its maximum length: in JSON, one byte of the texts becomes six at most.
@@ -55,7 +55,7 @@ struct Texts {
 pub struct Files {
     /// The labels.
     pub schema: Schema,
-    /// Data centres and machines.
+    /// Data centers and machines.
     pub inventory: Inventory,
     /// Digest of exactly these files, hexadecimal.
     pub digest: String,
@@ -118,8 +118,8 @@ impl Files {
 
 impl Texts {
     /// The texts that were applied last; `None` if there are none yet.
-    fn kept(folder: &Path) -> io::Result<Option<Self>> {
-        let bytes = match file::read_bounded(&folder.join(TAKEN_FILE), TAKEN_BYTES_MAX) {
+    fn kept(directory: &Path) -> io::Result<Option<Self>> {
+        let bytes = match file::read_bounded(&directory.join(TAKEN_FILE), TAKEN_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
@@ -127,9 +127,9 @@ impl Texts {
         if kept.format == TAKEN_FORMAT { Ok(Some(kept)) } else { Err(io::Error::other("another format")) }
     }
 
-    fn keep(&self, folder: &Path) -> io::Result<()> {
+    fn keep(&self, directory: &Path) -> io::Result<()> {
         let bytes = serde_json::to_vec(self)?;
-        file::write_synced(&folder.join(TAKEN_FILE), &bytes, file::PRIVATE, true)
+        file::write_synced(&directory.join(TAKEN_FILE), &bytes, file::PRIVATE, true)
     }
 }
 
@@ -149,11 +149,11 @@ pub async fn reload(app: &Arc<App>, actor: &str, confirm: Option<&str>, dry_run:
     }
     if reloaded.confirm.is_some() {
         let (machines, rotation) = (&reloaded.changes.machines, reloaded.rotation.as_deref().unwrap_or_default());
-        let names = machines.iter().take(MACHINES_TOLD_MAX).map(|machine| machine.id.as_str());
+        let names = machines.iter().take(MACHINES_LOGGED_MAX).map(|machine| machine.id.as_str());
         let names = names.collect::<Vec<_>>().join(" ");
         let details = [("machines", names.as_str()), ("files", files.digest.as_str()), ("rotation", rotation)];
         let subject = count(machines.len(), "machine", "machines");
-        tell(&app.audit, actor, "change attributes", &subject, &details).await?;
+        record_action(&app.audit, actor, "change attributes", &subject, &details).await?;
     }
     // The schema first: the inventory may use labels that only the new schema has.
     let put = put_what_is_missing(app, &files.schema, true).await;
@@ -185,14 +185,14 @@ fn propose(app: &App) -> Result<(Files, Reloaded), Problem> {
     let files = Files::read(&app.conf);
     let files = files.map_err(|error| Problem::new(Code::InvalidField, format!("{}.", error.message)))?;
     let current = app.inventory.load_full();
-    let directory = app.publisher.directory().read();
-    let (changes, rotation) = match directory.schema() {
+    let record_index = app.publisher.record_index().read();
+    let (changes, rotation) = match record_index.schema() {
         None => (Changes::default(), None),
         Some((_, schema)) => {
-            let new = compare(&directory, &files.schema, &files.inventory);
-            let changes = changes(&directory, &compare(&directory, schema, &current), &new);
+            let new = compare(&record_index, &files.schema, &files.inventory);
+            let changes = changes(&record_index, &compare(&record_index, schema, &current), &new);
             let is_rotated = changes.machines.iter().any(|machine| machine.listed);
-            let rotation = is_rotated.then(|| lost(&directory, &new).rotation());
+            let rotation = is_rotated.then(|| lost(&record_index, &new).rotation());
             (changes, rotation)
         }
     };
@@ -224,19 +224,19 @@ mod tests {
 
     use super::*;
 
-    fn conf(folder: &Path) -> AuthorityConfig {
-        let folder = folder.display();
+    fn conf(directory: &Path) -> AuthorityConfig {
+        let directory = directory.display();
         toml::from_str(&format!(
-            "cluster = \"acme\"\ndata_dir = \"{folder}\"\nvoters = []\nlisten = \"127.0.0.1:1\"\n\
-             inventory = \"{folder}/inventory.toml\"\n[tls]\nca = \"a\"\ncert = \"b\"\nkey = \"c\"\n"
+            "cluster = \"acme\"\ndata_dir = \"{directory}\"\nvoters = []\nlisten = \"127.0.0.1:1\"\n\
+             inventory = \"{directory}/inventory.toml\"\n[tls]\nca = \"a\"\ncert = \"b\"\nkey = \"c\"\n"
         ))
         .unwrap()
     }
 
     #[test]
     fn a_start_begins_with_the_inventory_that_was_taken_and_not_with_another_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let conf = conf(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let conf = conf(directory.path());
         let write = |country: &str| {
             let text = format!("[[data_center]]\nid = \"fra\"\ncountry = \"{country}\"\n");
             fs::write(&conf.inventory, text).unwrap();

@@ -23,22 +23,22 @@ use tokio::sync::{Mutex, watch};
 
 use crate::app::App;
 use crate::app::reload::reload_and_log;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::tokens;
 use crate::limits::{LOST_MAX, MACHINES_AT_ONCE, TOKENS_AT_ONCE};
 use crate::machines::issue::World;
 use crate::machines::revoke::REVOKED_AT_ONCE_MAX;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
-use crate::restore::acts::Acts;
+use crate::records::record_index::RecordIndex;
+use crate::restore::actions::Actions;
 use crate::restore::machines::{self, Missing, is_new, is_new_key};
 
 /// Longest wait until the new store is read, or until a voter has signed a checkpoint that covers the new records.
 const READ_MAX: Duration = Duration::from_secs(10);
 /// Interval at which the signed history is checked.
-const RENEW_EVERY: Duration = Duration::from_secs(60);
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest time between a record's line in the audit log and its signature, in milliseconds.
 const SIGNED_WITHIN_MS: u64 = 60_000;
 
@@ -70,15 +70,15 @@ impl Restore {
         // A write that began before the restore may still end in the new store.
         publisher.settle().await;
         let (known, head_ms) = {
-            let directory = publisher.directory().read();
-            let known = directory.history().filter(|history| history.store_id == store_id.0).cloned();
-            (known, directory.head().map_or(0, |head| head.time_ms))
+            let record_index = publisher.record_index().read();
+            let known = record_index.history().filter(|history| history.store_id == store_id.0).cloned();
+            (known, record_index.head().map_or(0, |head| head.time_ms))
         };
         let until_ms = publisher.guard().restored_until(store_id, head_ms);
         let log = self.app.audit.path().to_owned();
-        let read = blocking(move || Acts::read(&log, until_ms)).await;
-        let acts = read.map_err(|error| internal("reading the audit log was aborted", &error))?;
-        let acts = acts.map_err(|error| internal("the audit log cannot be read", &error))?;
+        let read = blocking(move || Actions::read(&log, until_ms)).await;
+        let actions = read.map_err(|error| internal("reading the audit log was aborted", &error))?;
+        let actions = actions.map_err(|error| internal("the audit log cannot be read", &error))?;
         let (history, written_back) = match known {
             Some(history) => (history, WrittenBack::default()),
             None => {
@@ -87,9 +87,9 @@ impl Restore {
                 let replaced = ours.unwrap_or(StoreId([0; 16]));
                 let details = [("replaced", replaced.to_string())];
                 let details = details.each_ref().map(|(name, text)| (*name, text.as_str()));
-                tell(&self.app.audit, actor, "take restored store", &store_id, &details).await?;
-                let written_back = self.write_back(&acts).await?;
-                (self.sign(replaced, store_id, acts.newest_ms).await?, written_back)
+                record_action(&self.app.audit, actor, "take restored store", &store_id, &details).await?;
+                let written_back = self.write_back(&actions).await?;
+                (self.sign(replaced, store_id, actions.newest_ms).await?, written_back)
             }
         };
         self.publish(&history).await?;
@@ -97,7 +97,7 @@ impl Restore {
         tracing::warn!(store = %store_id, number = history.number, actor, "the restored store was accepted");
         // The backup may be older than the current schema.
         reload_and_log(&self.app).await;
-        let mut lost = acts.lost(&publisher.directory().read());
+        let mut lost = actions.lost(&publisher.record_index().read());
         let lost_count = lost.len();
         lost.truncate(LOST_MAX);
         Ok(StoreTaken {
@@ -130,49 +130,53 @@ impl Restore {
         })
     }
 
-    async fn write_back(&self, acts: &Acts) -> Result<WrittenBack, Problem> {
-        let directory = self.app.publisher.directory();
+    async fn write_back(&self, actions: &Actions) -> Result<WrittenBack, Problem> {
+        let record_index = self.app.publisher.record_index();
         let revoked_certificates = self.revoke_certificates().await?;
         let missing: Vec<_> = {
-            let directory = directory.read();
-            acts.revoked.values().filter(|one| !directory.revoked().contains_key(&one.id)).cloned().collect()
+            let record_index = record_index.read();
+            actions.revoked.values().filter(|one| !record_index.revoked().contains_key(&one.id)).cloned().collect()
         };
         self.put(&missing, REVOKED_AT_ONCE_MAX, |_, plan, revoked| {
             plan.put(revoked.clone());
         })
         .await?;
         let ended: Vec<CertId> = {
-            let directory = directory.read();
+            let record_index = record_index.read();
             // An enrolment token may have been used after the backup.
-            let is_over = |id: &CertId, scope: &TokenScope| acts.ended.contains(id) || scope.machine().is_some();
-            directory.tokens().filter(|token| is_over(&token.id, &token.scope)).map(|token| token.id.clone()).collect()
+            let is_over = |id: &CertId, scope: &TokenScope| actions.ended.contains(id) || scope.machine().is_some();
+            record_index
+                .tokens()
+                .filter(|token| is_over(&token.id, &token.scope))
+                .map(|token| token.id.clone())
+                .collect()
         };
-        self.put(&ended, TOKENS_AT_ONCE, |directory, plan, id| tokens::end(plan, directory, id)).await?;
-        let removed = acts.removed_clients(&directory.read());
-        self.put(&removed, TOKENS_AT_ONCE, |directory, plan, id| {
-            if directory.clients().contains_key(id) {
+        self.put(&ended, TOKENS_AT_ONCE, |record_index, plan, id| tokens::end(plan, record_index, id)).await?;
+        let removed = actions.removed_clients(&record_index.read());
+        self.put(&removed, TOKENS_AT_ONCE, |record_index, plan, id| {
+            if record_index.clients().contains_key(id) {
                 plan.end::<KeylessClient>(RecordKey::Client(id.clone()));
             }
         })
         .await?;
         let Missing { machines, past } = {
-            let (directory, inventory) = (directory.read(), self.app.inventory.load());
+            let (record_index, inventory) = (record_index.read(), self.app.inventory.load());
             let cluster = self.app.publisher.cluster();
-            machines::missing(World { cluster, directory: &directory, inventory: &inventory }, acts)
+            machines::missing(World { cluster, record_index: &record_index, inventory: &inventory }, actions)
         };
         // Written before the machines' records, which no longer contain these attributes.
-        self.put(&past, MACHINES_AT_ONCE, |directory, plan, past| {
-            if is_new(directory, past) {
+        self.put(&past, MACHINES_AT_ONCE, |record_index, plan, past| {
+            if is_new(record_index, past) {
                 plan.put(past.clone());
             }
         })
         .await?;
-        self.put(&machines, MACHINES_AT_ONCE, |directory, plan, machine| {
-            if directory.machines().get(&machine.id).map(|info| info.record(&machine.id)).as_ref() != Some(machine) {
+        self.put(&machines, MACHINES_AT_ONCE, |record_index, plan, machine| {
+            if record_index.machines().get(&machine.id).map(|info| info.record(&machine.id)).as_ref() != Some(machine) {
                 plan.put(machine.clone());
             }
-            let enrolled = acts.enrolled.get(&machine.id);
-            if let Some(enrolled) = enrolled.filter(|one| is_new_key(directory, one)) {
+            let enrolled = actions.enrolled.get(&machine.id);
+            if let Some(enrolled) = enrolled.filter(|one| is_new_key(record_index, one)) {
                 plan.put(enrolled.clone());
             }
         })
@@ -190,12 +194,12 @@ impl Restore {
         &self,
         items: &[T],
         at_once: usize,
-        plan_one: impl Fn(&Directory, &mut Plan, &T),
+        plan_one: impl Fn(&RecordIndex, &mut Plan, &T),
     ) -> Result<(), Problem> {
         for items in items.chunks(at_once) {
-            let written = self.app.publisher.transact_restored(|directory| {
+            let written = self.app.publisher.transact_restored(|record_index| {
                 let mut plan = Plan::new();
-                items.iter().for_each(|item| plan_one(directory, &mut plan, item));
+                items.iter().for_each(|item| plan_one(record_index, &mut plan, item));
                 Ok::<_, PublishError>((plan, ()))
             });
             written.await?;
@@ -224,8 +228,8 @@ impl Restore {
     async fn sign(&self, replaced: StoreId, store_id: StoreId, newest_ms: u64) -> Result<History, Problem> {
         let publisher = &self.app.publisher;
         let (index, newest_record_ms, last) = {
-            let directory = publisher.directory().read();
-            (directory.index(), directory.newest_ms(), directory.history().map_or(0, |history| history.number))
+            let record_index = publisher.record_index().read();
+            (record_index.index(), record_index.newest_ms(), record_index.history().map_or(0, |history| history.number))
         };
         let now_ms = self.app.env.clock.unix_ms();
         let last = publisher.guard().ours().map_or(0, |(_, number)| number).max(last);
@@ -257,7 +261,7 @@ impl Restore {
             if let Err(problem) = self.renew().await {
                 tracing::warn!(problem = problem.detail(), "the history could not be signed again yet");
             }
-            tokio::time::sleep(RENEW_EVERY).await;
+            tokio::time::sleep(RENEW_INTERVAL).await;
         }
     }
 
@@ -265,7 +269,8 @@ impl Restore {
         let _taking = self.taking.lock().await;
         let publisher = &self.app.publisher;
         let ours = publisher.guard().ours().map(|(store_id, _)| store_id.0);
-        let history = publisher.directory().read().history().filter(|history| Some(history.store_id) == ours).cloned();
+        let history =
+            publisher.record_index().read().history().filter(|history| Some(history.store_id) == ours).cloned();
         match history {
             Some(history) if publisher.guard().check().is_ok() => self.publish(&history).await,
             _ => Ok(()),
@@ -285,7 +290,7 @@ impl Restore {
         }
         // Nodes that follow this store must begin with a state that contains the record: without it, an edge node
         // refuses the other records.
-        let written = publisher.directory().read().standing(&RecordKey::History).mod_index;
+        let written = publisher.record_index().read().standing(&RecordKey::History).mod_index;
         let Checkpoint { store_id, index, chain_head, state_hash, .. } =
             self.verified(StoreId(record.store_id), written).await?;
         let history = history::History {

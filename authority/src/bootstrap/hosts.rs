@@ -1,16 +1,16 @@
 //! The files of a host: configuration, certificates, systemd units, and the script that installs them.
 //!
-//! A host's folder contains `files`, a tree that is moved to `/`, and next to it the files for systemd.
+//! A host's directory contains `files`, a tree that is moved to `/`, and next to it the files for systemd.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use cinnabar_custody::control::IssuedPem;
+use cinnabar_key_storage::control::IssuedPem;
 use cinnabar_runtime::Role;
 use cinnabar_runtime::file::{PASSABLE, PRIVATE, PUBLIC, write_new};
 use toml::Value;
 
-use super::plan::{Folder, Host, HostRole, MACHINES, Plan, Port};
+use super::plan::{Directory, Host, HostRole, MACHINES, Plan, Port};
 use super::web::WebCertificate;
 
 /// The tree that is moved to `/`.
@@ -37,7 +37,7 @@ fn units(role: HostRole) -> &'static [Unit] {
     }
 }
 
-/// The folder of a process's state, within the host's folder for state.
+/// The directory of a process's state, within the host's directory for state.
 fn state(process: &str) -> &str {
     match process {
         "issuer" => "authority/issuer",
@@ -46,7 +46,7 @@ fn state(process: &str) -> &str {
     }
 }
 
-/// Writes a new file, and the folders above it.
+/// Writes a new file, and the directories above it.
 ///
 /// # Errors
 /// The system's error, with the path.
@@ -54,9 +54,9 @@ pub fn put(path: &Path, text: impl AsRef<[u8]>, mode: u32) -> Result<(), String>
     write_new(path, text.as_ref(), mode).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Path of a host's file in the new folder's tree.
-pub fn in_tree(folder: &Path, path: &Path) -> PathBuf {
-    folder.join(TREE).join(path.strip_prefix("/").unwrap_or(path))
+/// Path of a host's file in the new directory's tree.
+pub fn in_tree(directory: &Path, path: &Path) -> PathBuf {
+    directory.join(TREE).join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// A value in TOML.
@@ -68,23 +68,23 @@ fn list(values: impl Iterator<Item = String>) -> Value {
     Value::Array(values.map(Value::String).collect())
 }
 
-/// A host's folder while it is written.
-pub struct HostFolder<'a> {
+/// A host's directory while it is written.
+pub struct HostDirectory<'a> {
     /// The plan.
     pub plan: &'a Plan,
     /// The host.
     pub host: &'a Host,
-    /// Its folder.
-    pub folder: PathBuf,
+    /// Its directory.
+    pub directory: PathBuf,
 }
 
-impl HostFolder<'_> {
-    fn path(&self, folder: Folder, name: &str) -> PathBuf {
-        self.plan.path(self.host, folder).join(name)
+impl HostDirectory<'_> {
+    fn path(&self, directory: Directory, name: &str) -> PathBuf {
+        self.plan.path(self.host, directory).join(name)
     }
 
     fn put(&self, path: &Path, text: impl AsRef<[u8]>, mode: u32) -> Result<(), String> {
-        put(&in_tree(&self.folder, path), text, mode)
+        put(&in_tree(&self.directory, path), text, mode)
     }
 
     /// Writes the certificate of one of the host's processes, and its configuration.
@@ -93,7 +93,7 @@ impl HostFolder<'_> {
     /// The file and the fault.
     pub fn add(&self, role: Role, issued: &IssuedPem) -> Result<(), String> {
         let process = role.as_str();
-        let tls = |name: &str| self.path(Folder::State, &format!("{}/tls/{name}", state(process)));
+        let tls = |name: &str| self.path(Directory::State, &format!("{}/tls/{name}", state(process)));
         let [ca_file, cert, key] = [tls("ca.pem"), tls(&format!("{process}.pem")), tls(&format!("{process}.key"))];
         self.put(&ca_file, &issued.ca, PUBLIC)?;
         self.put(&cert, &issued.certificate, PUBLIC)?;
@@ -105,7 +105,7 @@ impl HostFolder<'_> {
             Role::Replica => self.node(Port::Replica, Port::ReplicaAdmin, process) + &tls,
             _ => self.node(Port::Voter, Port::VoterAdmin, process) + &tls,
         };
-        self.put(&self.path(Folder::Config, &format!("{process}.toml")), text, PUBLIC)
+        self.put(&self.path(Directory::Config, &format!("{process}.toml")), text, PUBLIC)
     }
 
     fn node(&self, port: Port, admin: Port, process: &str) -> String {
@@ -119,7 +119,7 @@ impl HostFolder<'_> {
             quoted(plan.listen(host, port)),
             quoted(plan.at(host, port)),
             plan.port(host, admin),
-            quoted(self.path(Folder::State, &format!("{process}/data")).display()),
+            quoted(self.path(Directory::State, &format!("{process}/data")).display()),
             list(std::iter::once(plan.at(plan.authority_host(), Port::Authority))),
         )
     }
@@ -130,23 +130,23 @@ impl HostFolder<'_> {
             "cluster = {}\ndata_dir = {}\nvoters = {}\nlisten = {}\nadvertise = {}\nadmin_listen = \"127.0.0.1:{}\"\n\
              inventory = {}\n\n[issuer]\nsocket = {}\nuser = {}\n",
             quoted(&plan.cluster),
-            quoted(self.path(Folder::State, "authority/serve").display()),
+            quoted(self.path(Directory::State, "authority/serve").display()),
             list(plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter))),
             quoted(plan.listen(host, Port::Authority)),
             quoted(plan.at(host, Port::Authority)),
             plan.port(host, Port::AuthorityAdmin),
-            quoted(self.path(Folder::Config, "inventory.toml").display()),
+            quoted(self.path(Directory::Config, "inventory.toml").display()),
             quoted(self.socket().display()),
             quoted(plan.user("issuer")),
         )
     }
 
     fn socket(&self) -> PathBuf {
-        self.path(Folder::Run, "cinnabar-issuer/issuer.sock")
+        self.path(Directory::Run, "cinnabar-issuer/issuer.sock")
     }
 
     fn web(&self, name: &str) -> PathBuf {
-        self.path(Folder::State, &format!("authority/serve/tls/{name}"))
+        self.path(Directory::State, &format!("authority/serve/tls/{name}"))
     }
 
     fn customers(&self) -> String {
@@ -164,14 +164,14 @@ impl HostFolder<'_> {
         let (plan, host) = (self.plan, self.host);
         let issuer = format!(
             "data_dir = {}\nsocket = {}\nusers = {}\nadmin_listen = \"127.0.0.1:{}\"\n",
-            quoted(self.path(Folder::State, "authority/issuer").display()),
+            quoted(self.path(Directory::State, "authority/issuer").display()),
             quoted(self.socket().display()),
             list(std::iter::once(plan.user("authority"))),
             plan.port(host, Port::IssuerAdmin),
         );
-        self.put(&self.path(Folder::Config, "issuer.toml"), issuer, PUBLIC)?;
+        self.put(&self.path(Directory::Config, "issuer.toml"), issuer, PUBLIC)?;
         let inventory = toml::to_string(&plan.inventory()).map_err(|error| error.to_string())?;
-        self.put(&self.path(Folder::Config, "inventory.toml"), inventory, PUBLIC)?;
+        self.put(&self.path(Directory::Config, "inventory.toml"), inventory, PUBLIC)?;
         // The plan may name one file with both the certificate and the key.
         self.put(&self.web("web.pem"), &web.chain_pem, PRIVATE)?;
         self.put(&self.web("web.key"), web.key_pem.as_bytes(), PRIVATE)
@@ -185,46 +185,46 @@ impl HostFolder<'_> {
         let all: Vec<&Unit> = roles.iter().flat_map(|role| units(*role)).collect();
         let mut owners = String::new();
         for (process, text) in &all {
-            put(&self.folder.join(format!("cinnabar-{process}.service")), self.adapted(process, text), PUBLIC)?;
-            let folder = self.path(Folder::State, state(process));
-            owners += &format!("chown -R {}: '{}'\n", self.plan.user(process), folder.display());
+            put(&self.directory.join(format!("cinnabar-{process}.service")), self.adapted(process, text), PUBLIC)?;
+            let directory = self.path(Directory::State, state(process));
+            owners += &format!("chown -R {}: '{}'\n", self.plan.user(process), directory.display());
         }
         let run = self.custom_run().filter(|_| roles.contains(&HostRole::Authority));
         let run = run.map_or_else(String::new, |run| {
             format!("entry='d {} 0755 {}'\n{ADD_TMPFILES}", run.display(), self.plan.user("issuer"))
         });
-        put(&self.folder.join("cinnabar.conf"), USERS, PUBLIC)?;
+        put(&self.directory.join("cinnabar.conf"), USERS, PUBLIC)?;
         let services: Vec<String> = all.iter().map(|(process, _)| format!("cinnabar-{process}")).collect();
-        let credential = self.path(Folder::Config, "authority.cred");
+        let credential = self.path(Directory::Config, "authority.cred");
         let credential = match roles.contains(&HostRole::Authority) {
             true => PASSPHRASE.replace("CREDENTIAL", &credential.display().to_string()),
             false => String::new(),
         };
         let text = format!(
-            "#!/bin/sh\n# Installs this folder on the host {} and starts it, as root. Files that are there stay.\n\
+            "#!/bin/sh\n# Installs this directory on the host {} and starts it, as root. Files that are there stay.\n\
              set -eu\ncd \"$(dirname \"$0\")\"\n{ADD_USERS}\
              {MOVE_TREE}{owners}{run}{credential}{ADD_UNITS}systemctl enable --now {}\n",
             self.host.name(),
             services.join(" "),
         );
-        put(&self.folder.join("install"), text, PASSABLE)
+        put(&self.directory.join("install"), text, PASSABLE)
     }
 
-    /// The folder of the issuer's socket, if it is not in the usual place.
+    /// The directory of the issuer's socket, if it is not in the usual place.
     fn custom_run(&self) -> Option<PathBuf> {
-        let run = self.plan.path(self.host, Folder::Run);
-        (run != Path::new(Folder::Run.usual())).then(|| run.join("cinnabar-issuer"))
+        let run = self.plan.path(self.host, Directory::Run);
+        (run != Path::new(Directory::Run.usual())).then(|| run.join("cinnabar-issuer"))
     }
 
-    /// A unit with the plan's folders and user.
+    /// A unit with the plan's directories and user.
     fn adapted(&self, process: &str, unit: &str) -> String {
         let user = format!("User={}", self.plan.user(process));
         let mut text = unit.replace(&format!("User=cinnabar-{process}"), &user);
-        let config = self.plan.path(self.host, Folder::Config);
-        text = text.replace(Folder::Config.usual(), &config.display().to_string());
-        // systemd creates folders only in its usual places.
-        if self.plan.path(self.host, Folder::State) != Path::new(Folder::State.usual()) {
-            let own = self.path(Folder::State, state(process));
+        let config = self.plan.path(self.host, Directory::Config);
+        text = text.replace(Directory::Config.usual(), &config.display().to_string());
+        // systemd creates directories only in its usual places.
+        if self.plan.path(self.host, Directory::State) != Path::new(Directory::State.usual()) {
+            let own = self.path(Directory::State, state(process));
             text = text.replace(
                 &format!("StateDirectory=cinnabar/{}\nStateDirectoryMode=0700", state(process)),
                 &format!("ReadWritePaths={}", own.display()),
@@ -254,20 +254,20 @@ systemd-tmpfiles --create /etc/tmpfiles.d/cinnabar.conf\n";
 const PASSPHRASE: &str = "[ -e 'CREDENTIAL' ] || systemd-ask-password 'Passphrase of the authority:' |
     systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\n";
 
-/// Writes the folder for the machines: units, the CA of the authority's HTTPS, and a script that enrols a machine with
-/// its token.
+/// Writes the directory for the machines: units, the CA of the authority's HTTPS, and a script that enrols a machine
+/// with its token.
 ///
 /// # Errors
 /// The file and the fault.
 pub fn machines(plan: &Plan, out: &Path, web: &WebCertificate) -> Result<(), String> {
-    let folder = out.join(MACHINES);
+    let directory = out.join(MACHINES);
     for (process, text) in MACHINE_UNITS {
-        put(&folder.join(format!("cinnabar-{process}.service")), text, PUBLIC)?;
+        put(&directory.join(format!("cinnabar-{process}.service")), text, PUBLIC)?;
     }
-    put(&folder.join("cinnabar.conf"), USERS, PUBLIC)?;
+    put(&directory.join("cinnabar.conf"), USERS, PUBLIC)?;
     let mut ca = "";
     if let Some(pem) = &web.ca_pem {
-        put(&folder.join("authority-ca.pem"), pem, PUBLIC)?;
+        put(&directory.join("authority-ca.pem"), pem, PUBLIC)?;
         ca = " --ca authority-ca.pem";
     }
     let text = format!(
@@ -278,7 +278,7 @@ pub fn machines(plan: &Plan, out: &Path, web: &WebCertificate) -> Result<(), Str
          {ADD_UNITS}systemctl enable --now cinnabar-edge cinnabar-terminate\nrm -f \"$token\"\n",
         plan.url(),
     );
-    put(&folder.join("install"), text, PASSABLE)
+    put(&directory.join("install"), text, PASSABLE)
 }
 
 #[cfg(test)]
@@ -290,12 +290,12 @@ mod tests {
 
     #[test]
     fn the_tree_is_removed_only_after_a_successful_copy() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         let succeeds = |before: &str| {
             let script = format!("{before}\n{}", MOVE_TREE.replace("-C / ", "-C root "));
             assert!(script.contains("-C root "));
-            let output = Command::new("sh").arg("-euc").arg(script).current_dir(folder.path()).output().unwrap();
+            let output = Command::new("sh").arg("-euc").arg(script).current_dir(directory.path()).output().unwrap();
             assert!(!at("files.tar").exists());
             output.status.success()
         };

@@ -23,9 +23,9 @@ use crate::limits::UPSTREAMS_MAX;
 
 /// Numbers of voters that a new cluster may have.
 const VOTERS: [usize; 3] = [1, 3, 5];
-/// Folder with one folder for each operator, next to those of the hosts.
+/// Directory with one directory for each operator, next to those of the hosts.
 pub const OPERATORS: &str = "operators";
-/// Folder with the files that every machine gets, next to those of the hosts.
+/// Directory with the files that every machine gets, next to those of the hosts.
 pub const MACHINES: &str = "machines";
 
 /// The reason why a plan is refused.
@@ -56,9 +56,9 @@ pub struct Plan {
     /// Ports other than the default ones.
     #[serde(default)]
     ports: BTreeMap<Port, NonZeroU16>,
-    /// Folders other than the default ones.
+    /// Directories other than the default ones.
     #[serde(default)]
-    paths: BTreeMap<Folder, PathBuf>,
+    paths: BTreeMap<Directory, PathBuf>,
     #[serde(default)]
     host: Vec<Host>,
     #[serde(default)]
@@ -88,14 +88,14 @@ pub struct Host {
     name: Spanned<NodeName>,
     address: Spanned<String>,
     roles: Spanned<Vec<HostRole>>,
-    /// The data centre whose machines follow this host's replica; without it, all machines do.
+    /// The data center whose machines follow this host's replica; without it, all machines do.
     data_center: Option<Spanned<DataCenterId>>,
     /// Address on which it listens; without it, on all addresses.
     listen: Option<IpAddr>,
     #[serde(default)]
     ports: BTreeMap<Port, NonZeroU16>,
     #[serde(default)]
-    paths: BTreeMap<Folder, PathBuf>,
+    paths: BTreeMap<Directory, PathBuf>,
 }
 
 /// The roles of a host.
@@ -150,19 +150,19 @@ impl Port {
     }
 }
 
-/// A folder on a host.
+/// A directory on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Folder {
+pub enum Directory {
     /// Configuration files.
     Config,
     /// State, certificates and keys.
     State,
-    /// Folders of sockets.
+    /// Directories of sockets.
     Run,
 }
 
-impl Folder {
+impl Directory {
     /// The default path, as in the units below `deploy/systemd`.
     pub const fn usual(self) -> &'static str {
         match self {
@@ -256,9 +256,9 @@ impl Plan {
         Ok(())
     }
 
-    /// Two processes with the same address must not share a port or a folder.
+    /// Two processes with the same address must not share a port or a directory.
     fn check_places(&self) -> Result<(), Fault> {
-        let (mut ports, mut folders) = (BTreeSet::new(), BTreeSet::new());
+        let (mut ports, mut directories) = (BTreeSet::new(), BTreeSet::new());
         for host in &self.host {
             let address = host.address.get_ref().as_str();
             for port in host.roles.get_ref().iter().flat_map(|role| Port::of(*role)) {
@@ -268,8 +268,8 @@ impl Plan {
                     return fault(&host.name, problem);
                 }
             }
-            for folder in [Folder::Config, Folder::State, Folder::Run] {
-                let path = self.path(host, folder);
+            for directory in [Directory::Config, Directory::State, Directory::Run] {
+                let path = self.path(host, directory);
                 if !path.is_absolute() {
                     return fault(&host.name, format!("paths: {}: must be absolute", path.display()));
                 }
@@ -277,7 +277,7 @@ impl Plan {
                 if !is_plain(&text, b"/._-") || text.contains("..") {
                     return fault(&host.name, format!("paths: {text}: write only letters, digits and `/._-`, no `..`"));
                 }
-                if !folders.insert((address, path.clone())) {
+                if !directories.insert((address, path.clone())) {
                     let problem = format!("host.paths: {} is used twice at {address}; set another one", path.display());
                     return fault(&host.name, problem);
                 }
@@ -313,10 +313,10 @@ impl Plan {
         host.ports.get(&port).or_else(|| self.ports.get(&port)).map_or(port.usual(), |port| port.get())
     }
 
-    /// A folder on a host.
-    pub fn path(&self, host: &Host, folder: Folder) -> PathBuf {
-        let chosen = host.paths.get(&folder).or_else(|| self.paths.get(&folder));
-        chosen.cloned().unwrap_or_else(|| folder.usual().into())
+    /// A directory on a host.
+    pub fn path(&self, host: &Host, directory: Directory) -> PathBuf {
+        let chosen = host.paths.get(&directory).or_else(|| self.paths.get(&directory));
+        chosen.cloned().unwrap_or_else(|| directory.usual().into())
     }
 
     /// The address and port on which a host listens.
@@ -346,7 +346,7 @@ impl Plan {
         let mut centers = self.data_center.clone();
         for center in centers.iter_mut().filter(|center| center.upstreams.is_empty()) {
             let serves = |host: &&Host| host.data_center.as_ref().is_none_or(|own| *own.get_ref() == center.id);
-            // Replicas of this data centre first.
+            // Replicas of this data center first.
             let mut relays: Vec<&Host> = self.with(HostRole::Replica).filter(serves).collect();
             relays.sort_by_key(|host| host.data_center.is_none());
             center.upstreams = relays.iter().take(UPSTREAMS_MAX).map(|host| self.at(host, Port::Replica)).collect();
@@ -356,7 +356,7 @@ impl Plan {
 }
 
 impl Host {
-    /// The name of the host and of its folder.
+    /// The name of the host and of its directory.
     pub fn name(&self) -> &NodeName {
         self.name.get_ref()
     }
@@ -378,10 +378,10 @@ impl AuthorityPlan {
         self.name.get_ref()
     }
 
-    /// Certificate and key from the plan; their paths are relative to the plan's folder.
+    /// Certificate and key from the plan; their paths are relative to the plan's directory.
     pub fn files(&self, plan: &Path) -> Option<(PathBuf, PathBuf)> {
-        let folder = plan.parent().unwrap_or(Path::new(""));
-        Some((folder.join(self.cert.as_ref()?), folder.join(self.key.as_ref()?)))
+        let directory = plan.parent().unwrap_or(Path::new(""));
+        Some((directory.join(self.cert.as_ref()?), directory.join(self.key.as_ref()?)))
     }
 }
 
@@ -421,8 +421,8 @@ mod tests {
     use super::*;
 
     fn refused(text: &str) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("plan.toml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("plan.toml");
         std::fs::write(&path, text).unwrap();
         let refused = Plan::read(&path).map(drop).unwrap_err().to_string();
         refused.rsplit_once("/plan.toml").unwrap().1.to_owned()
@@ -460,8 +460,8 @@ mod tests {
             ("[\"voter\", \"authority\"]", "[\"voters\"]", ":14:10: unknown variant `voters`, expected one of `voter`"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\ndata_center = \"fra\"", "host.data_center: leave it out"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\npaths = { state = \"x\" }", "paths: x: must be absolute"),
-            ("country = \"DE\"", "country = \"XX\"", "data centre `fra`: "),
-            ("data_center = \"fra\"\n", "data_center = \"ams\"\n", "machine `fra-1`: there is no data centre `ams`"),
+            ("country = \"DE\"", "country = \"XX\"", "data center `fra`: "),
+            ("data_center = \"fra\"\n", "data_center = \"ams\"\n", "machine `fra-1`: there is no data center `ams`"),
         ] {
             let old = if old.starts_with("data_center") { "id = \"fra-1\"\ndata_center = \"fra\"" } else { old };
             let new = if new.starts_with("data_center") { "id = \"fra-1\"\ndata_center = \"ams\"" } else { new };

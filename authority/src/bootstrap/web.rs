@@ -97,8 +97,8 @@ mod tests {
 
     #[test]
     fn a_generated_certificate_is_accepted_only_for_its_name() {
-        let (folder, env) = (tempfile::tempdir().unwrap(), Env::system());
-        let [cert, key] = ["web.pem", "web.key"].map(|name| folder.path().join(name));
+        let (directory, env) = (tempfile::tempdir().unwrap(), Env::system());
+        let [cert, key] = ["web.pem", "web.key"].map(|name| directory.path().join(name));
         for (name, other) in [("keys.example", "other.example"), ("127.0.0.1", "127.0.0.2")] {
             let made = WebCertificate::make(name, &env).unwrap();
             fs::write(&cert, &made.chain_pem).unwrap();
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn a_ca_certificate_is_refused_with_the_option_for_openssl() {
-        let (folder, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
-        let [cert, key] = ["web.pem", "web.key"].map(|name| folder.path().join(name));
+        let (directory, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let [cert, key] = ["web.pem", "web.key"].map(|name| directory.path().join(name));
         let mut params = CertificateParams::new(["keys.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::write(&cert, params.self_signed(&pair).unwrap().pem()).unwrap();

@@ -13,7 +13,7 @@ use crate::metrics;
 use crate::rotation::wrapping::pending;
 
 /// Interval between two updates.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Updates the gauges until it is dropped.
 pub async fn run(app: Arc<App>) {
@@ -21,7 +21,7 @@ pub async fn run(app: Arc<App>) {
     loop {
         let seen = app.clone();
         newest = blocking(move || look(&seen, newest)).await.unwrap_or_default();
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -44,19 +44,19 @@ fn look(app: &App, newest: NewestHead) -> NewestHead {
         }
         gauge!(metrics::LAPSED).set(lapsed.len() as f64);
     }
-    let directory = app.publisher.directory().read();
+    let record_index = app.publisher.record_index().read();
     let now = app.env.clock.now();
-    let newest = directory.head().map(|head| match newest {
+    let newest = record_index.head().map(|head| match newest {
         Some((index, since)) if index == head.index => (index, since),
         _ => (head.index, now),
     });
-    if let (Some(head), Some((_, since))) = (directory.head(), newest) {
+    if let (Some(head), Some((_, since))) = (record_index.head(), newest) {
         gauge!(metrics::HEAD_INDEX).set(head.index as f64);
         // A clock that was ahead may have signed a time in the future. The age of such a head must grow, too.
         let age = Duration::from_millis(now_ms.saturating_sub(head.time_ms)).max(now.duration_since(since));
         gauge!(metrics::HEAD_AGE).set(age.as_secs_f64());
     }
-    gauge!(metrics::DRAINING).set((directory.trusted().count() - directory.live().count()) as f64);
-    gauge!(metrics::TO_WRAP).set(pending(&directory).customer_keys as f64);
+    gauge!(metrics::DRAINING).set((record_index.trusted().count() - record_index.live().count()) as f64);
+    gauge!(metrics::TO_WRAP).set(pending(&record_index).customer_keys as f64);
     newest
 }

@@ -49,7 +49,7 @@ pub fn describe() {
 /// The layers of [`guard`].
 pub type Guard = Stack<CountLayer, AccessLayer<fn(&'static str, String) -> Status>>;
 
-/// Checks each call against the table before the service gets it, and counts refusals and answers.
+/// Checks each call against the table before the service gets it, and counts rejections and answers.
 pub fn guard() -> Guard {
     Stack::new(CountLayer, AccessLayer::new(ACCESS, refuse))
 }
@@ -96,7 +96,7 @@ where
         let answering = self.inner.call(request);
         Box::pin(async move {
             let answered = answering.await;
-            // A refusal's status is in the headers of its response.
+            // A rejection's status is in the headers of its response.
             let refused = answered.as_ref().map_or(Some(tonic::Code::Unknown), |answer| {
                 Status::from_header_map(answer.headers()).map(|status| status.code())
             });
@@ -169,8 +169,8 @@ mod tests {
         let caller = with(Some("spiffe://prod/edge/fra-1")).unwrap();
         assert_eq!((caller.id.as_str(), caller.address), ("fra-1", Some([192, 0, 2, 7].into())));
         assert_eq!(caller.key_sha256, sha256(&rcgen::PublicKeyData::subject_public_key_info(&key)));
-        for stranger in [None, Some("spiffe://prod/operator/fra-1"), Some("spiffe://prod/authority/fra-1")] {
-            assert_eq!(with(stranger).unwrap_err().code(), tonic::Code::PermissionDenied);
+        for untrusted in [None, Some("spiffe://prod/operator/fra-1"), Some("spiffe://prod/authority/fra-1")] {
+            assert_eq!(with(untrusted).unwrap_err().code(), tonic::Code::PermissionDenied);
         }
         assert!(machine(&tonic::Request::new(())).is_err());
     }

@@ -1,4 +1,4 @@
-//! Responses: JSON that no cache may store, with the request's id. The address decides the format of refusals.
+//! Responses: JSON that no cache may store, with the request's id. The address decides the format of rejections.
 //!
 //! Invariant: every error has the format of its address: problem details natively, the envelope under `/client/v4`.
 
@@ -15,27 +15,27 @@ use super::callers::Client;
 use super::metrics;
 use crate::limits::{COUNTED_ANSWER_BYTES, UNREAD_PIECE_BYTES};
 use crate::problem::{self, Code, Problem, internal};
-use crate::server::shapes::Envelope;
+use crate::server::cloudflare_types::Envelope;
 
 /// Seconds until a client should retry when the service is unavailable.
 const UNAVAILABLE_RETRY_S: u64 = 5;
 /// Header with the request's id, on every response.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Format of refusals.
+/// Format of rejections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     /// Problem details.
     Native,
     /// The envelope of the calls under `/client/v4`.
-    Facade,
+    Cloudflare,
 }
 
 impl Style {
     /// The format for an address.
     pub fn of(path: &str) -> Self {
-        let facade = path.strip_prefix("/client/v4").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-        if facade { Self::Facade } else { Self::Native }
+        let cloudflare = path.strip_prefix("/client/v4").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        if cloudflare { Self::Cloudflare } else { Self::Native }
     }
 }
 
@@ -109,7 +109,7 @@ impl<T: Serialize> Answer<T> {
     ///
     /// # Errors
     /// `rate-limited` when this client, or all clients together, have too many unread bytes.
-    pub fn counted(self, unread: &Admission<Client>, client: &Client) -> Result<Self, Refusal> {
+    pub fn counted(self, unread: &Admission<Client>, client: &Client) -> Result<Self, Rejection> {
         if self.body.len() < COUNTED_ANSWER_BYTES {
             return Ok(self);
         }
@@ -117,7 +117,7 @@ impl<T: Serialize> Answer<T> {
         let permits = pieces.map(|_| unread.try_admit(client.clone())).collect::<Result<_, _>>().map_err(|_| {
             metrics::count_limited("unread");
             let detail = "Too much response data is still unread.";
-            Refusal::from(Problem::new(Code::RateLimited, detail)).retry_after(UNAVAILABLE_RETRY_S)
+            Rejection::from(Problem::new(Code::RateLimited, detail)).retry_after(UNAVAILABLE_RETRY_S)
         })?;
         Ok(Self { body: Bytes::from_owner(Unread { bytes: self.body, _permits: permits }), ..self })
     }
@@ -135,15 +135,15 @@ impl AsRef<[u8]> for Unread {
     }
 }
 
-/// A refusal: its problem, and the headers that belong to it.
+/// A rejection: its problem, and the headers that belong to it.
 #[derive(Debug, Clone)]
-pub struct Refusal {
+pub struct Rejection {
     problem: Problem,
     retry_after_s: Option<u64>,
     allow: Option<String>,
 }
 
-impl From<Problem> for Refusal {
+impl From<Problem> for Rejection {
     fn from(problem: Problem) -> Self {
         let retry_after_s =
             matches!(problem.code(), Code::Unavailable | Code::RateLimited).then_some(UNAVAILABLE_RETRY_S);
@@ -151,7 +151,7 @@ impl From<Problem> for Refusal {
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// Sets `Retry-After`, in seconds.
     #[must_use]
     pub fn retry_after(mut self, seconds: u64) -> Self {
@@ -175,31 +175,31 @@ impl Refusal {
         let problem = self.problem.clone().request_id(id);
         let said = match style {
             Style::Native => serde_json::to_vec(&problem),
-            Style::Facade if problem.code() == Code::FewHolders => {
-                // The facade has no field for the acknowledgement.
+            Style::Cloudflare if problem.code() == Code::FewHolders => {
+                // The Cloudflare-compatible API has no field for the acknowledgement.
                 let hint = "Widen the policy, or upload natively, where it can be acknowledged.";
                 serde_json::to_vec(&Envelope::refused(&problem.hint(hint)))
             }
-            Style::Facade => serde_json::to_vec(&Envelope::refused(&problem)),
+            Style::Cloudflare => serde_json::to_vec(&Envelope::refused(&problem)),
         };
         said.unwrap_or_default()
     }
 }
 
 /// Builds the response. `head`: without its body.
-pub fn response(outcome: Result<Answer, Refusal>, style: Style, id: &str, head: bool) -> Response {
+pub fn response(outcome: Result<Answer, Rejection>, style: Style, id: &str, head: bool) -> Response {
     let (status, media_type, body, extra) = match outcome {
         Ok(Answer { status, body, stream, headers, .. }) => {
             (status, "application/json", stream.unwrap_or_else(|| body.into()), headers)
         }
-        Err(refusal) => {
-            let status = StatusCode::from_u16(refusal.problem.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Err(rejection) => {
+            let status = StatusCode::from_u16(rejection.problem.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
             let media_type = if style == Style::Native { problem::CONTENT_TYPE } else { "application/json" };
-            let body = refusal.body(style, id).into();
+            let body = rejection.body(style, id).into();
             let challenge = (status == StatusCode::UNAUTHORIZED).then(|| "Bearer".to_owned());
             let extra = [
-                refusal.allow.map(|methods| (header::ALLOW, methods)),
-                refusal.retry_after_s.map(|seconds| (header::RETRY_AFTER, seconds.to_string())),
+                rejection.allow.map(|methods| (header::ALLOW, methods)),
+                rejection.retry_after_s.map(|seconds| (header::RETRY_AFTER, seconds.to_string())),
                 challenge.map(|scheme| (header::WWW_AUTHENTICATE, scheme)),
             ];
             (status, media_type, body, extra.into_iter().flatten().collect())

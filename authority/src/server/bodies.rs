@@ -27,7 +27,7 @@ use super::callers::{Caller, Client};
 use super::metrics;
 use crate::limits::{
     BODY_BYTES_PER_S_MIN, BODY_DISCARD_TIMEOUT_S, BODY_DISCARDED_BYTES_MAX, BODY_GRACE_S, CUSTOMERS_ROOM,
-    OPERATORS_ROOM, RequestRoom, STRANGERS_ROOM, WORK_WAIT_S_MAX,
+    OPERATORS_ROOM, RequestRoom, UNAUTHENTICATED_ROOM, WORK_WAIT_S_MAX,
 };
 use crate::problem::{Code, Problem};
 
@@ -35,7 +35,7 @@ use crate::problem::{Code, Problem};
 pub struct Bodies {
     operators: Room,
     customers: Room,
-    strangers: Room,
+    unauthenticated: Room,
 }
 
 /// Room for the requests of one kind of caller.
@@ -97,7 +97,7 @@ impl Default for Bodies {
         Self {
             operators: Room::new(&OPERATORS_ROOM),
             customers: Room::new(&CUSTOMERS_ROOM),
-            strangers: Room::new(&STRANGERS_ROOM),
+            unauthenticated: Room::new(&UNAUTHENTICATED_ROOM),
         }
     }
 }
@@ -107,7 +107,7 @@ impl Bodies {
         match caller {
             Caller::Program(_) | Caller::Operator(_) | Caller::Provisioner(_) => &self.operators,
             Caller::Zone(_) => &self.customers,
-            Caller::Anonymous => &self.strangers,
+            Caller::Anonymous => &self.unauthenticated,
         }
     }
 
@@ -250,7 +250,7 @@ mod tests {
     use futures::future::join_all;
 
     use super::*;
-    use crate::customers::zones::Holder;
+    use crate::customers::zones::ZoneCaller;
 
     fn whole() -> Unread {
         let (head, body) = Request::new(Body::from("{}")).into_parts();
@@ -275,7 +275,7 @@ mod tests {
         let bodies = Bodies::default();
         let [one, other] = ["one", "other"]
             .map(|zone| (zone.parse().unwrap(), "0123456789abcdef0123456789abcdef".parse().unwrap()))
-            .map(|(zone, token)| Caller::Zone(Holder { zone, token, expires_ms: 0 }));
+            .map(|(zone, token)| Caller::Zone(ZoneCaller { zone, token, expires_ms: 0 }));
         let mut turns = Vec::new();
         while let Some(read) = bodies.read(whole(), &one, None, &SystemClock).now_or_never() {
             turns.push(read.unwrap().1);

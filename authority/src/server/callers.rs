@@ -11,7 +11,7 @@ use cinnabar_authority_api::ZoneId;
 use cinnabar_runtime::{NodeName, PeerInfo, Source};
 
 use crate::customers::tokens::{Provisioner, TokenMaker};
-use crate::customers::zones::{Holder, TokenOwner, Zones};
+use crate::customers::zones::{TokenOwner, ZoneCaller, Zones};
 
 /// Kinds of callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +39,7 @@ pub enum Caller {
     /// A caller without credentials.
     Anonymous,
     /// A program with a zone's token.
-    Zone(Holder),
+    Zone(ZoneCaller),
     /// A program with an operator's token: the operator's name, and the token's id and name.
     Program(String),
     /// An operator.
@@ -83,7 +83,7 @@ impl Caller {
             Self::Program(name) => Client::Operator(name.clone()),
             Self::Operator(certificate) => Client::Operator(certificate.name.to_string()),
             Self::Provisioner(provisioner) => Client::Provisioner(provisioner.certificate.name.clone()),
-            Self::Zone(holder) => Client::Zone(holder.zone.clone()),
+            Self::Zone(token) => Client::Zone(token.zone.clone()),
             Self::Anonymous => Client::Source(Source::from(source.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))),
         }
     }
@@ -92,7 +92,7 @@ impl Caller {
     pub fn actor(&self) -> String {
         match self {
             Self::Anonymous => "nobody".to_owned(),
-            Self::Zone(holder) => format!("zone {} by token {}", holder.zone, holder.token),
+            Self::Zone(token) => format!("zone {} by token {}", token.zone, token.token),
             Self::Program(name) => format!("operator {name}"),
             Self::Operator(certificate) => certificate.actor(),
             Self::Provisioner(provisioner) => provisioner.certificate.actor(),
@@ -107,7 +107,7 @@ impl Caller {
 pub fn identify(headers: &HeaderMap, peer: Option<&PeerInfo>, zones: &Zones) -> Result<Caller, Failure> {
     if let Some(token) = token(headers)? {
         return match zones.authenticate(token).ok_or(Failure)? {
-            TokenOwner::Zone(holder) => Ok(Caller::Zone(holder)),
+            TokenOwner::Zone(token) => Ok(Caller::Zone(token)),
             TokenOwner::Operator(name) => Ok(Caller::Program(name)),
         };
     }

@@ -1,11 +1,11 @@
 //! The native calls for certificates.
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, SealingRequest, Undone, UploadRequest,
+    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, PrewrapRequest, Undone, UploadRequest,
     Uploaded,
 };
+use cinnabar_authority_api::prewrap::Offer;
 use cinnabar_authority_api::records::TlsVersion;
-use cinnabar_authority_api::sealing::Offer;
 use cinnabar_authority_api::{CertId, ZoneId};
 use futures::{StreamExt, TryStreamExt};
 
@@ -13,13 +13,13 @@ use super::answers::{Answer, Reply};
 use super::{Api, Request};
 use crate::customers::expiry;
 use crate::customers::uploads::certificates::key_servers::Registration;
-use crate::customers::uploads::certificates::sealed::SealedKey;
+use crate::customers::uploads::certificates::prewrapped::PrewrappedKey;
 use crate::customers::uploads::{Upload, Uploads};
 use crate::input::fields::unknown;
 use crate::limits::{EXPIRING_DAYS_MAX, LIST_READS_MAX};
 use crate::problem::{Code, Problem};
-use crate::records::directory::CertInfo;
-use crate::server::shapes::word;
+use crate::records::record_index::CertInfo;
+use crate::server::cloudflare_types::word;
 
 /// Seconds of a day.
 const DAY_S: u64 = 24 * 3600;
@@ -45,7 +45,7 @@ fn parse(request: &Request, replaces: bool) -> Result<Upload, Problem> {
     }
     let versions = [("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)];
     Ok(Upload {
-        sealed_key: sent.sealed_key.take().map(SealedKey::parse).transpose()?,
+        prewrapped_key: sent.prewrapped_key.take().map(PrewrappedKey::parse).transpose()?,
         key_server: Registration::take(&mut sent)?,
         private_key: sent.private_key,
         certificate: sent.certificate,
@@ -93,7 +93,7 @@ pub(super) async fn offer(mut request: Request) -> Reply<Offer> {
     let (zone, uploads) = (request.zone()?, request.api.uploads.clone());
     let dry_run = request.query.flag("dry_run")?;
     request.query.finish()?;
-    let SealingRequest { certificate, policy, id, deploy: is_deployment } = request.json()?;
+    let PrewrapRequest { certificate, policy, id, deploy: is_deployment } = request.json()?;
     let upload = Upload { certificate, policy, dry_run, ..Upload::default() };
     let replaces = match id {
         Some(_) if is_deployment => {
@@ -156,19 +156,19 @@ pub(super) async fn page(
 ) -> Result<(Vec<CertView>, usize), Problem> {
     let (mut keys, mut total, wanted) = (Vec::new(), 0, paging.range(usize::MAX));
     {
-        let directory = uploads.publisher.directory().read();
-        if zone.is_some_and(|zone| !directory.zones().contains_key(zone)) {
+        let record_index = uploads.publisher.record_index().read();
+        if zone.is_some_and(|zone| !record_index.zones().contains_key(zone)) {
             return Err(crate::problem::not_found("zone"));
         }
         let mut count = |zone: &ZoneId, id: &CertId, info: &CertInfo| {
-            if expiring_s.is_none_or(|at_s| expiry::ends_by(&directory, info, at_s)) {
+            if expiring_s.is_none_or(|at_s| expiry::ends_by(&record_index, info, at_s)) {
                 keys.extend(wanted.contains(&total).then(|| (zone.clone(), id.clone())));
                 total += 1;
             }
         };
         match zone {
-            Some(zone) => directory.certs_of(zone).for_each(|(id, info)| count(zone, id, info)),
-            None => directory.certs().iter().for_each(|((zone, id), info)| count(zone, id, info)),
+            Some(zone) => record_index.certs_of(zone).for_each(|(id, info)| count(zone, id, info)),
+            None => record_index.certs().iter().for_each(|((zone, id), info)| count(zone, id, info)),
         }
     }
     let read = |(zone, id): (ZoneId, CertId)| async move {

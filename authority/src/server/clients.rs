@@ -1,4 +1,4 @@
-//! The operators' calls for clients of the Keyless door.
+//! The operators' calls for clients of the Keyless listener.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;

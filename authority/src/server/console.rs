@@ -23,7 +23,7 @@ use crate::problem::{Code, Problem};
 
 fn view(caller: &Caller, session: &Session) -> SessionView {
     let (kind, name, zone, may) = match caller {
-        Caller::Zone(holder) => ("zone", holder.zone.to_string(), Some(holder.zone.clone()), vec![]),
+        Caller::Zone(token) => ("zone", token.zone.to_string(), Some(token.zone.clone()), vec![]),
         Caller::Operator(certificate) => {
             ("operator_certificate", certificate.name.to_string(), None, vec!["drain", "revoke", "restrict"])
         }
@@ -67,8 +67,8 @@ pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
     let valid = credential.and_then(|credential| Some((request.api.owner(&credential)?, credential)));
     let (caller, credential) = valid.ok_or_else(|| Problem::new(Code::Unauthenticated, refused))?;
     // The row is open to everybody, so nothing has been counted yet.
-    if let Caller::Zone(holder) = &caller {
-        request.api.rates.check(&holder.zone).map_err(|refusal| refusal.problem().clone())?;
+    if let Caller::Zone(token) = &caller {
+        request.api.rates.check(&token.zone).map_err(|rejection| rejection.problem().clone())?;
     }
     request.api.sessions.sign_out(&request.headers);
     let (secret, session) = request.api.open(credential, &caller, Purpose::Cookie)?;

@@ -22,7 +22,7 @@ pub(super) async fn list(mut request: Request) -> Reply<ExposedKeys> {
     });
     let after = after.transpose()?;
     let inventory = request.api.policies().inventory();
-    let directory = request.api.uploads.publisher.directory().read();
+    let record_index = request.api.uploads.publisher.record_index().read();
     let suspect = match (machines, all) {
         (Some(_), true) => {
             let detail = "Name machines, or ask for all keys; not both.";
@@ -35,13 +35,13 @@ pub(super) async fn list(mut request: Request) -> Reply<ExposedKeys> {
     if let Suspect::Machines(machines) = &suspect {
         // A mistyped name must not look like a machine that could open nothing.
         let is_known = |id: &&MachineId| {
-            directory.machines().contains_key(*id)
-                || directory.revoked().contains_key(*id)
+            record_index.machines().contains_key(*id)
+                || record_index.revoked().contains_key(*id)
                 || inventory.machine(id).is_some()
         };
-        if let Some(stranger) = machines.iter().find(|id| !is_known(id)) {
-            return Err(Problem::new(Code::MachineUnknown, format!("There is no machine {stranger}.")));
+        if let Some(unknown) = machines.iter().find(|id| !is_known(id)) {
+            return Err(Problem::new(Code::MachineUnknown, format!("There is no machine {unknown}.")));
         }
     }
-    Answer::ok(&exposed(&directory, &suspect, after.as_ref(), EXPOSED_PAGE_NAMES))
+    Answer::ok(&exposed(&record_index, &suspect, after.as_ref(), EXPOSED_PAGE_NAMES))
 }

@@ -33,7 +33,7 @@ impl MachineService {
     }
 }
 
-/// Converts a refusal to a gRPC status; the stable code is in the metadata.
+/// Converts a rejection to a gRPC status; the stable code is in the metadata.
 pub fn status(problem: &Problem) -> Status {
     let code = match problem.status() {
         401 => tonic::Code::Unauthenticated,
@@ -91,11 +91,11 @@ mod tests {
     use crate::problem::Code;
 
     #[test]
-    fn every_refusal_keeps_its_code() {
+    fn every_rejection_keeps_its_code() {
         for code in Code::ALL {
-            let told = status(&Problem::new(*code, "No."));
-            assert_eq!(told.metadata().get(CODE_METADATA).unwrap(), code.as_str());
-            assert_ne!(told.code(), tonic::Code::Ok);
+            let outcome = status(&Problem::new(*code, "No."));
+            assert_eq!(outcome.metadata().get(CODE_METADATA).unwrap(), code.as_str());
+            assert_ne!(outcome.code(), tonic::Code::Ok);
         }
         let sealed = status(&Problem::new(Code::Sealed, "Sealed.").hint("Unseal."));
         assert_eq!((sealed.code(), sealed.message()), (tonic::Code::Unavailable, "Sealed. Unseal."));

@@ -1,4 +1,4 @@
-//! The operators' calls for machines, data centres and the schema, and the call by which a machine enrols before it has
+//! The operators' calls for machines, data centers and the schema, and the call by which a machine enrols before it has
 //! a certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,9 +97,9 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
 pub(super) async fn data_centers(request: Request) -> Reply<DataCenterList> {
     request.query.finish()?;
     let inventory = request.api.policies().inventory();
-    let directory = request.api.uploads.publisher.directory().read();
+    let record_index = request.api.uploads.publisher.record_index().read();
     let mut counts: BTreeMap<&DataCenterId, (u32, u32)> = BTreeMap::new();
-    for (_, machine) in directory.trusted() {
+    for (_, machine) in record_index.trusted() {
         let count = counts.entry(&machine.data_center).or_default();
         count.0 += 1;
         count.1 += u32::from(machine.state == cinnabar_authority_api::records::MachineState::Live);
@@ -120,7 +120,7 @@ async fn set_state(request: Request, drains: bool) -> Reply<Drained> {
         return Err(unknown("force"));
     }
     request.query.finish()?;
-    let id: DataCenterId = name.parse().map_err(|_| not_found("data centre"))?;
+    let id: DataCenterId = name.parse().map_err(|_| not_found("data center"))?;
     let machines = machines(&request.api)?;
     let done = match drains {
         true => machines.drain(&request.actor(), &id, force.unwrap_or(false), dry_run).await?,

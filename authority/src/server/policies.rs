@@ -10,7 +10,7 @@ use crate::limits::DATA_CENTERS_MIN_DEFAULT;
 
 pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     let least = match &request.caller {
-        Caller::Zone(holder) => request.api.zones.get(&holder.zone)?.limits.data_centers_min,
+        Caller::Zone(token) => request.api.zones.get(&token.zone)?.limits.data_centers_min,
         _ => DATA_CENTERS_MIN_DEFAULT,
     };
     let PolicyRequest { policy, acknowledge, details: wants_details } = request.json()?;

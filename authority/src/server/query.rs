@@ -3,7 +3,7 @@
 use cinnabar_authority_api::http::Paging;
 use percent_encoding::percent_decode_str;
 
-use super::shapes::paging;
+use super::cloudflare_types::paging;
 use crate::problem::{Code, Problem, echo};
 
 /// Parameters that are not taken yet.

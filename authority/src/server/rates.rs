@@ -11,7 +11,7 @@ use cinnabar_authority_api::ZoneId;
 use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate, VariableLimiter};
 use cinnabar_runtime::{NodeName, Source};
 
-use super::answers::Refusal;
+use super::answers::Rejection;
 use super::metrics;
 use crate::limits::{CHECKS_PER_MINUTE, FAILURES_PER_MINUTE, PROVISIONED_PER_MINUTE, READS_PER_MINUTE, SOURCES_MAX};
 use crate::problem::{Code, Problem};
@@ -46,7 +46,7 @@ impl Rates {
     ///
     /// # Errors
     /// `rate-limited`, with the time to wait.
-    pub fn change(&self, zone: &ZoneId, per_minute: u32) -> Result<(), Refusal> {
+    pub fn change(&self, zone: &ZoneId, per_minute: u32) -> Result<(), Rejection> {
         let taken = self.changes.take(zone, Rate::per_minute(per_minute));
         taken.map_err(|wait| refused("changes", &format!("The zone may make {per_minute} changes a minute."), wait))
     }
@@ -55,7 +55,7 @@ impl Rates {
     ///
     /// # Errors
     /// `rate-limited`, with the time to wait.
-    pub fn check(&self, zone: &ZoneId) -> Result<(), Refusal> {
+    pub fn check(&self, zone: &ZoneId) -> Result<(), Rejection> {
         let taken = self.checks.take(zone, Rate::per_minute(CHECKS_PER_MINUTE));
         taken.map_err(|wait| refused("checks", &format!("A zone may run {CHECKS_PER_MINUTE} checks a minute."), wait))
     }
@@ -64,7 +64,7 @@ impl Rates {
     ///
     /// # Errors
     /// `rate-limited`, with the time to wait.
-    pub fn read(&self, zone: &ZoneId) -> Result<(), Refusal> {
+    pub fn read(&self, zone: &ZoneId) -> Result<(), Rejection> {
         let taken = self.reads.take(zone, Rate::per_minute(READS_PER_MINUTE));
         taken.map_err(|wait| refused("reads", &format!("A zone may read {READS_PER_MINUTE} times a minute."), wait))
     }
@@ -73,7 +73,7 @@ impl Rates {
     ///
     /// # Errors
     /// `rate-limited`, with the time to wait.
-    pub fn provision(&self, provisioner: &NodeName) -> Result<(), Refusal> {
+    pub fn provision(&self, provisioner: &NodeName) -> Result<(), Rejection> {
         let taken = self.provisioned.take(provisioner, Rate::per_minute(PROVISIONED_PER_MINUTE));
         let detail = format!("A provisioner may create {PROVISIONED_PER_MINUTE} tokens a minute.");
         taken.map_err(|wait| refused("changes", &detail, wait))
@@ -83,7 +83,7 @@ impl Rates {
     ///
     /// # Errors
     /// `rate-limited` when there are too many from this source.
-    pub fn failed(&self, source: Option<IpAddr>) -> Result<(), Refusal> {
+    pub fn failed(&self, source: Option<IpAddr>) -> Result<(), Rejection> {
         let taken = self.failures.take(&Source::from(source.unwrap_or(OTHERS)));
         taken.map_err(|wait| refused("failures", "Too many unauthenticated requests from this address.", wait))
     }
@@ -92,9 +92,9 @@ impl Rates {
 /// Stands for all sources without an address.
 const OTHERS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-fn refused(limit: &'static str, detail: &str, wait: Duration) -> Refusal {
+fn refused(limit: &'static str, detail: &str, wait: Duration) -> Rejection {
     metrics::count_limited(limit);
-    Refusal::from(Problem::new(Code::RateLimited, detail)).retry_after(wait.as_secs() + 1)
+    Rejection::from(Problem::new(Code::RateLimited, detail)).retry_after(wait.as_secs() + 1)
 }
 
 #[cfg(test)]

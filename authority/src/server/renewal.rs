@@ -26,9 +26,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::issuer::certifier::Certifier;
-use crate::limits::{OWN_CERTIFICATE_LOOK, RENEWAL_INTERVAL, RENEWED_AFTER_END};
+use crate::limits::{OWN_CERTIFICATE_POLL_INTERVAL, RENEWAL_INTERVAL, RENEWED_AFTER_END};
 use crate::problem::{Code, Problem};
 use crate::rotation::cluster_ca::ClusterCa;
 use crate::server::access::{RENEWERS, REPORTERS};
@@ -75,8 +75,8 @@ impl Renewals {
         let (first_s, last_s) = certificate_validity_s(old).map_err(|fault| refused(&fault))?;
         let now_s = now_ms / 1000;
         let is_near = now_s.saturating_add(grace_s) >= first_s && now_s <= last_s.saturating_add(grace_s);
-        let judged_s = if is_near { now_s.max(first_s).min(last_s) } else { now_s };
-        let identity = self.tls.identify(old, judged_s * 1000).map_err(|fault| refused(&fault))?;
+        let checked_s = if is_near { now_s.max(first_s).min(last_s) } else { now_s };
+        let identity = self.tls.identify(old, checked_s * 1000).map_err(|fault| refused(&fault))?;
         if identity.role == Role::Edge {
             let detail = "The certificate is an edge machine's, which renews it by itself.";
             return Err(Problem::new(Code::Forbidden, detail).hint("Once it has expired, enrol the machine again."));
@@ -93,7 +93,7 @@ impl Renewals {
         self.count(&identity)?;
         let renewed = self.ca.renew(old, request).await?;
         let actor = format!("{} {}", by.role, by.name);
-        tell(&self.audit, &actor, "renew certificate", &identity, &[]).await?;
+        record_action(&self.audit, &actor, "renew certificate", &identity, &[]).await?;
         Ok(renewed)
     }
 
@@ -136,10 +136,10 @@ impl Renewals {
         let mut pause = RENEWAL_INTERVAL / 2;
         loop {
             pause = match self.renew_own().await {
-                Ok(()) => OWN_CERTIFICATE_LOOK,
+                Ok(()) => OWN_CERTIFICATE_POLL_INTERVAL,
                 Err(problem) => {
                     tracing::warn!(problem, "our certificate was not renewed");
-                    (2 * pause).min(OWN_CERTIFICATE_LOOK)
+                    (2 * pause).min(OWN_CERTIFICATE_POLL_INTERVAL)
                 }
             };
             tokio::select! {

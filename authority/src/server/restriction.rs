@@ -19,7 +19,7 @@ fn restrictions(api: &Api) -> Result<&Arc<Restrictions>, Problem> {
 pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
     request.query.finish()?;
     let restriction = restrictions(&request.api)?.current();
-    let pending = pending(&request.api.uploads.publisher.directory().read());
+    let pending = pending(&request.api.uploads.publisher.record_index().read());
     Answer::ok(&RestrictionStatus { restriction, customer_keys_left: pending.customer_keys })
 }
 

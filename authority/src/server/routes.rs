@@ -19,7 +19,7 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, clients, cluster_ca, console, exposed, facade, machines, policies, requests, restore,
+    Request, certificates, clients, cloudflare, cluster_ca, console, exposed, machines, policies, requests, restore,
     restriction, rotation, secrets, watch, zones,
 };
 use crate::problem::Problem;
@@ -175,8 +175,8 @@ const SECRET: &str = "/v1/zones/{zone}/secrets/{name}";
 const RESTRICTION: &str = "/v1/restriction";
 const SESSION: &str = "/v1/session";
 const SESSION_LINKS: &str = "/v1/session_links";
-const FACADE: &str = "/client/v4/zones/{zone}/custom_certificates";
-const FACADE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
+const CLOUDFLARE: &str = "/client/v4/zones/{zone}/custom_certificates";
+const CLOUDFLARE_ONE: &str = "/client/v4/zones/{zone}/custom_certificates/{id}";
 
 /// The table.
 pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(table);
@@ -218,12 +218,13 @@ fn zone_rows() -> Vec<Route> {
         route("DELETE", OPERATOR_TOKEN, OPERATORS, zones::revoke_operator_token)
             .doc("revokeOperatorToken", "Revokes an operator's token"),
         route("POST", "/v1/clients", CERTIFIED, clients::add)
-            .doc("addClient", "Adds a client of the Keyless door")
+            .doc("addClient", "Adds a client of the Keyless listener")
             .reads::<http::NewClient>("NewClient")
             .creates(),
-        route("GET", "/v1/clients", OPERATORS, clients::list).doc("listClients", "Lists clients of the Keyless door"),
+        route("GET", "/v1/clients", OPERATORS, clients::list)
+            .doc("listClients", "Lists clients of the Keyless listener"),
         route("DELETE", "/v1/clients/{id}", OPERATORS, clients::remove)
-            .doc("removeClient", "Removes a client of the Keyless door"),
+            .doc("removeClient", "Removes a client of the Keyless listener"),
     ]
 }
 
@@ -251,9 +252,9 @@ fn key_rows() -> Vec<Route> {
             .reads::<http::UploadRequest>("Deployment")
             .query(DRY_RUN)
             .upload(),
-        route("POST", "/v1/zones/{zone}/certificates:seal", CALLERS, certificates::offer)
-            .doc("offerSealing", "Names the policy's public key, for an upload with `sealed_key`")
-            .reads::<http::SealingRequest>("SealingQuestion")
+        route("POST", "/v1/zones/{zone}/certificates:prewrap", CALLERS, certificates::offer)
+            .doc("offerPrewrap", "Names the policy's public key, for an upload with `prewrapped_key`")
+            .reads::<http::PrewrapRequest>("PrewrapRequest")
             .query(DRY_RUN),
         route("POST", UNDO, CALLERS, certificates::undo)
             .doc("undoReplacement", "Brings back the certificate before the last replacement"),
@@ -278,19 +279,19 @@ fn key_rows() -> Vec<Route> {
             .reads::<http::SecretUpload>("SecretUpload"),
         route("GET", SECRET, CALLERS, secrets::get).doc("getSecret", "Shows a secret, without what it holds"),
         route("DELETE", SECRET, CALLERS, secrets::delete).doc("deleteSecret", "Deletes a secret"),
-        route("POST", FACADE, CUSTOMERS, facade::create)
-            .doc("facadeCreate", "Stores a certificate and its key")
-            .reads::<http::CompatibleUpload>("FacadeUpload")
+        route("POST", CLOUDFLARE, CUSTOMERS, cloudflare::create)
+            .doc("cloudflareCreate", "Stores a certificate and its key")
+            .reads::<http::CompatibleUpload>("CloudflareUpload")
             .upload(),
-        route("GET", FACADE, CUSTOMERS, facade::list).doc("facadeList", "Lists certificates").query(PAGE),
-        route("GET", FACADE_ONE, CUSTOMERS, facade::get).doc("facadeGet", "Shows a certificate"),
-        route("PATCH", FACADE_ONE, CUSTOMERS, facade::edit)
-            .doc("facadeEdit", "Changes a certificate; its id stays")
-            .reads::<http::CompatibleUpload>("FacadeChange")
+        route("GET", CLOUDFLARE, CUSTOMERS, cloudflare::list).doc("cloudflareList", "Lists certificates").query(PAGE),
+        route("GET", CLOUDFLARE_ONE, CUSTOMERS, cloudflare::get).doc("cloudflareGet", "Shows a certificate"),
+        route("PATCH", CLOUDFLARE_ONE, CUSTOMERS, cloudflare::edit)
+            .doc("cloudflareEdit", "Changes a certificate; its id stays")
+            .reads::<http::CompatibleUpload>("CloudflareChange")
             .upload(),
-        route("DELETE", FACADE_ONE, CUSTOMERS, facade::delete).doc("facadeDelete", "Deletes a certificate"),
-        route("GET", "/client/v4/user/tokens/verify", CUSTOMERS, facade::verify_token)
-            .doc("facadeVerifyToken", "Says whether the token is good"),
+        route("DELETE", CLOUDFLARE_ONE, CUSTOMERS, cloudflare::delete).doc("cloudflareDelete", "Deletes a certificate"),
+        route("GET", "/client/v4/user/tokens/verify", CUSTOMERS, cloudflare::verify_token)
+            .doc("cloudflareVerifyToken", "Says whether the token is good"),
     ]
 }
 
@@ -308,12 +309,12 @@ fn machine_rows() -> Vec<Route> {
             .doc("revokeMachines", "Revokes machines, and says which keys they could open")
             .reads::<http::RevocationRequest>("RevocationRequest"),
         route("GET", "/v1/data_centers", OPERATORS, machines::data_centers)
-            .doc("listDataCenters", "Lists data centres"),
+            .doc("listDataCenters", "Lists data centers"),
         route("POST", "/v1/data_centers:drain", OPERATORS, machines::drain)
-            .doc("drain", "Asks a data centre for nothing new")
+            .doc("drain", "Asks a data center for nothing new")
             .reads::<http::DrainRequest>("DrainRequest"),
         route("POST", "/v1/data_centers:undrain", OPERATORS, machines::undrain)
-            .doc("undrain", "Takes a data centre back")
+            .doc("undrain", "Takes a data center back")
             .reads::<http::DrainRequest>("UndrainRequest"),
         route("GET", "/v1/schema", CALLERS, machines::schema).doc("getSchema", "Shows the attribute schema"),
         route("POST", "/v1/schema:check", OPERATORS, machines::check_schema)
@@ -370,9 +371,9 @@ fn console_rows() -> Vec<Route> {
         route("GET", "/v1/events", CALLERS, console::events::stream)
             .doc("events", "Tells a session when to read again: `records`, `measurements`, `end`"),
         route("GET", "/v1/map", CALLERS, console::views::map)
-            .doc("getMap", "Lists the places of data centres, and common policies"),
+            .doc("getMap", "Lists the places of data centers, and common policies"),
         route("GET", "/v1/round_trips", OPERATORS, console::views::round_trips)
-            .doc("listRoundTrips", "Lists measured round trips between data centres")
+            .doc("listRoundTrips", "Lists measured round trips between data centers")
             .query(&["after"]),
         route("GET", "/v1/nodes", OPERATORS, console::nodes::list)
             .doc("listNodes", "Lists the nodes of the store with their upstreams and lag")
@@ -382,7 +383,7 @@ fn console_rows() -> Vec<Route> {
         route("GET", "/v1/alarms", OPERATORS, watch::alarms)
             .doc("getAlarms", "Alarms about policies in use and machines"),
         route("GET", "/v1/canaries", OPERATORS, watch::canaries)
-            .doc("getCanaries", "The share of successful probes for each profile, and the worst data centres"),
+            .doc("getCanaries", "The share of successful probes for each profile, and the worst data centers"),
         route("POST", "/v1/inventory:reload", CERTIFIED, watch::reload_inventory)
             .doc("reloadInventory", "Reads inventory and schema again, and lists what they change")
             .reads::<http::ReloadRequest>("ReloadRequest"),

@@ -12,7 +12,7 @@ use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::Upload;
 use crate::problem::{Code, Problem, not_found};
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
     let refused = |detail: String| Problem::new(Code::InvalidField, detail).at("/secret");
@@ -47,39 +47,39 @@ pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     Answer::ok(&SecretPut { name, zone, policy, placement: decision.placement(least), index })
 }
 
-fn view(directory: &Directory, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {
-    let canonical = directory.policy(policy).map(|info| info.record.canonical.clone()).unwrap_or_default();
+fn view(record_index: &RecordIndex, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {
+    let canonical = record_index.policy(policy).map(|info| info.record.canonical.clone()).unwrap_or_default();
     let key = cinnabar_authority_api::RecordKey::Secret(zone.clone(), name.clone());
     SecretView {
         name: name.clone(),
         zone: zone.clone(),
         policy: canonical,
         policy_id: policy.id.0.to_string(),
-        version: directory.standing(&key).version,
+        version: record_index.standing(&key).version,
     }
 }
 
 pub(super) async fn get(request: Request) -> Reply<SecretView> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
-    let directory = request.api.uploads.publisher.directory().clone();
+    let record_index = request.api.uploads.publisher.record_index().clone();
     request.query.finish()?;
-    let directory = directory.read();
-    let policy = directory.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
-    Answer::ok(&view(&directory, &zone, &name, policy))
+    let record_index = record_index.read();
+    let policy = record_index.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
+    Answer::ok(&view(&record_index, &zone, &name, policy))
 }
 
 pub(super) async fn list(mut request: Request) -> Reply<SecretPage> {
     let zone = request.zone()?;
     let paging = request.query.paging()?;
     request.query.finish()?;
-    let directory = request.api.uploads.publisher.directory().read();
-    if !directory.zones().contains_key(&zone) {
+    let record_index = request.api.uploads.publisher.record_index().read();
+    if !record_index.zones().contains_key(&zone) {
         return Err(not_found("zone"));
     }
-    let total = directory.secrets_of(&zone).count();
+    let total = record_index.secrets_of(&zone).count();
     let range = paging.range(total);
-    let on_page = directory.secrets_of(&zone).skip(range.start).take(range.len());
-    let secrets = on_page.map(|(name, policy)| view(&directory, &zone, name, policy)).collect();
+    let on_page = record_index.secrets_of(&zone).skip(range.start).take(range.len());
+    let secrets = on_page.map(|(name, policy)| view(&record_index, &zone, name, policy)).collect();
     Answer::ok(&SecretPage { secrets, paging, total })
 }
 

@@ -143,13 +143,13 @@ impl Api {
     pub(super) fn owner(&self, credential: &Credential) -> Option<Caller> {
         match credential {
             Credential::Token(token) => Some(match self.zones.owner(token)? {
-                TokenOwner::Zone(holder) => Caller::Zone(holder),
+                TokenOwner::Zone(token) => Caller::Zone(token),
                 TokenOwner::Operator(name) => Caller::Program(name),
             }),
             Credential::Certificate(certificate, der) => {
                 let TokenMaker { role, name, issued_ms, expires_ms } = certificate;
                 let is_revoked =
-                    self.zones.publisher.directory().read().revocations().is_revoked(*role, name, *issued_ms);
+                    self.zones.publisher.record_index().read().revocations().is_revoked(*role, name, *issued_ms);
                 // This also finds a certificate whose CA has ended.
                 let is_refused = self.app.get().is_some_and(|app| app.tls.is_revoked(der));
                 let is_valid = !is_revoked && !is_refused && self.env.clock.unix_ms() <= *expires_ms;

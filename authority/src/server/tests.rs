@@ -1,15 +1,15 @@
-//! Tests of the HTTP interface with their own store: every cell of the table of permissions, refusals, bounds, and the
-//! calls that change something.
+//! Tests of the HTTP interface with their own store: every cell of the table of permissions, rejections, bounds, and
+//! the calls that change something.
 
 mod access;
 mod acme;
-mod bad_days;
 mod canaries;
 mod clients;
 mod cluster_ca;
 mod connections;
 mod console;
 mod deploy;
+mod disaster_recovery;
 mod exposed;
 mod formats;
 mod issuer;
@@ -18,22 +18,22 @@ mod lifecycle;
 mod machine_service;
 mod openapi;
 mod policies;
+mod prewrapped;
 mod properties;
-mod refusals;
+mod rejections;
 mod renewals;
 mod replacing;
 mod requests;
 mod rivals;
 mod rotation;
-mod sealed;
 mod sessions;
 mod sharing;
 mod signers;
 mod store;
-mod strangers;
 mod tls;
 mod tokens;
 mod tools;
+mod unauthenticated;
 mod undo;
 mod watch;
 mod world;

@@ -16,7 +16,7 @@ fn unready() -> Problem {
 pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
     request.query.finish()?;
     let found = request.api.watch.get().ok_or_else(unready)?.alarms();
-    let unrotated = unrotated(&request.api.uploads.publisher.directory().read());
+    let unrotated = unrotated(&request.api.uploads.publisher.record_index().read());
     Answer::ok(&AlarmsAnswer { alarms: found.lines(), unrotated, found })
 }
 

@@ -23,23 +23,23 @@ fn issuer() -> PathBuf {
 }
 
 /// Runs a command in the program that has it.
-fn run(folder: &Path, args: &[&str]) -> Output {
+fn run(directory: &Path, args: &[&str]) -> Output {
     let of_authority = ["bootstrap", "serve", "status", "audit-verify"].contains(&args[0]);
     Command::new(if of_authority { AUTHORITY.into() } else { issuer() })
         .args(args)
-        .current_dir(folder)
+        .current_dir(directory)
         .output()
         .unwrap()
 }
 
-fn told(output: &Output) -> String {
+fn message(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
 fn a_system_is_made_once_and_issues_certificates_only_with_the_passphrase() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     for (name, text) in [("passphrase", "a long passphrase\n"), ("other", "another passphrase\n")] {
         fs::write(at.join(name), text).unwrap();
         fs::set_permissions(at.join(name), fs::Permissions::from_mode(0o600)).unwrap();
@@ -47,15 +47,15 @@ fn a_system_is_made_once_and_issues_certificates_only_with_the_passphrase() {
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase"];
     assert_eq!(run(at, &init).status.code(), Some(0));
     let again = run(at, &init);
-    assert!(again.status.code() == Some(1) && told(&again).contains("already exists"), "{}", told(&again));
+    assert!(again.status.code() == Some(1) && message(&again).contains("already exists"), "{}", message(&again));
 
     let issue = |passphrase, role| {
         let args = ["issue", "--dir", "keys", "--role", role, "--name", "v1", "--out", "certs/v1", "--passphrase-file"];
         run(at, &[&args[..], &[passphrase]].concat())
     };
     let wrong = issue("other", "voter");
-    assert!(wrong.status.code() == Some(1) && told(&wrong).contains("does not open"), "{}", told(&wrong));
-    assert!(told(&issue("passphrase", "edge")).contains("edge machines enrol"));
+    assert!(wrong.status.code() == Some(1) && message(&wrong).contains("does not open"), "{}", message(&wrong));
+    assert!(message(&issue("passphrase", "edge")).contains("edge machines enrol"));
     assert_eq!(issue("passphrase", "voter").status.code(), Some(0));
     for name in ["v1.pem", "v1.key", "ca.pem"] {
         assert!(at.join("certs").join(name).exists(), "{name}");
@@ -64,7 +64,7 @@ fn a_system_is_made_once_and_issues_certificates_only_with_the_passphrase() {
     let report = String::from_utf8_lossy(&verified.stdout).into_owned();
     assert!(verified.status.success() && report.contains("\"cluster\":\"acme\""), "{report}");
 
-    assert_eq!(run(at, &["status", "--dir", "keys"]).status.code(), Some(3), "nobody runs over the folder");
+    assert_eq!(run(at, &["status", "--dir", "keys"]).status.code(), Some(3), "nobody runs over the directory");
     assert_eq!(run(at, &["unseal"]).status.code(), Some(2));
     assert_eq!(
         run(at, &["serve", "--config", "missing.toml", "--passphrase-file", "passphrase"]).status.code(),
@@ -72,29 +72,29 @@ fn a_system_is_made_once_and_issues_certificates_only_with_the_passphrase() {
     );
 }
 
-/// Every file below a folder.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+/// Every file below a directory.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 #[test]
-fn one_plan_becomes_a_folder_for_each_host_and_the_cas_key_is_in_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+fn one_plan_becomes_a_directory_for_each_host_and_the_cas_key_is_in_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     fs::write(at.join("plan.toml"), run(at, &["bootstrap", "--example"]).stdout).unwrap();
     let bootstrap = ["bootstrap", "plan.toml", "--out", "hosts", "--passphrase-file"];
     let wrong = run(at, &[&bootstrap[..], &["nowhere"]].concat());
-    assert!(wrong.status.code() == Some(1) && !at.join("hosts").exists(), "{}", told(&wrong));
+    assert!(wrong.status.code() == Some(1) && !at.join("hosts").exists(), "{}", message(&wrong));
     let made = run(at, &[&bootstrap[..], &["passphrase"]].concat());
     let steps = String::from_utf8_lossy(&made.stdout).into_owned();
-    assert!(made.status.success(), "{}", told(&made));
+    assert!(made.status.success(), "{}", message(&made));
     assert!(steps.contains("cinnabar cluster init core-1.example.com:7410 core-2.example.com:7410"), "{steps}");
     let again = run(at, &[&bootstrap[..], &["passphrase"]].concat());
-    assert!(again.status.code() == Some(1) && told(&again).contains("already exists"), "{}", told(&again));
-    assert_eq!(fs::read_dir(at).unwrap().count(), 3, "plan, passphrase and the new folder");
+    assert!(again.status.code() == Some(1) && message(&again).contains("already exists"), "{}", message(&again));
+    assert_eq!(fs::read_dir(at).unwrap().count(), 3, "plan, passphrase and the new directory");
 
     let ca = fs::read_to_string(at.join("hosts/operators/alice/ca.pem")).unwrap();
     let mut keys = 0;
@@ -109,7 +109,7 @@ fn one_plan_becomes_a_folder_for_each_host_and_the_cas_key_is_in_none() {
     assert_eq!(keys, 7, "three voters, the authority, its HTTPS and two operators");
     let keys = "hosts/core-1/files/var/lib/cinnabar/authority";
     let verified = run(at, &["audit-verify", "--dir", keys, "-o", "json"]);
-    assert!(verified.status.success(), "{}", told(&verified));
+    assert!(verified.status.success(), "{}", message(&verified));
 }
 
 /// The limit of a process's core file at the moment when it opens the named pipe `secret`.
@@ -130,8 +130,8 @@ fn core_limit_when_reading(at: &Path, binary: &Path, args: &[&str]) -> String {
 
 #[test]
 fn memory_is_protected_before_a_secret_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase"];
@@ -166,7 +166,7 @@ impl Drop for Serving {
     }
 }
 
-/// Starts the issuer over a folder of keys.
+/// Starts the issuer over a directory of keys.
 fn issuing(at: &Path) -> Serving {
     issuing_with(at, "")
 }
@@ -195,8 +195,8 @@ fn issuing_with(at: &Path, more: &str) -> Serving {
 
 #[test]
 fn an_operators_key_opens_the_system_keys_and_no_other_key_does() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     for name in ["carol", "mallory"] {
@@ -208,7 +208,7 @@ fn an_operators_key_opens_the_system_keys_and_no_other_key_does() {
     let public = fs::read_to_string(at.join("carol.pub")).unwrap();
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase", "--operator-key"];
     let made = run(at, &[&init[..], &[public.trim()]].concat());
-    assert!(made.status.success(), "{}", told(&made));
+    assert!(made.status.success(), "{}", message(&made));
     // A loopback address of this process only, so that no other test takes the port before the issuer does.
     let admin = TcpListener::bind((std::net::Ipv4Addr::from(0x7f80_0000 | std::process::id()), 0));
     let admin = admin.unwrap().local_addr().unwrap();
@@ -217,19 +217,19 @@ fn an_operators_key_opens_the_system_keys_and_no_other_key_does() {
     let unseal = |file| {
         let args = ["unseal", "--dir", "keys", "--for", "1m", "-o", "json", "--operator-key-file", file];
         let output = run(at, &args);
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned(), told(&output))
+        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned(), message(&output))
     };
-    let (code, _, told) = unseal("mallory.key");
-    assert!(code == Some(1) && told.contains("does not open"), "{told}");
-    let (code, _, told) = unseal("carol.pub");
-    assert!(code == Some(1) && told.contains("others can read it"), "{told}");
-    let (code, _, told) = unseal("passphrase");
-    assert!(code == Some(1) && told.contains("operator secret key"), "{told}");
-    assert!(!told.contains("a long passphrase"), "what was given is not repeated");
+    let (code, _, message) = unseal("mallory.key");
+    assert!(code == Some(1) && message.contains("does not open"), "{message}");
+    let (code, _, message) = unseal("carol.pub");
+    assert!(code == Some(1) && message.contains("others can read it"), "{message}");
+    let (code, _, message) = unseal("passphrase");
+    assert!(code == Some(1) && message.contains("operator secret key"), "{message}");
+    assert!(!message.contains("a long passphrase"), "what was given is not repeated");
     let status = run(at, &["status", "--dir", "keys", "-o", "json"]);
     assert!(String::from_utf8_lossy(&status.stdout).contains("\"system_keys\":\"sealed\""));
-    let (code, report, told) = unseal("carol.key");
-    assert!(code == Some(0) && report.contains("\"system_keys\":\"unsealed\""), "{report}{told}");
+    let (code, report, message) = unseal("carol.key");
+    assert!(code == Some(0) && report.contains("\"system_keys\":\"unsealed\""), "{report}{message}");
     let page = |path: &str| {
         let (mut page, mut socket) =
             (String::new(), TcpStream::connect_timeout(&admin, Duration::from_secs(5)).unwrap());
@@ -250,8 +250,8 @@ fn an_operators_key_opens_the_system_keys_and_no_other_key_does() {
 
 #[test]
 fn an_operator_unseals_outside_the_usual_hours_once_another_one_has_approved_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     assert!(run(at, &["operator-key", "--out", "carol"]).status.success());
@@ -263,35 +263,35 @@ fn an_operator_unseals_outside_the_usual_hours_once_another_one_has_approved_it(
     let day = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"][usize::try_from((today + 3) % 7).unwrap()];
     let _issuing = issuing_with(at, &format!("approvals = 1\nunseal_hours = \"{day} 08:00-18:00\"\n"));
     let unseal = || run(at, &["unseal", "--dir", "keys", "--generation", "1", "--passphrase-file", "passphrase"]);
-    let refused = told(&unseal());
+    let refused = message(&unseal());
     assert!(refused.contains("approve --dir DIR --unseal --operator-key-file FILE"), "{refused}");
     let approve = ["approve", "--dir", "keys", "--operator-key-file", "carol.key"];
     assert_eq!(run(at, &approve).status.code(), Some(2), "it says what");
     let approved = run(at, &[&approve[..], &["--unseal"]].concat());
-    assert!(approved.status.success(), "{}", told(&approved));
+    assert!(approved.status.success(), "{}", message(&approved));
     let unsealed = unseal();
-    assert!(unsealed.status.success(), "{}", told(&unsealed));
+    assert!(unsealed.status.success(), "{}", message(&unsealed));
     assert!(!unseal().status.success(), "an approval is for one time");
 }
 
 #[test]
-fn each_process_has_its_own_folder_and_the_issuer_refuses_the_other_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+fn each_process_has_its_own_directory_and_the_issuer_refuses_the_other_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     for (name, text) in [("passphrase", "a long passphrase\n"), ("issuers", "another passphrase\n")] {
         fs::write(at.join(name), text).unwrap();
         fs::set_permissions(at.join(name), fs::Permissions::from_mode(0o600)).unwrap();
     }
     let init = ["init", "--cluster", "acme", "--dir", "keys", "--passphrase-file", "passphrase"];
     let made = run(at, &[&init[..], &["--ca-passphrase-file", "issuers"]].concat());
-    assert!(made.status.success(), "{}", told(&made));
+    assert!(made.status.success(), "{}", message(&made));
     fs::write(at.join("issuer.toml"), "data_dir = \"keys/serve\"\nsocket = \"issuer.sock\"\n").unwrap();
     let start = |passphrase| {
         let args = ["serve", "--config", "issuer.toml", "--passphrase-file", passphrase];
         Command::new(issuer()).args(args).current_dir(at).output().unwrap()
     };
     let refused = start("issuers");
-    assert!(refused.status.code() == Some(64) && told(&refused).contains("signs records"), "{}", told(&refused));
+    assert!(refused.status.code() == Some(64) && message(&refused).contains("signs records"), "{}", message(&refused));
 
     let names = |part: &str| {
         let names = fs::read_dir(at.join("keys").join(part)).unwrap().map(|entry| entry.unwrap().file_name());
@@ -309,13 +309,13 @@ fn each_process_has_its_own_folder_and_the_issuer_refuses_the_other_one() {
     }
     fs::write(at.join("issuer.toml"), "data_dir = \"keys/issuer\"\nsocket = \"issuer.sock\"\n").unwrap();
     let refused = start("passphrase");
-    assert!(told(&refused).contains("does not open"), "the other process's passphrase: {}", told(&refused));
+    assert!(message(&refused).contains("does not open"), "the other process's passphrase: {}", message(&refused));
 }
 
 #[test]
 fn sealed_keys_get_other_recipients_and_shares_of_a_key_open_them_together() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     assert!(
@@ -329,31 +329,31 @@ fn sealed_keys_get_other_recipients_and_shares_of_a_key_open_them_together() {
         run(at, &[&args[..], &["--passphrase-file", "passphrase"]].concat())
     };
     let changed = change("records");
-    assert!(changed.status.success(), "{}", told(&changed));
-    // Through the process that uses the folder.
+    assert!(changed.status.success(), "{}", message(&changed));
+    // Through the process that uses the directory.
     let _issuing = issuing(at);
     let changed = change("system");
     let shown = String::from_utf8_lossy(&changed.stdout).into_owned();
-    assert!(changed.status.success() && shown.contains("operator key "), "{shown}{}", told(&changed));
+    assert!(changed.status.success() && shown.contains("operator key "), "{shown}{}", message(&changed));
     let again = change("system");
-    assert!(told(&again).contains("does not open"), "the passphrase opens them no more: {}", told(&again));
+    assert!(message(&again).contains("does not open"), "the passphrase opens them no more: {}", message(&again));
 
     let unseal = |shares: &[&str]| {
         let files = shares.iter().flat_map(|file| ["--share-file", file]);
         run(at, &["unseal", "--dir", "keys"].into_iter().chain(files).collect::<Vec<_>>())
     };
     let one = unseal(&["board.2.share"]);
-    assert!(told(&one).contains("more shares are needed"), "{}", told(&one));
+    assert!(message(&one).contains("more shares are needed"), "{}", message(&one));
     let two = unseal(&["board.3.share", "board.1.share"]);
-    assert!(two.status.success(), "{}", told(&two));
+    assert!(two.status.success(), "{}", message(&two));
     let log = fs::read_to_string(at.join("keys/issuer/audit.log")).unwrap();
     assert!(log.contains("seal to others") && log.contains("unseal"), "{log}");
 }
 
 #[test]
 fn nobody_seals_the_system_keys_to_himself_while_the_issuer_is_stopped() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
     fs::write(at.join("passphrase"), "a long passphrase\n").unwrap();
     fs::set_permissions(at.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
     assert!(run(at, &["operator-key", "--out", "carol"]).status.success());
@@ -367,15 +367,15 @@ fn nobody_seals_the_system_keys_to_himself_while_the_issuer_is_stopped() {
     let change = |key| run(at, &[&["recipients", "--dir", "keys", "--key", key][..], &carols].concat());
 
     let issuing = issuing_with(at, "approvals = 2\n");
-    assert!(told(&change("system")).contains("needs 2 more approvals"), "{}", told(&change("system")));
+    assert!(message(&change("system")).contains("needs 2 more approvals"), "{}", message(&change("system")));
     drop(issuing);
     let refused = change("system");
-    let text = told(&refused);
+    let text = message(&refused);
     assert!(!refused.status.success() && text.contains("approvals") && text.contains("Start the issuer"), "{text}");
     assert!(change("records").status.success(), "the rule is for the system secret keys");
     // As a backup may have it.
     fs::remove_file(at.join("keys/issuer/approvals")).unwrap();
-    assert!(told(&change("system")).contains("start the issuer once"), "{}", told(&change("system")));
+    assert!(message(&change("system")).contains("start the issuer once"), "{}", message(&change("system")));
 
     let _issuing = issuing_with(at, "approvals = 2\n");
     let approve = |with: &[&str]| run(at, &[&["approve", "--dir", "keys", "--recipients"][..], with].concat());
@@ -384,8 +384,8 @@ fn nobody_seals_the_system_keys_to_himself_while_the_issuer_is_stopped() {
         [&["--operator-key-file", "carol.key"][..], &["--share-file", "board.1.share", "--share-file", "board.2.share"]]
     {
         let approved = approve(with);
-        assert!(approved.status.success(), "{}", told(&approved));
+        assert!(approved.status.success(), "{}", message(&approved));
     }
     let changed = change("system");
-    assert!(changed.status.success(), "{}", told(&changed));
+    assert!(changed.status.success(), "{}", message(&changed));
 }

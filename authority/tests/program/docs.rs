@@ -10,13 +10,13 @@ use cinnabar_authority::config::AuthorityConfig;
 use cinnabar_issuer::config::IssuerConfig;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
-fn folder() -> &'static Path {
+fn directory() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The rows of a page's section: the quoted word of the first cell, and the other cells.
 fn rows(page: &str, heading: &str) -> BTreeMap<String, Vec<String>> {
-    let text = fs::read_to_string(folder().join("../docs").join(page)).unwrap();
+    let text = fs::read_to_string(directory().join("../docs").join(page)).unwrap();
     let (_, section) = text.split_once(&format!("\n## {heading}\n")).unwrap();
     let section = section.split("\n## ").next().unwrap();
     let row = |line: &str| {
@@ -28,12 +28,14 @@ fn rows(page: &str, heading: &str) -> BTreeMap<String, Vec<String>> {
 
 /// Names of metrics in the source files.
 fn spelled_out() -> BTreeSet<String> {
-    let (mut found, mut folders) =
-        (BTreeSet::new(), ["src", "core/src", "custody/src", "issuer/src"].map(|src| folder().join(src)).to_vec());
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    let (mut found, mut directories) = (
+        BTreeSet::new(),
+        ["src", "core/src", "key-storage/src", "issuer/src"].map(|src| directory().join(src)).to_vec(),
+    );
+    while let Some(directory) = directories.pop() {
+        for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
                 continue;
             }
             let text = fs::read_to_string(&path).unwrap();
@@ -100,7 +102,7 @@ fn keys(value: &toml::Value, before: &str, found: &mut BTreeSet<String>) {
 
 /// The sample configuration that begins with this line.
 fn sample(first: &str) -> String {
-    let page = fs::read_to_string(folder().join("../docs/authority.md")).unwrap();
+    let page = fs::read_to_string(directory().join("../docs/authority.md")).unwrap();
     let block = page.split("\n\n").skip_while(|part| !part.starts_with(first));
     let block: Vec<&str> = block.take_while(|part| part.starts_with("    ")).collect();
     block.join("\n").lines().map(|line| format!("{}\n", line.trim_start())).collect()

@@ -11,12 +11,12 @@ fn every_seed_is_sound_and_every_regression_input_holds() {
         for (n, input) in inputs.iter().enumerate() {
             assert!(body(input), "seed {n} of {target}");
         }
-        let folder = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
-        // A target without findings has no folder.
-        let entries = match fs::read_dir(&folder) {
+        let directory = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
+        // A target without findings has no directory.
+        let entries = match fs::read_dir(&directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(error) => panic!("{folder}: {error}"),
+            Err(error) => panic!("{directory}: {error}"),
         };
         for entry in entries {
             let path = entry.unwrap().path();

@@ -196,7 +196,7 @@ fn run_keygen(args: &KeygenArgs, format: Format) -> Result<(), CliError> {
 fn run_encrypt(args: &EncryptArgs, format: Format) -> Result<(), CliError> {
     one_stdin([&args.public_key, &args.input])?;
     args.out.check_free(args.force)?;
-    // The policy first: a refusal should not wait for a plaintext to be typed.
+    // The policy first: a rejection should not wait for a plaintext to be typed.
     let ciphertext_bytes = usize::try_from(args.max_bytes).unwrap_or(usize::MAX);
     let limits = Limits { ciphertext_bytes, ..Limits::default() };
     let policy = Policy::parse_with(&args.policy, &limits)

@@ -1,4 +1,4 @@
-//! Customers' and operators' commands for the authority: zones, tokens, machines, data centres, policies, certificates
+//! Customers' and operators' commands for the authority: zones, tokens, machines, data centers, policies, certificates
 //! and other secrets. Each command is one call of its HTTP interface; `--curl` prints that call instead.
 
 pub mod ca;
@@ -10,17 +10,17 @@ mod deploy;
 mod history;
 pub mod inventory;
 pub mod policy;
+mod prewrap;
 pub mod profiles;
 mod request;
 mod rest;
 pub mod restrict;
 pub mod rotate;
-mod seal;
 pub mod zone;
 
 pub use history::take_restored_store;
 pub use inventory::machines;
-pub use rest::{AuthorityArgs, Refusal};
+pub use rest::{AuthorityArgs, Rejection};
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -67,10 +67,10 @@ pub fn enrol(
     format: Format,
 ) -> Result<Enrolled, CliError> {
     let (at, call) = (AuthorityArgs::openly(url, ca), rest::Call::post("/v1/enrol", body));
-    let again = |refusal: &Refusal, attempt| {
+    let again = |rejection: &Rejection, attempt| {
         // Programs read one object from standard error.
         if format == Format::Text {
-            print_error(&format!("{} Attempt {attempt} of {ENROL_ATTEMPTS_MAX} follows.\n", refusal.message()));
+            print_error(&format!("{} Attempt {attempt} of {ENROL_ATTEMPTS_MAX} follows.\n", rejection.message()));
         }
         std::thread::sleep(ENROL_PAUSE);
     };
@@ -81,11 +81,11 @@ pub fn enrol(
 /// number of the next call.
 fn while_busy<T>(
     mut call: impl FnMut() -> Result<T, CliError>,
-    mut again: impl FnMut(&Refusal, u32),
+    mut again: impl FnMut(&Rejection, u32),
 ) -> Result<T, CliError> {
     for attempt in 1..ENROL_ATTEMPTS_MAX {
         match call() {
-            Err(CliError::Refused(refusal)) if refusal.status == 503 => again(&refusal, attempt + 1),
+            Err(CliError::Refused(rejection)) if rejection.status == 503 => again(&rejection, attempt + 1),
             answered if attempt == 1 => return answered,
             answered => return answered.map_err(used_up),
         }
@@ -97,13 +97,13 @@ fn while_busy<T>(
 /// and not know it in time to answer.
 fn used_up(error: CliError) -> CliError {
     match error {
-        CliError::Refused(mut refusal) if refusal.status == 401 => {
-            if let Some(problem) = refusal.problem.as_object_mut() {
+        CliError::Refused(mut rejection) if rejection.status == 401 => {
+            if let Some(problem) = rejection.problem.as_object_mut() {
                 let hint = "An earlier attempt was probably stored although its answer was lost. That used the token \
                             up: make a new one with `cinnabar machine token`.";
                 problem.insert("hint".to_owned(), hint.into());
             }
-            CliError::Refused(refusal)
+            CliError::Refused(rejection)
         }
         other => other,
     }
@@ -228,9 +228,9 @@ mod tests {
 
     #[test]
     fn a_busy_authority_is_asked_again_and_any_other_answer_is_the_last() {
-        let refusal = |status| {
+        let rejection = |status| {
             let (problem, policy) = (serde_json::json!({ "code": "unauthenticated" }), None);
-            Err(CliError::Refused(Box::new(Refusal { status, problem, policy })))
+            Err(CliError::Refused(Box::new(Rejection { status, problem, policy })))
         };
         for (statuses, calls, used_up) in [
             (&[503, 503, 200][..], 3, false),
@@ -238,16 +238,17 @@ mod tests {
             (&[503, 401], 2, true),
             (&[503; 20], ENROL_ATTEMPTS_MAX, false),
         ] {
-            let (mut made, mut told) = (0, Vec::new());
+            let (mut made, mut message) = (0, Vec::new());
             let call = || {
                 let status = statuses[made as usize];
                 made += 1;
-                if status == 200 { Ok(Value::Null) } else { refusal(status) }
+                if status == 200 { Ok(Value::Null) } else { rejection(status) }
             };
-            let answered = while_busy(call, |_, attempt| told.push(attempt));
+            let answered = while_busy(call, |_, attempt| message.push(attempt));
             assert_eq!((made, answered.is_ok()), (calls, calls == 3));
-            assert_eq!(told, (2..=calls).collect::<Vec<_>>());
-            let new_token = matches!(&answered, Err(CliError::Refused(refusal)) if refusal.text().contains("new one"));
+            assert_eq!(message, (2..=calls).collect::<Vec<_>>());
+            let new_token =
+                matches!(&answered, Err(CliError::Refused(rejection)) if rejection.text().contains("new one"));
             assert_eq!(new_token, used_up, "{statuses:?}");
         }
     }

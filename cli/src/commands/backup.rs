@@ -62,7 +62,7 @@ fn check(file: &Path, tls: Option<Arc<Tls>>) -> Result<Value, CliError> {
     let header = snapshot::verify(file, |_, _| Ok(())).map_err(failed)?;
     let Some(tls) = tls else { return Ok(report(&header, None)) };
     cinnabar_kv::restore::check_signature(&header, tls, Env::system().clock).map_err(|error| match error {
-        RestoreError::Disbelieved(Rejection::Signature(_)) => {
+        RestoreError::Unverified(Rejection::Signature(_)) => {
             failed(format!("{error}; if the cluster's CA was replaced since, name the old one with --old-ca"))
         }
         error => failed(error),
@@ -76,9 +76,9 @@ pub fn backup(connect: &Connect, out: &Path, format: Format) -> Result<(), CliEr
         return Err(CliError::file(out, "exists already"));
     }
     let tls = connect.tls()?;
-    let folder = out.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::fs::metadata(folder).map_err(|error| CliError::file(folder, error))?;
-    let scratch = tempfile::Builder::new().prefix(".cinnabar-").tempdir_in(folder).map_err(failed)?;
+    let directory = out.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    std::fs::metadata(directory).map_err(|error| CliError::file(directory, error))?;
+    let scratch = tempfile::Builder::new().prefix(".cinnabar-").tempdir_in(directory).map_err(failed)?;
     let fetched: PathBuf = block_on(async {
         if connect.servers().is_empty() {
             return Err(CliError::Usage("--server is missing".to_owned()));

@@ -27,9 +27,9 @@ const VARIABLES: [(&str, &str); 6] = [
     ("cert", "CINNABAR_CERT"),
     ("key", "CINNABAR_KEY"),
 ];
-/// Fields that are files; a relative path begins at the folder of contexts.
+/// Fields that are files; a relative path begins at the directory of contexts.
 const FILES: [&str; 4] = ["ca", "cert", "key", "token_file"];
-/// Variable with the folder of contexts.
+/// Variable with the directory of contexts.
 const HOME_VARIABLE: &str = "CINNABAR_HOME";
 
 /// `cinnabar context ...`
@@ -69,7 +69,7 @@ struct Saved {
     contexts: BTreeMap<String, Fields>,
 }
 
-/// The folder of contexts; none without a home folder.
+/// The directory of contexts; none without a home directory.
 pub fn home() -> Option<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
@@ -106,7 +106,7 @@ impl Saved {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(CliError::file(&path, error)),
         };
-        // A folder that has the files of its contexts, as `cinnabar-authority bootstrap` makes them, can be moved.
+        // A directory that has the files of its contexts, as `cinnabar-authority bootstrap` makes them, can be moved.
         for (name, file) in saved.contexts.values_mut().flatten() {
             if FILES.contains(&name.as_str()) {
                 *file = path.with_file_name(&*file).display().to_string();
@@ -117,8 +117,8 @@ impl Saved {
 
     fn save(&self) -> Result<(), CliError> {
         let path = Self::path()?;
-        let folder = path.parent().expect("the path ends in a name of ours");
-        fs::create_dir_all(folder).map_err(|error| CliError::file(folder, error))?;
+        let directory = path.parent().expect("the path ends in a name of ours");
+        fs::create_dir_all(directory).map_err(|error| CliError::file(directory, error))?;
         let text = serde_json::to_vec_pretty(self).map_err(|error| CliError::file(&path, error))?;
         cinnabar_runtime::file::write_synced(&path, &text, cinnabar_runtime::file::PRIVATE, true)
             .map_err(|error| CliError::file(&path, error))

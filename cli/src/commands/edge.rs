@@ -73,7 +73,7 @@ struct Enrol {
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Create the configuration of the edge node, and next to it that of the terminator (`terminate.toml`), from the
-    /// authority's answer; also create the folders that they name.
+    /// authority's answer; also create the directories that they name.
     #[arg(long, conflicts_with = "again")]
     init: bool,
     /// Replace the files of an earlier enrolment of this machine, because its certificate expired or was revoked, or
@@ -251,7 +251,7 @@ fn explained_text(hostname: &str, answer: &proto::ExplainResponse) -> String {
     out + &format!("\nentry {}, signed head: {head}, checkpoint: {checkpoint}\n", answer.applied_index)
 }
 
-/// A line about a data centre that holds the key. One without a rank has no machine other than this one.
+/// A line about a data center that holds the key. One without a rank has no machine other than this one.
 fn shown_holder(holder: &proto::ExplainedHolder) -> String {
     let machines = people::count(holder.machines.into(), "machine");
     let state = match (holder.rank, holder.healthy, holder.round_trip_us) {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_data_centre_is_marked_among_the_holders() {
+    fn a_dead_data_center_is_marked_among_the_holders() {
         let holder = |rank, healthy, round_trip_us| {
             let (data_center, machines) = ("ams".to_owned(), 1);
             shown_holder(&proto::ExplainedHolder { data_center, machines, healthy, round_trip_us, rank })

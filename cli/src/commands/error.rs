@@ -30,7 +30,7 @@ pub enum CliError {
     Conflict(String),
     /// The authority answered with a problem.
     #[display("{}", _0.message())]
-    Refused(Box<super::authority::Refusal>),
+    Refused(Box<super::authority::Rejection>),
     /// A process of the store could not start or had to end.
     #[display("{message}")]
     Process { message: String, code: u8 },
@@ -74,7 +74,7 @@ impl CliError {
             Self::Unreachable(_) => 3,
             Self::Conflict(_) => 5,
             Self::Process { code, .. } => *code,
-            Self::Refused(refusal) => refusal.exit_code(),
+            Self::Refused(rejection) => rejection.exit_code(),
             Self::Abe { error: Error::Policy(_), .. } => 6,
             _ => 1,
         }
@@ -84,7 +84,7 @@ impl CliError {
     pub fn may_pass(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
-            Self::Refused(refusal) => refusal.status == 503,
+            Self::Refused(rejection) => rejection.status == 503,
             _ => false,
         }
     }
@@ -99,7 +99,7 @@ impl CliError {
             Self::Certificate(_) => "certificate",
             Self::Conflict(_) => "conflict",
             Self::Process { .. } => "process",
-            Self::Refused(refusal) => refusal.code(),
+            Self::Refused(rejection) => rejection.code(),
             Self::Abe { error, .. } => match error {
                 Error::Malformed { .. } => "malformed",
                 Error::NotSatisfied => "not-permitted",
@@ -130,9 +130,9 @@ impl From<CliError> for Failure {
             CliError::Abe { error: Error::Malformed { at, .. }, .. } => {
                 detail("at_byte", (*at).into());
             }
-            CliError::Refused(refusal) => {
-                detail("problem", json!(refusal.problem));
-                failure.text = Some(refusal.text());
+            CliError::Refused(rejection) => {
+                detail("problem", json!(rejection.problem));
+                failure.text = Some(rejection.text());
             }
             _ => {}
         }

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use cinnabar_runtime::file::folder;
+use cinnabar_runtime::file::directory;
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
@@ -123,7 +123,7 @@ impl Destination {
     pub fn is_same_file(&self, other: &Self) -> bool {
         let place = |destination: &Self| {
             let path = destination.0.as_deref()?;
-            Some((folder(path).canonicalize().ok()?, path.file_name()?.to_owned()))
+            Some((directory(path).canonicalize().ok()?, path.file_name()?.to_owned()))
         };
         place(self).is_some_and(|own| Some(own) == place(other))
     }
@@ -140,9 +140,9 @@ impl Destination {
             Ok(metadata) if !metadata.is_file() => refuse("not a regular file; use `-` for standard output"),
             Ok(_) if !force => Err(self.taken()),
             Ok(_) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => match folder(path).metadata() {
-                Ok(folder) if folder.is_dir() => Ok(()),
-                _ => refuse("its folder does not exist: create it first"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => match directory(path).metadata() {
+                Ok(directory) if directory.is_dir() => Ok(()),
+                _ => refuse("its directory does not exist: create it first"),
             },
             Err(error) => Err(self.fail(&error)),
         }
@@ -164,7 +164,7 @@ impl Destination {
         let mut builder = tempfile::Builder::new();
         builder.prefix(TEMPORARY_PREFIX).permissions(Permissions::from_mode(mode));
         // The library's own message names the temporary file, which nobody asked for.
-        let file = builder.tempfile_in(folder(path)).map_err(|error| self.fail(&error.kind().into()));
+        let file = builder.tempfile_in(directory(path)).map_err(|error| self.fail(&error.kind().into()));
         let mut file = file?;
         if secrecy == Secrecy::Secret {
             // Exactly this mode, whatever the umask takes away.

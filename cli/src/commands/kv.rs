@@ -91,7 +91,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         old_ca: Option<PathBuf>,
     },
-    /// Fill a new voter's folder from a backup: the same cluster, a new store id.
+    /// Fill a new voter's directory from a backup: the same cluster, a new store id.
     Restore {
         /// The file.
         file: PathBuf,

@@ -52,7 +52,7 @@ pub fn title(name: &str) -> String {
         "not_after" | "expires_on" => "expires".to_owned(),
         _ => {
             let bare = name.strip_suffix("_ms").or_else(|| name.strip_suffix("_us")).unwrap_or(name);
-            bare.replace("data_center", "data centre").replace('_', " ")
+            bare.replace("data_center", "data center").replace('_', " ")
         }
     }
 }
@@ -167,7 +167,7 @@ mod tests {
         ] {
             assert_eq!(value(name, &number), text, "{name}");
         }
-        assert_eq!(title("data_centers_min"), "data centres min");
+        assert_eq!(title("data_centers_min"), "data centers min");
         assert!(value("not_after", &json!(67_090_118_400_u64)).starts_with("4096-01-01 00:00 UTC, in 20"));
         assert!(value("created_ms", &json!(1_797_487_359_689_u64)).starts_with("2026-12-17 "));
         assert!(value("expires_on", &json!("2026-12-17T21:20:00Z")).starts_with("2026-12-17 21:20 UTC, "));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::DataCenterId;
 use cinnabar_runtime::id::data_center_name;
-use cinnabar_runtime::mtls::certificate_refusal;
+use cinnabar_runtime::mtls::certificate_rejection;
 use cinnabar_runtime::mtls::renewal::{RenewalError, renew_at};
 use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, San, Validity};
 use cinnabar_runtime::timestamp::rfc3339;
@@ -32,7 +32,7 @@ pub enum Command {
         /// Name of the cluster: 1 to 63 of a-z, 0-9 and '-'.
         #[arg(long)]
         cluster: ClusterId,
-        /// Folder for the two files.
+        /// Directory for the two files.
         #[arg(long)]
         out: PathBuf,
         /// Validity of the authority in days.
@@ -44,13 +44,13 @@ pub enum Command {
     },
     /// Issue a certificate: OUT.pem and OUT.key.
     Issue {
-        /// Folder with ca.pem and ca.key.
+        /// Directory with ca.pem and ca.key.
         #[arg(long)]
         ca: PathBuf,
-        /// Role of the holder: voter, replica, edge, authority, operator, service, scraper or provisioner.
+        /// Role of the subject: voter, replica, edge, authority, operator, service, scraper or provisioner.
         #[arg(long)]
         role: Role,
-        /// The holder's name in the cluster.
+        /// The subject's name in the cluster.
         #[arg(long)]
         name: NodeName,
         /// A host name for the certificate; may be repeated. Identities are checked, host names are not.
@@ -59,7 +59,7 @@ pub enum Command {
         /// An address for the certificate; may be repeated.
         #[arg(long)]
         ip: Vec<IpAddr>,
-        /// A data centre whose new machines a provisioner may let in; may be repeated.
+        /// A data center whose new machines a provisioner may let in; may be repeated.
         #[arg(long, value_name = "NAME", required_if_eq("role", "provisioner"))]
         data_center: Vec<DataCenterId>,
         /// Validity of the certificate in days.
@@ -80,7 +80,7 @@ pub enum Command {
         /// Certificates, with or without the extension; left out, the one that you use.
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
-        /// Folder with ca.pem and ca.key, for a cluster without an authority.
+        /// Directory with ca.pem and ca.key, for a cluster without an authority.
         #[arg(long, value_name = "DIR")]
         issuer: Option<PathBuf>,
         #[command(flatten)]
@@ -114,7 +114,7 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
                 std::fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
             }
             issued.write(&certificate, &key, force).map_err(failed)?;
-            // A folder with everything that a process needs can be handed over as it is.
+            // A directory with everything that a process needs can be handed over as it is.
             let ca_file = out.parent().map(|dir| dir.join("ca.pem")).filter(|path| !path.exists());
             if let Some(path) = ca_file {
                 file::write_synced(&path, authority.certificate_pem().as_bytes(), file::PUBLIC, false)
@@ -145,7 +145,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, for
             (Renewer::Ca(authority.into()), TlsFiles { ca, cert: PathBuf::new(), key: PathBuf::new() }, cluster)
         }
         None => {
-            let (address, files) = at.asker()?;
+            let (address, files) = at.address_and_files()?;
             let tls = Tls::load_client(&files, env.clock.clone()).map_err(CliError::tls)?;
             let channel = tls.channel(&address, &[Role::Authority], None, env.net.clone());
             (Renewer::Authority(channel), files, tls.identity().cluster.clone())
@@ -177,7 +177,7 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, for
     }
     if issuer.is_none() {
         // While the cluster's CA is replaced, an operator trusts the new one from here on.
-        if let (Err(error), Format::Text) = (ca::follow(&at.asker()?.0, &own).await, format) {
+        if let (Err(error), Format::Text) = (ca::follow(&at.address_and_files()?.0, &own).await, format) {
             print_error(&format!("{} is unchanged: {error}\n", own.ca.display()));
         }
     }
@@ -188,8 +188,8 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, for
 fn refused(error: RenewalError) -> CliError {
     match error {
         RenewalError::Files(error) => CliError::tls(error),
-        RenewalError::Authority(status) => match certificate_refusal(&status) {
-            Some(refusal) => CliError::Certificate(refusal),
+        RenewalError::Authority(status) => match certificate_rejection(&status) {
+            Some(rejection) => CliError::Certificate(rejection),
             None => CliError::status(&status),
         },
         other => failed(other),

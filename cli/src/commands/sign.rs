@@ -3,8 +3,8 @@
 mod keyless;
 
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
-use cinnabar_edge_api::refusal::{RefusalCode, word};
-use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, proto};
+use cinnabar_edge_api::rejection::{RejectionCode, word};
+use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest, proto};
 use cinnabar_keyless::Operation;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -44,7 +44,7 @@ fn scheme(text: &str) -> Result<Scheme, String> {
 /// Requests one signature, as a terminator does, and prints the signer.
 pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     let message = command.input.read()?;
-    if let Some((address, tls)) = command.keyless.door()? {
+    if let Some((address, tls)) = command.keyless.listener()? {
         let operation = Operation::new(command.scheme, &Input::Message(message.to_vec().into()));
         let signature = block_on(keyless::sign(address, tls, &command.hostname, &operation))?;
         if let Some(out) = &command.out {
@@ -90,16 +90,16 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
     print(format, &report, command.out.as_ref())
 }
 
-fn refused(refusal: Refusal) -> CliError {
-    let mut message = refusal.to_string();
-    for attempt in &refusal.tried {
+fn refused(rejection: Rejection) -> CliError {
+    let mut message = rejection.to_string();
+    for attempt in &rejection.tried {
         let (machine, code, text) = (&attempt.machine, word(attempt.code()), &attempt.message);
         message.push_str(&format!("\n  {machine}: {code}: {text}"));
     }
-    match refusal.code {
-        RefusalCode::NotPermitted => CliError::Denied(message),
-        RefusalCode::UnknownCertificate => CliError::Conflict(message),
-        RefusalCode::NoHolder | RefusalCode::Deadline | RefusalCode::Stale | RefusalCode::KeyServer => {
+    match rejection.code {
+        RejectionCode::NotPermitted => CliError::Denied(message),
+        RejectionCode::UnknownCertificate => CliError::Conflict(message),
+        RejectionCode::NoHolder | RejectionCode::Deadline | RejectionCode::Stale | RejectionCode::KeyServer => {
             CliError::Unreachable(message)
         }
         _ => CliError::Failed(message),

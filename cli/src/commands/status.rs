@@ -10,7 +10,7 @@ use cinnabar_authority_api::{MachineId, RecordKey};
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{StatusRequest, StatusResponse};
 use cinnabar_kv_api::{COPY_ROLES, Client};
-use cinnabar_runtime::mtls::{REVOKED, certificate_refusal};
+use cinnabar_runtime::mtls::{REVOKED, certificate_rejection};
 use cinnabar_runtime::{Env, file};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -41,7 +41,7 @@ pub fn status(connect: &Connect, format: Format) -> Result<(), CliError> {
             tokio::join!(Survey::of(connect, connect.servers()), remark(connect, format), alarms(connect));
         let survey = survey?;
         table(format, survey.rows(|_| true), alarms)?;
-        survey.tell_quorum(format)?;
+        survey.report_quorum(format)?;
         print_text(&remark)?;
         survey.check()
     })
@@ -82,7 +82,7 @@ pub async fn members(connect: &Connect, format: Format) -> Result<(), CliError> 
         true => table(format, survey.rows(|address| survey.answers[address].is_ok()), None),
         false => table(format, survey.rows(|address| survey.members.contains_key(address)), None),
     }?;
-    survey.tell_quorum(format)
+    survey.report_quorum(format)
 }
 
 /// Answers of all nodes.
@@ -170,10 +170,10 @@ impl Survey {
             }
         }
         let (Some(path), true) = (names_file(), names != self.remembered) else { return };
-        let Some(folder) = path.parent() else { return };
+        let Some(directory) = path.parent() else { return };
         // A failure here only costs a name.
         let text = serde_json::to_vec_pretty(&names).unwrap_or_default();
-        let _ = std::fs::create_dir_all(folder).and_then(|()| file::write_synced(&path, &text, file::PRIVATE, true));
+        let _ = std::fs::create_dir_all(directory).and_then(|()| file::write_synced(&path, &text, file::PRIVATE, true));
     }
 
     fn rows(&self, shown: impl Fn(&String) -> bool) -> Vec<Value> {
@@ -192,14 +192,14 @@ impl Survey {
     }
 
     /// Warns people that the voters that answer are not a majority: each of them may look healthy.
-    fn tell_quorum(&self, format: Format) -> Result<(), CliError> {
+    fn report_quorum(&self, format: Format) -> Result<(), CliError> {
         let silent = self.voters.iter().filter(|address| self.answers.get(*address).is_none_or(Result::is_err)).count();
         if format == Format::Json || silent == 0 || silent * 2 < self.voters.len() {
             return Ok(());
         }
         print_text(&format!(
             "{silent} of {} voters do not answer. Without a majority nothing can be written: see \"Lost quorum\" in \
-             docs/bad-days.md\n",
+             docs/disaster-recovery.md\n",
             self.voters.len()
         ))
     }
@@ -210,20 +210,21 @@ impl Survey {
         if problems.len() < self.answers.len() {
             return Ok(());
         }
-        let refusals: Option<Vec<String>> = problems.into_iter().map(certificate_refusal).collect();
-        match refusals.and_then(|refusals| refusals.into_iter().next()) {
-            Some(refusal) if refusal == REVOKED => return Err(CliError::Denied(refusal)),
-            Some(refusal) => return Err(CliError::Certificate(refusal)),
+        let rejections: Option<Vec<String>> = problems.into_iter().map(certificate_rejection).collect();
+        match rejections.and_then(|rejections| rejections.into_iter().next()) {
+            Some(rejection) if rejection == REVOKED => return Err(CliError::Denied(rejection)),
+            Some(rejection) => return Err(CliError::Certificate(rejection)),
             None => {}
         }
         let problems = self.order.iter().zip(self.rows(|_| true));
-        let told = problems.map(|(address, row)| format!("{address}: {}", row["problem"].as_str().unwrap_or_default()));
-        Err(CliError::Unreachable(format!("no node answered: {}", told.collect::<Vec<_>>().join("; "))))
+        let message =
+            problems.map(|(address, row)| format!("{address}: {}", row["problem"].as_str().unwrap_or_default()));
+        Err(CliError::Unreachable(format!("no node answered: {}", message.collect::<Vec<_>>().join("; "))))
     }
 }
 
 fn problem(status: &Status) -> String {
-    certificate_refusal(status).unwrap_or_else(|| status.message().to_owned())
+    certificate_rejection(status).unwrap_or_else(|| status.message().to_owned())
 }
 
 fn names_file() -> Option<PathBuf> {
@@ -308,8 +309,8 @@ fn text(rows: &[Value]) -> String {
     let mut text = people::table(&lines);
     for row in rows {
         for field in ["problem", "alarms"] {
-            if let Some(told) = row[field].as_str().filter(|told| !told.is_empty()) {
-                text.push_str(&format!("{}: {}\n", cell(row, "name"), people::plain(told)));
+            if let Some(message) = row[field].as_str().filter(|message| !message.is_empty()) {
+                text.push_str(&format!("{}: {}\n", cell(row, "name"), people::plain(message)));
             }
         }
     }
@@ -340,8 +341,8 @@ mod tests {
 
     #[tokio::test]
     async fn silent_nodes_cost_the_timeout_once_together() {
-        let (folder, env) = (tempfile::tempdir().unwrap(), Env::system());
-        let [ca, ca_key, cert, key] = ["ca", "ca.key", "us", "us.key"].map(|name| folder.path().join(name));
+        let (directory, env) = (tempfile::tempdir().unwrap(), Env::system());
+        let [ca, ca_key, cert, key] = ["ca", "ca.key", "us", "us.key"].map(|name| directory.path().join(name));
         let validity = Validity::days(1, env.clock.unix_ms());
         let authority = CertificateAuthority::create(&"test".parse().unwrap(), validity, &*env.rng).unwrap();
         authority.write(&ca, &ca_key, false).unwrap();

@@ -55,12 +55,12 @@ pub struct Relay {
 pub mod relay {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Hop {
-        /// From the asker to the owner: the data centre to ask.
+        /// From the requester to the owner: the data center to ask.
         #[prost(string, tag = "2")]
         To(::prost::alloc::string::String),
         /// From the owner to the holder: the machine that asked. Such a request is signed or refused.
         #[prost(string, tag = "3")]
-        Asker(::prost::alloc::string::String),
+        Requester(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -77,7 +77,7 @@ pub mod sign_answer {
         #[prost(message, tag = "2")]
         Signature(super::Signature),
         #[prost(message, tag = "3")]
-        Refusal(super::Refusal),
+        Rejection(super::Rejection),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -100,8 +100,8 @@ pub struct Signature {
     pub elapsed_us: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Refusal {
-    #[prost(enumeration = "RefusalCode", tag = "1")]
+pub struct Rejection {
+    #[prost(enumeration = "RejectionCode", tag = "1")]
     pub code: i32,
     /// For people.
     #[prost(string, tag = "2")]
@@ -116,7 +116,7 @@ pub struct Attempt {
     pub machine: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub data_center: ::prost::alloc::string::String,
-    #[prost(enumeration = "RefusalCode", tag = "3")]
+    #[prost(enumeration = "RejectionCode", tag = "3")]
     pub code: i32,
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
@@ -130,11 +130,11 @@ pub struct ProbeResponse {
     /// Does it sign for others now?
     #[prost(bool, tag = "1")]
     pub signs: bool,
-    /// For a member of its pod: the data centres to which it relays.
+    /// For a member of its pod: the data centers to which it relays.
     #[prost(message, repeated, tag = "30")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
 }
-/// A data centre, as its owner sees it.
+/// A data center, as its owner sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Route {
     #[prost(string, tag = "1")]
@@ -151,7 +151,7 @@ pub struct Route {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchTicketKeysRequest {
-    /// SHA-256 of the data centre's machines and their revocations, as the caller knows them; 32 bytes.
+    /// SHA-256 of the data center's machines and their revocations, as the caller knows them; 32 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub roster_sha256: ::prost::bytes::Bytes,
 }
@@ -229,7 +229,7 @@ pub struct Certificate {
     /// The site's lowest TLS version: 0x0303 for 1.2, 0x0304 for 1.3; 0 for no limit.
     #[prost(uint32, tag = "9")]
     pub min_tls_version: u32,
-    /// May its sessions be resumed at other machines of the data centre? Not if it has a `served_by`.
+    /// May its sessions be resumed at other machines of the data center? Not if it has a `served_by`.
     #[prost(bool, tag = "25")]
     pub shares_tickets: bool,
 }
@@ -304,7 +304,7 @@ pub struct ExplainedHolder {
     /// Round trip in microseconds; 0 if it has not been measured.
     #[prost(uint32, tag = "4")]
     pub round_trip_us: u32,
-    /// Position in the order in which this node asks data centres, from 1; 0 if it does not ask this one.
+    /// Position in the order in which this node asks data centers, from 1; 0 if it does not ask this one.
     #[prost(uint32, tag = "5")]
     pub rank: u32,
 }
@@ -369,7 +369,7 @@ pub struct SetDistanceRequest {
 pub struct SetDistanceResponse {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum RefusalCode {
+pub enum RejectionCode {
     Unspecified = 0,
     /// The caller may not request this signature, or this machine does not hold the key and does not forward the request.
     NotPermitted = 1,
@@ -392,14 +392,14 @@ pub enum RefusalCode {
     /// The customer's key server is away, refused, or sent a wrong signature; the message has the reason of each address.
     KeyServer = 45,
 }
-impl RefusalCode {
+impl RejectionCode {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "REFUSAL_CODE_UNSPECIFIED",
+            Self::Unspecified => "REJECTION_CODE_UNSPECIFIED",
             Self::NotPermitted => "NOT_PERMITTED",
             Self::NoHolder => "NO_HOLDER",
             Self::UnknownCertificate => "UNKNOWN_CERTIFICATE",
@@ -415,7 +415,7 @@ impl RefusalCode {
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "REFUSAL_CODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REJECTION_CODE_UNSPECIFIED" => Some(Self::Unspecified),
             "NOT_PERMITTED" => Some(Self::NotPermitted),
             "NO_HOLDER" => Some(Self::NoHolder),
             "UNKNOWN_CERTIFICATE" => Some(Self::UnknownCertificate),
@@ -475,7 +475,7 @@ pub mod signer_client {
     use tonic::codegen::http::Uri;
     /// Signatures with customers' keys. Requests of local services arrive on the Unix socket; if this machine is no holder,
     /// they are forwarded to the nearest one. Requests of peers arrive over mutual TLS. They are not forwarded, except by an
-    /// owner for its pod: one hop between data centres.
+    /// owner for its pod: one hop between data centers.
     #[derive(Debug, Clone)]
     pub struct SignerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -545,7 +545,7 @@ pub mod signer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Makes one signature. A refusal is a status with an encoded Refusal as its details.
+        /// Makes one signature. A rejection is a status with an encoded Rejection as its details.
         pub async fn sign(
             &mut self,
             request: impl tonic::IntoRequest<super::SignRequest>,
@@ -607,7 +607,7 @@ pub mod signer_server {
     /// Generated trait containing gRPC methods that should be implemented for use with SignerServer.
     #[async_trait]
     pub trait Signer: std::marker::Send + std::marker::Sync + 'static {
-        /// Makes one signature. A refusal is a status with an encoded Refusal as its details.
+        /// Makes one signature. A rejection is a status with an encoded Rejection as its details.
         async fn sign(
             &self,
             request: tonic::Request<super::SignRequest>,
@@ -626,7 +626,7 @@ pub mod signer_server {
     }
     /// Signatures with customers' keys. Requests of local services arrive on the Unix socket; if this machine is no holder,
     /// they are forwarded to the nearest one. Requests of peers arrive over mutual TLS. They are not forwarded, except by an
-    /// owner for its pod: one hop between data centres.
+    /// owner for its pod: one hop between data centers.
     #[derive(Debug)]
     pub struct SignerServer<T> {
         inner: Arc<T>,
@@ -1123,7 +1123,7 @@ pub mod tickets_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Keys of TLS 1.3 session tickets, which the machines of one data centre share.
+    /// Keys of TLS 1.3 session tickets, which the machines of one data center share.
     #[derive(Debug, Clone)]
     pub struct TicketsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1193,7 +1193,7 @@ pub mod tickets_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// For machines of the same data centre only: all keys that this node has.
+        /// For machines of the same data center only: all keys that this node has.
         pub async fn fetch(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchTicketKeysRequest>,
@@ -1256,7 +1256,7 @@ pub mod tickets_server {
     /// Generated trait containing gRPC methods that should be implemented for use with TicketsServer.
     #[async_trait]
     pub trait Tickets: std::marker::Send + std::marker::Sync + 'static {
-        /// For machines of the same data centre only: all keys that this node has.
+        /// For machines of the same data center only: all keys that this node has.
         async fn fetch(
             &self,
             request: tonic::Request<super::FetchTicketKeysRequest>,
@@ -1274,7 +1274,7 @@ pub mod tickets_server {
             request: tonic::Request<super::WatchTicketKeysRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Keys of TLS 1.3 session tickets, which the machines of one data centre share.
+    /// Keys of TLS 1.3 session tickets, which the machines of one data center share.
     #[derive(Debug)]
     pub struct TicketsServer<T> {
         inner: Arc<T>,
@@ -1683,7 +1683,7 @@ pub mod agent_client {
                 .insert(GrpcMethod::new("cinnabar.edge.v1.Agent", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets the simulated distance to a data centre; only where the system's mode is demo.
+        /// Sets the simulated distance to a data center; only where the system's mode is demo.
         pub async fn set_distance(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDistanceRequest>,
@@ -1760,7 +1760,7 @@ pub mod agent_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
-        /// Sets the simulated distance to a data centre; only where the system's mode is demo.
+        /// Sets the simulated distance to a data center; only where the system's mode is demo.
         async fn set_distance(
             &self,
             request: tonic::Request<super::SetDistanceRequest>,

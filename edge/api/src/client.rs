@@ -27,7 +27,7 @@ use crate::proto::sign_answer::Outcome;
 use crate::proto::signer_client::SignerClient;
 use crate::proto::tickets_client::TicketsClient;
 use crate::proto::{self, SignAnswer, Signature};
-use crate::refusal::{Refusal, RefusalCode};
+use crate::rejection::{Rejection, RejectionCode};
 use crate::request::SignRequest;
 
 /// Additional time after the end of a request's budget for which the client still waits for the answer.
@@ -50,9 +50,9 @@ struct Stream {
 /// Reason why a request failed.
 enum Failure {
     /// A node refused, or the time limit has passed.
-    Refused(Refusal),
+    Refused(Rejection),
     /// No node answered: it has ended, or has not started yet.
-    Unanswered(Refusal),
+    Unanswered(Rejection),
 }
 
 impl From<Status> for Failure {
@@ -61,16 +61,16 @@ impl From<Status> for Failure {
     }
 }
 
-impl From<Failure> for Refusal {
+impl From<Failure> for Rejection {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Refused(refusal) | Failure::Unanswered(refusal) => refusal,
+            Failure::Refused(rejection) | Failure::Unanswered(rejection) => rejection,
         }
     }
 }
 
 /// Does a status come from the transport? A status from a node has no source error, and contains the details of a
-/// refusal.
+/// rejection.
 fn is_unanswered(status: &Status) -> bool {
     status.details().is_empty()
         && (status.source().is_some() || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded))
@@ -157,8 +157,8 @@ impl EdgeClient {
     /// Requests a signature with a separate call; [`EdgeClient::sign`] costs less.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub async fn sign_once(&self, request: SignRequest) -> Result<Signature, Refusal> {
+    /// [`Rejection`].
+    pub async fn sign_once(&self, request: SignRequest) -> Result<Signature, Rejection> {
         let wait = request.budget + GRACE;
         let mut signer = self.signer();
         match timeout(wait, signer.sign(proto::SignRequest::from(request))).await {
@@ -171,37 +171,38 @@ impl EdgeClient {
     /// Requests a signature over the stream. The client chooses the request's id.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub async fn sign(&self, request: SignRequest) -> Result<Signature, Refusal> {
+    /// [`Rejection`].
+    pub async fn sign(&self, request: SignRequest) -> Result<Signature, Rejection> {
         self.sign_message(request.into()).await
     }
 
     /// As [`EdgeClient::sign`], for a message with fields that only edge nodes send.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub async fn sign_message(&self, request: proto::SignRequest) -> Result<Signature, Refusal> {
+    /// [`Rejection`].
+    pub async fn sign_message(&self, request: proto::SignRequest) -> Result<Signature, Rejection> {
         let wait = Duration::from_millis(request.budget_ms.into()) + GRACE;
         // The time limit includes the opening of the stream, which may have to wait for another caller's attempt.
         let signing = async {
             let stream = self.stream().await?;
             let _place = stream.places.try_acquire().map_err(|error| match error {
                 TryAcquireError::Closed => lost(),
-                TryAcquireError::NoPermits => {
-                    Failure::Refused(Refusal::new(RefusalCode::Overloaded, "too many requests are open on the stream"))
-                }
+                TryAcquireError::NoPermits => Failure::Refused(Rejection::new(
+                    RejectionCode::Overloaded,
+                    "too many requests are open on the stream",
+                )),
             })?;
             self.exchange(&stream, request).await
         };
-        timeout(wait, signing).await.map_err(|_| late())?.map_err(Refusal::from)
+        timeout(wait, signing).await.map_err(|_| late())?.map_err(Rejection::from)
     }
 
     /// As [`EdgeClient::sign`], but also works while the edge node restarts: requests that the old node did not answer
     /// are sent to the new one. If the stream has no free permit, as after a restart, the request waits for one.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub async fn sign_through_restarts(&self, request: SignRequest) -> Result<Signature, Refusal> {
+    /// [`Rejection`].
+    pub async fn sign_through_restarts(&self, request: SignRequest) -> Result<Signature, Rejection> {
         let end = Instant::now() + request.budget;
         let signing = async {
             loop {
@@ -209,7 +210,7 @@ impl EdgeClient {
                 let budget = end.saturating_duration_since(Instant::now());
                 match self.exchange(&stream, SignRequest { budget, ..request.clone() }.into()).await {
                     Err(Failure::Unanswered(_)) => sleep(RESTART_PAUSE).await,
-                    answer => return answer.map_err(Refusal::from),
+                    answer => return answer.map_err(Rejection::from),
                 }
             }
         };
@@ -220,7 +221,7 @@ impl EdgeClient {
     ///
     /// # Errors
     /// As [`EdgeClient::sign`].
-    pub async fn open(&self) -> Result<(), Refusal> {
+    pub async fn open(&self) -> Result<(), Rejection> {
         Ok(self.stream().await.map(drop)?)
     }
 
@@ -243,8 +244,8 @@ impl EdgeClient {
         stream.requests.send(request).await.map_err(|_| lost())?;
         match answer.await.map_err(|_| lost())?.outcome {
             Some(Outcome::Signature(signature)) => Ok(signature),
-            Some(Outcome::Refusal(refusal)) => Err(Failure::Refused(refusal.into())),
-            None => Err(Failure::Refused(Refusal::new(RefusalCode::Internal, "an answer without an outcome"))),
+            Some(Outcome::Rejection(rejection)) => Err(Failure::Refused(rejection.into())),
+            None => Err(Failure::Refused(Rejection::new(RejectionCode::Internal, "an answer without an outcome"))),
         }
     }
 
@@ -255,12 +256,12 @@ impl EdgeClient {
 
     /// The stream, as soon as a node answers. The caller that has the lock looks for the node; the others wait for the
     /// lock.
-    async fn stream_of_next_node(&self) -> Result<Arc<Stream>, Refusal> {
+    async fn stream_of_next_node(&self) -> Result<Arc<Stream>, Rejection> {
         let mut current = self.stream.lock().await;
         loop {
             match self.open_in(&mut current).await {
                 Err(Failure::Unanswered(_)) => sleep(RESTART_PAUSE).await,
-                opened => return opened.map_err(Refusal::from),
+                opened => return opened.map_err(Rejection::from),
             }
         }
     }
@@ -295,11 +296,11 @@ impl EdgeClient {
 
 /// The failure of a request that no node answered.
 fn lost() -> Failure {
-    Failure::Unanswered(Refusal::new(RefusalCode::NoHolder, "the stream to the edge node broke"))
+    Failure::Unanswered(Rejection::new(RejectionCode::NoHolder, "the stream to the edge node broke"))
 }
 
-fn late() -> Refusal {
-    Refusal::new(RefusalCode::Deadline, "the edge node does not answer")
+fn late() -> Rejection {
+    Rejection::new(RejectionCode::Deadline, "the edge node does not answer")
 }
 
 struct PendingGuard<'a> {

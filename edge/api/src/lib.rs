@@ -2,7 +2,7 @@
 //!
 //! - [`request`]: a checked request for a signature.
 //! - [`handshake`]: the messages that may be signed.
-//! - [`refusal`]: the reason why there is no signature, the same for a call and a stream.
+//! - [`rejection`]: the reason why there is no signature, the same for a call and a stream.
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
 //! - [`trace`]: traces of sampled requests, and their export.
@@ -15,7 +15,7 @@
 pub mod client;
 pub mod handshake;
 pub mod limits;
-pub mod refusal;
+pub mod rejection;
 pub mod request;
 pub mod scheme;
 pub mod terminator;
@@ -33,6 +33,6 @@ pub fn micros(time: std::time::Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
-pub use refusal::Refusal;
+pub use rejection::Rejection;
 pub use request::{Input, SignRequest};
 pub use scheme::{Hash, Scheme};

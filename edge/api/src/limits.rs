@@ -33,7 +33,7 @@ pub const TICKET_KEY_BYTES: usize = 32;
 /// Keys of session tickets in one message.
 pub const TICKET_KEYS_MAX: usize = 24;
 /// Maximum time between two messages of a stream of these keys.
-pub const TICKET_KEYS_EVERY: Duration = Duration::from_secs(5);
+pub const TICKET_KEYS_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest simulated round trip.
 pub const DISTANCE_MAX: Duration = Duration::from_secs(2);
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::limits::{BUDGET_DEFAULT, BUDGET_MAX, INPUT_BYTES_MAX, SPKI_SHA256_BYTES, TRACEPARENT_BYTES};
-use crate::refusal::{Refusal, RefusalCode};
+use crate::rejection::{Rejection, RejectionCode};
 use crate::scheme::Scheme;
 use crate::{handshake, proto};
 
@@ -57,15 +57,15 @@ const ZONE_BYTES_MAX: usize = 63;
 /// Length of a certificate's id, in bytes.
 const CERTIFICATE_BYTES: usize = 32;
 
-fn malformed(message: impl Into<String>) -> Refusal {
-    Refusal::new(RefusalCode::Malformed, message)
+fn malformed(message: impl Into<String>) -> Rejection {
+    Rejection::new(RejectionCode::Malformed, message)
 }
 
-fn bad_scheme(message: impl Into<String>) -> Refusal {
-    Refusal::new(RefusalCode::BadScheme, message)
+fn bad_scheme(message: impl Into<String>) -> Rejection {
+    Rejection::new(RejectionCode::BadScheme, message)
 }
 
-fn input(scheme: Scheme, input: Option<proto::sign_request::Input>) -> Result<Input, Refusal> {
+fn input(scheme: Scheme, input: Option<proto::sign_request::Input>) -> Result<Input, Rejection> {
     match input {
         Some(proto::sign_request::Input::Digest(digest)) => match scheme.hash().bytes() {
             Some(bytes) if bytes == digest.len() => Ok(Input::Digest(digest)),
@@ -83,9 +83,9 @@ fn input(scheme: Scheme, input: Option<proto::sign_request::Input>) -> Result<In
 }
 
 impl TryFrom<proto::SignRequest> for SignRequest {
-    type Error = Refusal;
+    type Error = Rejection;
 
-    fn try_from(message: proto::SignRequest) -> Result<Self, Refusal> {
+    fn try_from(message: proto::SignRequest) -> Result<Self, Rejection> {
         let scheme = Scheme::from_code(message.scheme)
             .ok_or_else(|| bad_scheme(format!("scheme: {:#06x} is not supported", message.scheme)))?;
         if message.zone.is_empty() || message.zone.len() > ZONE_BYTES_MAX {
@@ -193,21 +193,21 @@ mod tests {
         };
         for bytes in [0, 32, 47, 49, 64] {
             let digest = Bytes::from(vec![0; bytes]);
-            assert_eq!(code(&|m| m.input = Some(Digest(digest.clone()))), RefusalCode::BadScheme, "{bytes}");
+            assert_eq!(code(&|m| m.input = Some(Digest(digest.clone()))), RejectionCode::BadScheme, "{bytes}");
         }
-        assert_eq!(code(&|m| m.scheme = Scheme::Ed25519.code().into()), RefusalCode::BadScheme);
-        assert_eq!(code(&|m| m.scheme = 0x0201), RefusalCode::BadScheme);
-        assert_eq!(code(&|m| m.input = None), RefusalCode::Malformed);
-        assert_eq!(code(&|m| m.input = Some(Message(vec![0; INPUT_BYTES_MAX + 1].into()))), RefusalCode::Malformed);
-        assert_eq!(code(&|m| m.zone.clear()), RefusalCode::Malformed);
-        assert_eq!(code(&|m| m.certificate.push('0')), RefusalCode::Malformed);
-        assert_eq!(code(&|m| m.spki_sha256 = Bytes::from_static(&[0; 31])), RefusalCode::Malformed);
-        assert_eq!(code(&|m| m.traceparent.push('0')), RefusalCode::Malformed);
+        assert_eq!(code(&|m| m.scheme = Scheme::Ed25519.code().into()), RejectionCode::BadScheme);
+        assert_eq!(code(&|m| m.scheme = 0x0201), RejectionCode::BadScheme);
+        assert_eq!(code(&|m| m.input = None), RejectionCode::Malformed);
+        assert_eq!(code(&|m| m.input = Some(Message(vec![0; INPUT_BYTES_MAX + 1].into()))), RejectionCode::Malformed);
+        assert_eq!(code(&|m| m.zone.clear()), RejectionCode::Malformed);
+        assert_eq!(code(&|m| m.certificate.push('0')), RejectionCode::Malformed);
+        assert_eq!(code(&|m| m.spki_sha256 = Bytes::from_static(&[0; 31])), RejectionCode::Malformed);
+        assert_eq!(code(&|m| m.traceparent.push('0')), RejectionCode::Malformed);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_request_or_a_refusal(bytes: Vec<u8>) {
+        fn any_bytes_are_a_request_or_a_rejection(bytes: Vec<u8>) {
             if let Ok(message) = <proto::SignRequest as prost::Message>::decode(bytes.as_slice()) {
                 let _ = SignRequest::try_from(message);
             }

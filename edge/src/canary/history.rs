@@ -1,6 +1,6 @@
 //! This machine's probes of each canary, counted by the hour for 31 days.
 //!
-//! File `canaries` in the data folder: `format (1) | bincode | crc32c (4)` (docs/formats.md#files-of-an-edge-node).
+//! File `canaries` in the data directory: `format (1) | bincode | crc32c (4)` (docs/formats.md#files-of-an-edge-node).
 //! Invariant: memory and file are bounded, whatever the clock does. Nothing but displays depends on the counts, so a
 //! file that cannot be read or written never stops the node.
 
@@ -18,7 +18,7 @@ use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Shutdown, codec};
 use parking_lot::Mutex;
 
-use crate::limits::CANARY_SAVE_EVERY;
+use crate::limits::CANARY_SAVE_INTERVAL;
 
 const FILE: &str = "canaries";
 const FORMAT: u8 = 1;
@@ -32,7 +32,7 @@ type Hours = BTreeMap<u32, (u8, u8)>;
 /// The counts of all canaries.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Folder of the file; without it, nothing is stored.
+    /// Directory of the file; without it, nothing is stored.
     dir: Option<PathBuf>,
     canaries: Mutex<BTreeMap<CertId, Hours>>,
     /// Is there a count that the file does not have?
@@ -40,7 +40,7 @@ pub struct History {
 }
 
 impl History {
-    /// Reads the file of this folder. If it is damaged or of another version, the counts start again.
+    /// Reads the file of this directory. If it is damaged or of another version, the counts start again.
     pub fn load(dir: Option<PathBuf>) -> Self {
         let read = dir.as_deref().map(read).transpose().unwrap_or_else(|problem| {
             tracing::warn!(problem, file = FILE, "cannot read the counts of canaries: they start again");
@@ -96,7 +96,7 @@ impl History {
     /// Writes the file from time to time, and at the shutdown.
     pub async fn run(self: Arc<Self>, shutdown: Shutdown) {
         loop {
-            let goes_on = shutdown.run_or_stop(tokio::time::sleep(CANARY_SAVE_EVERY)).await.is_some();
+            let goes_on = shutdown.run_or_stop(tokio::time::sleep(CANARY_SAVE_INTERVAL)).await.is_some();
             let this = self.clone();
             if self.is_changed.swap(false, Ordering::Relaxed)
                 && let Ok(Err(error)) = blocking(move || this.save()).await
@@ -169,16 +169,16 @@ mod tests {
 
     #[test]
     fn the_fullest_history_fits_its_file_and_a_report() {
-        let folder = tempfile::tempdir().unwrap();
-        let history = History::load(Some(folder.path().to_owned()));
+        let directory = tempfile::tempdir().unwrap();
+        let history = History::load(Some(directory.path().to_owned()));
         history.count(&id(99), true, START_MS - HOUR_MS);
         let now_ms = START_MS + 749 * HOUR_MS;
         for at_ms in (0..750).map(|hour| START_MS + hour * HOUR_MS).chain([now_ms; 300]) {
             (0..COUNTED_MAX).for_each(|n| history.count(&id(n), true, at_ms));
         }
         history.save().unwrap();
-        assert_eq!(std::fs::read(folder.path().join(FILE)).unwrap().len(), FILE_BYTES_MAX + 4);
-        let loaded = History::load(Some(folder.path().to_owned()));
+        assert_eq!(std::fs::read(directory.path().join(FILE)).unwrap().len(), FILE_BYTES_MAX + 4);
+        let loaded = History::load(Some(directory.path().to_owned()));
         assert_eq!(sums(&loaded, now_ms), [(121, 121), (143, 143), (863, 863)]);
         let report = Report::try_from(ReportRequest { canaries: loaded.windows(now_ms), ..Default::default() });
         assert!(report.unwrap().canaries().keys().cloned().eq((0..COUNTED_MAX).map(id)));
@@ -186,10 +186,10 @@ mod tests {
 
     #[test]
     fn the_file_has_the_documented_bytes_and_others_are_not_used() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let load = |bytes: &[u8]| {
-            std::fs::write(folder.path().join(FILE), bytes).unwrap();
-            History::load(Some(folder.path().to_owned()))
+            std::fs::write(directory.path().join(FILE), bytes).unwrap();
+            History::load(Some(directory.path().to_owned()))
         };
         let [one, digits] = [1_u64, 32].map(u64::to_le_bytes);
         let body = |format: u8, counts: &[u8]| {

@@ -1,11 +1,11 @@
-//! Metrics of the probes of canaries. Invariant: a label is a profile, a result, or a data centre that the authority
+//! Metrics of the probes of canaries. Invariant: a label is a profile, a result, or a data center that the authority
 //! named. None contains a policy or a customer's name.
 
 use std::time::Duration;
 
 use cinnabar_authority_api::DataCenterId;
 use cinnabar_authority_api::canary::Profile;
-use cinnabar_edge_api::refusal::{CODES, word};
+use cinnabar_edge_api::rejection::{CODES, word};
 use metrics::{counter, histogram};
 
 use crate::signer::metrics::SIGNED;
@@ -15,7 +15,7 @@ cinnabar_runtime::metric_names! {
     PROBES = "cinnabar_canary_probes_total", describe_counter(Count, "Probes of canaries by profile and result");
     SECONDS = "cinnabar_canary_duration_seconds", describe_histogram(Seconds, "Latency of successful probes");
     SIGNERS = "cinnabar_canary_signatures_total",
-        describe_counter(Count, "Successful probes by the data centre that signed");
+        describe_counter(Count, "Successful probes by the data center that signed");
 }
 
 /// Result of a probe whose signature does not fit the certificate.

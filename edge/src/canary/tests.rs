@@ -41,8 +41,8 @@ impl Probed {
         world.serve(&cert);
         world.store.cover();
         let (key, env) = (signing_key(&pair), Env { clock: world.store.clock.clone(), ..Env::system() });
-        let (directory, sign) = (world.store.directory(None), signer(key.clone(), None));
-        let prober = Prober { directory, sign, history: Arc::default(), env };
+        let (record_index, sign) = (world.store.record_index(None), signer(key.clone(), None));
+        let prober = Prober { record_index, sign, history: Arc::default(), env };
         let mut probed = Self { world, prober, cert, key, watched: Watched::default() };
         assert_eq!(probed.step().await, (0, 0), "a new canary is not probed at once");
         probed
@@ -50,7 +50,7 @@ impl Probed {
 
     /// Makes a step; returns the number of all probes, and of the successful ones.
     async fn step(&mut self) -> (u32, u32) {
-        self.prober.directory.catch_up();
+        self.prober.record_index.catch_up();
         self.prober.step(profile(), &mut self.watched).await;
         let counts = self.prober.history.windows(NOW_MS);
         counts.first().map_or((0, 0), |counts| (counts.windows[0].probes, counts.windows[0].signed))

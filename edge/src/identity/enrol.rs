@@ -19,7 +19,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{InMemory, Pins, Sealing, TLS_PURPOSE};
 use crate::config::EdgeConfig;
-use crate::directory::forget_signers;
+use crate::record_index::forget_signers;
 
 /// Reason why an enrolment failed. No file was written, unless writing itself failed.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ impl Enrolment {
             return Err(EnrolError::Config(problem));
         }
         if trust.exists() {
-            // Its records and attribute keys are in the data folder.
+            // Its records and attribute keys are in the data directory.
             let pins = Pins::load(&trust).map_err(|error| EnrolError::Config(error.to_string()))?;
             if (&pins.cluster, &pins.machine) != (&token.cluster, &token.machine) {
                 let pinned = format!("{} of {}", pins.machine, pins.cluster);
@@ -145,8 +145,8 @@ impl Enrolment {
         }
         written?;
         // Keys that were learnt after an earlier enrolment are not needed: the token's key leads to the newest one.
-        let folder = &conf.replica.data_dir;
-        forget_signers(folder).map_err(|source| EnrolError::File { path: folder.clone(), source })?;
+        let directory = &conf.replica.data_dir;
+        forget_signers(directory).map_err(|source| EnrolError::File { path: directory.clone(), source })?;
         Ok(pins)
     }
 }
@@ -154,8 +154,8 @@ impl Enrolment {
 fn write_all(files: &[(&Path, &[u8])], again: bool) -> Result<(), EnrolError> {
     for (path, bytes) in files {
         let failed = |source| EnrolError::File { path: path.to_path_buf(), source };
-        if let Some(folder) = path.parent() {
-            cinnabar_kv::files::create_dir(folder).map_err(failed)?;
+        if let Some(directory) = path.parent() {
+            cinnabar_kv::files::create_dir(directory).map_err(failed)?;
         }
         file::write_synced(path, bytes, file::PRIVATE, again).map_err(failed)?;
     }

@@ -21,7 +21,9 @@ use cinnabar_runtime::threads::blocking;
 use tokio::time::Instant;
 
 use super::Identity;
-use crate::limits::{IDENTITY_LOOK_MS, KEYS_AGAIN, KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, PLACE_LOOK_EVERY};
+use crate::limits::{
+    IDENTITY_POLL_INTERVAL_MS, KEYS_AGAIN, KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, STARTUP_POLL_INTERVAL,
+};
 use crate::metrics;
 
 /// The records that determine this machine's keys. For the same records the authority returns the same keys.
@@ -49,10 +51,10 @@ fn spread(machines: usize) -> Duration {
 }
 
 impl Identity {
-    /// Keeps the keys up to date as long as the directory exists.
+    /// Keeps the keys up to date as long as the record index exists.
     pub(super) async fn keep_keys(&self) {
         self.load().await;
-        let mut changes = self.directory.watch();
+        let mut changes = self.record_index.watch();
         let (mut backoff, mut plan) = (self.backoff(), Plan::default());
         loop {
             changes.mark_unchanged();
@@ -81,11 +83,11 @@ impl Identity {
         let may_keep = loop {
             match self.may_keep() {
                 Some(known) => break known,
-                None => tokio::time::sleep(PLACE_LOOK_EVERY).await,
+                None => tokio::time::sleep(STARTUP_POLL_INTERVAL).await,
             }
         };
         if may_keep {
-            let (file, cluster) = (self.file.clone(), self.directory.cluster().clone());
+            let (file, cluster) = (self.file.clone(), self.record_index.cluster().clone());
             let read = blocking(move || file.load(&cluster).map_err(|error| error.to_string()));
             match read.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(keys) if keys.is_empty() => {}
@@ -98,14 +100,14 @@ impl Identity {
 
     /// May the keys be stored as the configuration says? None before the system's record is known.
     fn may_keep(&self) -> Option<bool> {
-        let trust = self.directory.trust();
+        let trust = self.record_index.trust();
         if self.file.is_plain() { trust.is_trusted().then_some(trust.demo) } else { Some(true) }
     }
 
     /// Does the tasks that are due; returns the time until the next check.
     async fn look(&self, plan: &mut Plan) -> Result<Duration, String> {
         metrics::insecure_machine_key(self.file.is_plain());
-        let pause = Duration::from_millis(IDENTITY_LOOK_MS);
+        let pause = Duration::from_millis(IDENTITY_POLL_INTERVAL_MS);
         if self.may_keep() != Some(true) {
             return Ok(pause);
         }
@@ -136,12 +138,13 @@ impl Identity {
 
     fn drop_destroyed(&self, plan: &mut Plan) {
         let held = self.keys.newest().into_keys();
-        let destroyed: Vec<Generation> = held.filter(|generation| self.directory.is_destroyed(*generation)).collect();
+        let destroyed: Vec<Generation> =
+            held.filter(|generation| self.record_index.is_destroyed(*generation)).collect();
         if self.keys.forget(&destroyed) {
             tracing::info!(generations = %listed(&destroyed), "attribute keys of destroyed generations are dropped");
             plan.is_unsaved = true;
         }
-        if let Some(me) = self.directory.machine(self.directory.me()) {
+        if let Some(me) = self.record_index.machine(self.record_index.me()) {
             self.keys.forget_earlier(&me);
         }
     }
@@ -149,10 +152,10 @@ impl Identity {
     /// The records that require new keys; none if the present keys are complete. New keys are required if a key is
     /// missing, is not the newest issued one, or is older than the schema.
     fn wanted(&self) -> Option<Basis> {
-        let me = self.directory.machine(self.directory.me())?;
-        let schema = self.directory.schema();
+        let me = self.record_index.machine(self.record_index.me())?;
+        let schema = self.record_index.schema();
         let labels = schema.as_ref().map(|(_, schema)| schema.compiled_labels()).unwrap_or_default();
-        let (generations, held) = (self.directory.generations(), self.keys.newest());
+        let (generations, held) = (self.record_index.generations(), self.keys.newest());
         let is_current = |generation: &Generation| {
             held.get(generation).map(|key| key.attributes()).is_some_and(|attributes| {
                 let has: BTreeSet<String> = attributes.labels().collect();
@@ -166,15 +169,15 @@ impl Identity {
 
     /// Delay before a request for keys. It is zero if this machine cannot open any policy now.
     fn draw_pause(&self) -> Duration {
-        let me = self.directory.machine(self.directory.me());
+        let me = self.record_index.machine(self.record_index.me());
         let opens = |generation| me.as_ref().is_some_and(|me| self.keys.usable(generation, me).is_ok());
-        if !self.directory.live_generations().into_iter().any(opens) {
+        if !self.record_index.live_generations().into_iter().any(opens) {
             return Duration::ZERO;
         }
         let mut random = [0; 4];
         // Without random bytes the request is made at once, which does no harm.
         let share = self.env.rng.fill(&mut random).map_or(0, |()| u32::from_le_bytes(random));
-        spread(self.directory.machines()).mul_f64(f64::from(share) / f64::from(u32::MAX))
+        spread(self.record_index.machines()).mul_f64(f64::from(share) / f64::from(u32::MAX))
     }
 
     async fn fetch(&self, plan: &mut Plan) -> Result<(), String> {
@@ -200,7 +203,7 @@ impl Identity {
         if !problems.is_empty() {
             return Err(problems.join("; "));
         }
-        match self.directory.generations().last() {
+        match self.record_index.generations().last() {
             Some(newest) if !self.keys.newest().contains_key(newest) => {
                 Err(format!("the authority issues no key of generation {newest} yet"))
             }
@@ -216,7 +219,7 @@ impl Identity {
         let held = self.keys.newest().into_iter();
         let keys: Vec<MachineKey> =
             held.map(|(generation, key)| MachineKey { generation, key: key.to_bytes() }).collect();
-        let (file, cluster) = (self.file.clone(), self.directory.cluster().clone());
+        let (file, cluster) = (self.file.clone(), self.record_index.cluster().clone());
         let written = blocking(move || file.store(&cluster, &keys));
         written.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         plan.is_unsaved = false;

@@ -2,8 +2,8 @@
 //!
 //! The key of this machine's certificate is sealed in the same way; [`TlsKey`] contains it decrypted.
 //!
-//! File `attribute-keys` in the data folder: a sealed file (docs/formats.md) of `format (1) | (generation u32, key)*`.
-//! The sealing key has the text form of an operator key.
+//! File `attribute-keys` in the data directory: a sealed file (docs/formats.md) of
+//! `format (1) | (generation u32, key)*`. The sealing key has the text form of an operator key.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -225,7 +225,7 @@ pub struct KeyFile {
 }
 
 impl KeyFile {
-    /// The file in this folder.
+    /// The file in this directory.
     pub fn new(dir: &Path, sealing: Sealing, rng: Arc<dyn Rng>) -> Self {
         Self { path: dir.join(FILE), sealing, rng }
     }

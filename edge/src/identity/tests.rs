@@ -1,4 +1,4 @@
-//! Protection of a stolen data folder, and the checks of the authority's answer to an enrolment.
+//! Protection of a stolen data directory, and the checks of the authority's answer to an enrolment.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -27,14 +27,14 @@ use crate::config::EdgeConfig;
 use crate::config::tests::LEAST;
 use crate::fixture::{World, generation};
 use crate::keyring::Keyring;
-use crate::limits::PLACE_LOOK_EVERY;
+use crate::limits::STARTUP_POLL_INTERVAL;
 
 fn issued(world: &World) -> Vec<MachineKey> {
     vec![MachineKey { generation: generation(1), key: world.key("DE").to_bytes() }]
 }
 
 #[test]
-fn a_stolen_data_folder_opens_nothing_without_the_sealing_key() {
+fn a_stolen_data_directory_opens_nothing_without_the_sealing_key() {
     let (data, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let world = World::new(Mode::Production);
     let cluster = world.store.cluster();
@@ -53,7 +53,7 @@ fn a_stolen_data_folder_opens_nothing_without_the_sealing_key() {
     let again = KeyFile::new(data.path(), Sealing::load(&path).unwrap(), Arc::new(SystemRng));
     let read = again.load(&cluster).unwrap();
     assert_eq!(read[&generation(1)].to_bytes().expose(), keys[0].key.expose());
-    // The thief has another sealing key, none, or another cluster. No sequence of the key's bytes is in the folder.
+    // The thief has another sealing key, none, or another cluster. No sequence of the key's bytes is in the directory.
     let other = Sealing::load_or_make(&elsewhere.path().join("other.key"), &SystemRng).unwrap();
     for thief in [other, Sealing::Plain] {
         assert!(KeyFile::new(data.path(), thief, Arc::new(SystemRng)).load(&cluster).is_err());
@@ -90,9 +90,9 @@ fn a_wildcard_key_is_refused_as_it_comes() {
     assert!(parse(&[MachineKey { generation: generation(1), key: SecretBytes::new(vec![0; 40]) }]).is_err());
 }
 
-/// An authority, a folder for a machine, and a token for it.
-pub(super) struct EnrolmentRig {
-    pub(super) folder: tempfile::TempDir,
+/// An authority, a directory for a machine, and a token for it.
+pub(super) struct EnrolmentFixture {
+    pub(super) directory: tempfile::TempDir,
     ca: CertificateAuthority,
     conf: EdgeConfig,
     token: String,
@@ -102,13 +102,13 @@ fn validity(days: u32) -> Validity {
     Validity::days(days, SystemClock.unix_ms())
 }
 
-impl EnrolmentRig {
+impl EnrolmentFixture {
     pub(super) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let ca = CertificateAuthority::create(&"acme".parse().unwrap(), validity(10), &SystemRng).unwrap();
         let mut conf: EdgeConfig = toml::from_str(LEAST).unwrap();
-        conf.replica.data_dir = folder.path().join("data");
-        let at = |name: &str| folder.path().join("data").join(name);
+        conf.replica.data_dir = directory.path().join("data");
+        let at = |name: &str| directory.path().join("data").join(name);
         conf.replica.tls = TlsFiles { ca: at("ca.pem"), cert: at("tls.crt"), key: at("tls.key") };
         use rustls::pki_types::pem::PemObject;
         let der = rustls::pki_types::CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
@@ -121,11 +121,11 @@ impl EnrolmentRig {
             secret: zeroize::Zeroizing::new("cin_secret".to_owned()),
         };
         let token = token.to_text().to_string();
-        Self { folder, ca, conf, token }
+        Self { directory, ca, conf, token }
     }
 
     pub(super) fn sealing(&self, name: &str) -> Sealing {
-        Sealing::load_or_make(&self.folder.path().join(name), &SystemRng).unwrap()
+        Sealing::load_or_make(&self.directory.path().join(name), &SystemRng).unwrap()
     }
 
     fn issue(&self, enrolment: &Enrolment, name: &str) -> String {
@@ -144,7 +144,7 @@ impl EnrolmentRig {
     pub(super) fn identity(
         &self,
         world: &World,
-        directory: &Directory,
+        record_index: &RecordIndex,
         sealing: Sealing,
         authority: &Path,
     ) -> (Identity, TlsKey) {
@@ -154,7 +154,7 @@ impl EnrolmentRig {
         let key = TlsKey::open(&self.conf.replica.tls.key, &self.sealing("sealing.key"), &pins.cluster).unwrap();
         let files = TlsFiles { key: key.path(), ..self.conf.replica.tls.clone() };
         let identity = Identity {
-            directory: directory.clone(),
+            record_index: record_index.clone(),
             keys: MachineKeys::default(),
             file: KeyFile::new(&self.conf.replica.data_dir, sealing, Arc::new(SystemRng)),
             authority: MachineClient::new(uds_channel(authority)),
@@ -167,10 +167,15 @@ impl EnrolmentRig {
     }
 
     /// The same after years: the certificate must be renewed, and the authority accepts calls but does not answer.
-    fn long_asleep(&self, world: &World, directory: &Directory, sealing: Sealing) -> (Identity, TlsKey, UnixListener) {
-        let silent = self.folder.path().join("authority.sock");
+    fn long_asleep(
+        &self,
+        world: &World,
+        record_index: &RecordIndex,
+        sealing: Sealing,
+    ) -> (Identity, TlsKey, UnixListener) {
+        let silent = self.directory.path().join("authority.sock");
         let authority = UnixListener::bind(&silent).unwrap();
-        let (identity, key) = self.identity(world, directory, sealing, &silent);
+        let (identity, key) = self.identity(world, record_index, sealing, &silent);
         world.store.clock.0.store(4_000_000_000_000, Ordering::Relaxed);
         (identity, key, authority)
     }
@@ -178,7 +183,7 @@ impl EnrolmentRig {
 
 #[test]
 fn a_machine_enrols_once_and_takes_its_pins_from_the_token() {
-    let desk = EnrolmentRig::new();
+    let desk = EnrolmentFixture::new();
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     let pins = desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
@@ -206,7 +211,7 @@ fn a_machine_enrols_once_and_takes_its_pins_from_the_token() {
 
 #[test]
 fn a_new_ca_is_pinned_next_to_the_old_one_until_that_ends() {
-    let desk = EnrolmentRig::new();
+    let desk = EnrolmentFixture::new();
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
@@ -222,7 +227,7 @@ fn a_new_ca_is_pinned_next_to_the_old_one_until_that_ends() {
 
 #[test]
 fn a_machine_enrols_again_and_its_running_process_takes_the_new_key() {
-    let desk = EnrolmentRig::new();
+    let desk = EnrolmentFixture::new();
     let enrol = |again| {
         let enrolment = Enrolment::begin(&desk.token, &desk.conf, again).unwrap();
         let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
@@ -249,18 +254,18 @@ fn a_machine_enrols_again_and_its_running_process_takes_the_new_key() {
 
 #[test]
 fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_next_to_the_old() {
-    let (desk, other) = (EnrolmentRig::new(), EnrolmentRig::new());
+    let (desk, other) = (EnrolmentFixture::new(), EnrolmentFixture::new());
     let enrolment = Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let certificate = desk.issue(&enrolment, "spiffe://acme/edge/fra-1");
     let mut pins = desk.finish(&certificate, desk.ca.certificate_pem(), enrolment).unwrap();
     let ca = &desk.conf.replica.tls.ca;
     pins.check_ca_file(ca).unwrap();
-    let [ours, stranger] = [&desk, &other].map(|desk| desk.ca.certificate_pem().to_owned());
-    for changed in [stranger.clone(), format!("{ours}{stranger}"), String::new()] {
+    let [ours, untrusted] = [&desk, &other].map(|desk| desk.ca.certificate_pem().to_owned());
+    for changed in [untrusted.clone(), format!("{ours}{untrusted}"), String::new()] {
         std::fs::write(ca, changed).unwrap();
         assert!(matches!(pins.check_ca_file(ca), Err(IdentityError::Content { .. })));
     }
-    let problem = pins.check_ca(stranger.as_bytes()).unwrap_err();
+    let problem = pins.check_ca(untrusted.as_bytes()).unwrap_err();
     // The same applies while the process runs: it trusts a newly pinned CA without a restart.
     let key = TlsKey::open(&desk.conf.replica.tls.key, &desk.sealing("sealing.key"), &pins.cluster).unwrap();
     let files = TlsFiles { key: key.path(), ..desk.conf.replica.tls.clone() };
@@ -270,7 +275,7 @@ fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_next_to_the_old(
     };
     std::fs::write(ca, &ours).unwrap();
     let tls = load().unwrap();
-    let both = format!("{ours}{stranger}");
+    let both = format!("{ours}{untrusted}");
     std::fs::write(ca, &both).unwrap();
     for refused in [tls.reload().err(), load().err()] {
         assert!(matches!(refused, Some(TlsError::NotBelieved { .. })), "{refused:?}");
@@ -278,15 +283,15 @@ fn only_pinned_authorities_are_believed_and_a_new_one_is_pinned_next_to_the_old(
     pins.ca_sha256 = format!("{} {}", pins.ca_sha256, problem.rsplit(' ').next().unwrap());
     std::fs::write(desk.conf.trust(), toml::to_string(&pins).unwrap()).unwrap();
     assert_eq!(tls.reload().unwrap(), Reload::Loaded);
-    for known in [&ours, &stranger, &both] {
+    for known in [&ours, &untrusted, &both] {
         pins.check_ca(known.as_bytes()).unwrap();
     }
 }
 
 #[test]
 fn an_answer_that_is_not_of_the_pinned_ca_for_this_machine_and_key_leaves_nothing() {
-    let desk = EnrolmentRig::new();
-    let other = EnrolmentRig::new();
+    let desk = EnrolmentFixture::new();
+    let other = EnrolmentFixture::new();
     let begin = || Enrolment::begin(&desk.token, &desk.conf, false).unwrap();
     let refused = |certificate: &str, ca: &str, enrolment| {
         let error = desk.finish(certificate, ca, enrolment).unwrap_err();
@@ -312,17 +317,17 @@ fn an_answer_that_is_not_of_the_pinned_ca_for_this_machine_and_key_leaves_nothin
     let mut conf = desk.conf.clone();
     conf.replica.cluster = "other".parse().unwrap();
     assert!(matches!(Enrolment::begin(&desk.token, &conf, false), Err(EnrolError::Config(_))));
-    assert!(desk.folder.path().exists());
+    assert!(desk.directory.path().exists());
 }
 
 #[tokio::test]
 async fn signing_begins_once_the_keys_of_an_earlier_process_are_read() {
-    let (desk, mut world) = (EnrolmentRig::new(), World::new(Mode::Production));
+    let (desk, mut world) = (EnrolmentFixture::new(), World::new(Mode::Production));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let (identity, _key, _authority) = desk.long_asleep(&world, &directory, desk.sealing("sealing.key"));
-    let keyring = Keyring::new(directory.clone(), identity.keys.clone());
-    identity.file.store(directory.cluster(), &issued(&world)).unwrap();
+    let record_index = world.store.record_index(None);
+    let (identity, _key, _authority) = desk.long_asleep(&world, &record_index, desk.sealing("sealing.key"));
+    let keyring = Keyring::new(record_index.clone(), identity.keys.clone());
+    identity.file.store(record_index.cluster(), &issued(&world)).unwrap();
     // A pipe replaces the file: reading it takes until this test has written.
     let path = desk.conf.replica.data_dir.join("attribute-keys");
     let kept = std::fs::read(&path).unwrap();
@@ -332,12 +337,12 @@ async fn signing_begins_once_the_keys_of_an_earlier_process_are_read() {
     let running = tokio::spawn(identity.run(shutdown.clone()));
     let opened = tokio::task::spawn_blocking(move || std::fs::OpenOptions::new().write(true).open(path));
     let mut pipe = opened.await.unwrap().unwrap();
-    assert!(directory.trust().may_sign_local());
-    assert_eq!(signs_in(&directory, &keyring), None, "a visitor would be told that this machine has no key");
+    assert!(record_index.trust().may_sign_local());
+    assert_eq!(signs_in(&record_index, &keyring), None, "a visitor would be told that this machine has no key");
     pipe.write_all(&kept).unwrap();
     drop(pipe);
-    while signs_in(&directory, &keyring).is_none() {
-        tokio::time::sleep(PLACE_LOOK_EVERY).await;
+    while signs_in(&record_index, &keyring).is_none() {
+        tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
     }
     assert_eq!(keyring.generation(), 1);
     shutdown.trigger();
@@ -346,19 +351,19 @@ async fn signing_begins_once_the_keys_of_an_earlier_process_are_read() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_in_clear_wait_for_the_systems_record_and_never_for_the_authority() {
-    let (desk, mut world) = (EnrolmentRig::new(), World::new(Mode::Demo));
-    let directory = world.store.directory(None);
-    let (identity, _key, _authority) = desk.long_asleep(&world, &directory, Sealing::Plain);
-    identity.file.store(directory.cluster(), &issued(&world)).unwrap();
-    let keyring = Keyring::new(directory.clone(), identity.keys.clone());
+    let (desk, mut world) = (EnrolmentFixture::new(), World::new(Mode::Demo));
+    let record_index = world.store.record_index(None);
+    let (identity, _key, _authority) = desk.long_asleep(&world, &record_index, Sealing::Plain);
+    identity.file.store(record_index.cluster(), &issued(&world)).unwrap();
+    let keyring = Keyring::new(record_index.clone(), identity.keys.clone());
     let (shutdown, begun) = (Shutdown::new(), Instant::now());
     let running = tokio::spawn(identity.run(shutdown.clone()));
-    tokio::time::sleep(10 * PLACE_LOOK_EVERY).await;
+    tokio::time::sleep(10 * STARTUP_POLL_INTERVAL).await;
     assert!(!keyring.is_settled(), "whether the system is a demonstration is not known yet");
     world.store.cover();
-    directory.catch_up();
-    while signs_in(&directory, &keyring).is_none() {
-        tokio::time::sleep(PLACE_LOOK_EVERY).await;
+    record_index.catch_up();
+    while signs_in(&record_index, &keyring).is_none() {
+        tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
     }
     assert_eq!(keyring.generation(), 1);
     assert!(begun.elapsed() < CALL_MAX, "it waited for the authority");

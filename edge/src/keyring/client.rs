@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::{KeyUnavailable, Keyring, rejected};
-use crate::directory::{CertRef, Unusable};
+use crate::record_index::{CertRef, Unusable};
 
 impl Keyring {
     /// The TLS configuration for connections to a certificate's key server.
@@ -20,7 +20,7 @@ impl Keyring {
         let server = cert.key_server.clone().ok_or(Unusable::Missing("key server's record"))?;
         let policy = self.allowed(&cert.cert.policy)?;
         self.check_opens(&policy)?;
-        let (secret, cluster) = (self.policy_key(&policy).await?, self.shared.directory.cluster().clone());
+        let (secret, cluster) = (self.policy_key(&policy).await?, self.shared.record_index.cluster().clone());
         let opened = self.shared.parsing.run(move || {
             let wrapped = WrappedSecret::from_bytes(&cert.cert.wrapped_key).map_err(rejected)?;
             let pkcs8 = secret.unwrap(&cert.cert.context(&cluster), &wrapped).map_err(rejected)?;

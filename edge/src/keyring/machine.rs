@@ -14,7 +14,7 @@ use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::limits::LIVE_GENERATIONS_MAX;
 use tokio::sync::watch;
 
-use crate::directory::MachineView;
+use crate::record_index::MachineView;
 
 /// Reason why an attribute key is not used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

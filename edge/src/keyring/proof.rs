@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{KeyUnavailable, Keyring, Opening, PolicyKey, policy_key};
-use crate::directory::PolicyView;
 use crate::limits::{REOPENED_AT_ONCE, REOPENED_IN_A_ROW};
+use crate::record_index::PolicyView;
 
 /// Progress of the proof.
 #[derive(Default)]
@@ -93,10 +93,10 @@ impl Keyring {
 
     /// Opens policy keys again through the active generation only, until all are done or `changes` has news.
     pub(super) async fn prove(&self, changes: &watch::Receiver<u64>) {
-        let directory = &self.shared.directory;
-        let Some(generation) = directory.active_generation().filter(|_| self.could_look()) else { return };
+        let record_index = &self.shared.record_index;
+        let Some(generation) = record_index.active_generation().filter(|_| self.could_look()) else { return };
         let Ok(key) = self.machine_key(generation) else { return };
-        let mut policies = directory.policies();
+        let mut policies = record_index.policies();
         policies.retain(|policy| policy.policy.is_satisfied_by(key.attributes()));
         let mut waiting = 0;
         for some in self.shared.proof.left(generation, policies).chunks(REOPENED_IN_A_ROW) {
@@ -126,7 +126,7 @@ impl Keyring {
             Err(error) => {
                 tracing::debug!(%error, policy = %policy.record.id.0, %generation, "cannot reopen a policy's key");
                 let has_ciphertext = |opening: Opening| {
-                    self.shared.directory.ciphertext(&policy.reference(), opening.generation).is_ok()
+                    self.shared.record_index.ciphertext(&policy.reference(), opening.generation).is_ok()
                 };
                 let mut older = self.openings(policy).filter(|opening| opening.generation != generation);
                 matches!(error, KeyUnavailable::NoCiphertext | KeyUnavailable::Rejected(_))

@@ -16,8 +16,8 @@ fn keys(world: &World, country: &str) -> MachineKeys {
     keys
 }
 
-fn view(directory: &Directory, cert: &Cert) -> CertRef {
-    directory.cert(&cert.zone, &cert.id).unwrap()
+fn view(record_index: &RecordIndex, cert: &Cert) -> CertRef {
+    record_index.cert(&cert.zone, &cert.id).unwrap()
 }
 
 #[tokio::test]
@@ -27,13 +27,13 @@ async fn a_satisfied_policy_opens_once_and_its_key_signs() {
     let certs = [world.cert("a.example", 1, &policy), world.cert("b.example", 2, &policy)];
     certs.iter().for_each(|cert| world.serve(cert));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
-    let first = view(&directory, &certs[0]);
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    let first = view(&record_index, &certs[0]);
     let key = keyring.key(&first).await.unwrap();
     key.sign(Scheme::EcdsaSecp256r1Sha256, &Input::Digest(vec![7; 32].into())).unwrap();
     assert!(Arc::ptr_eq(&key, &keyring.key(&first).await.unwrap()), "parsed once");
-    keyring.key(&view(&directory, &certs[1])).await.unwrap();
+    keyring.key(&view(&record_index, &certs[1])).await.unwrap();
     assert_eq!((keyring.decryptions(), keyring.generation()), (1, 1));
 }
 
@@ -44,11 +44,11 @@ async fn many_callers_at_once_cost_one_decryption() {
     let certs: Vec<_> = (1..=8).map(|n| world.cert(&format!("a{n}.example"), n, &policy)).collect();
     certs.iter().for_each(|cert| world.serve(cert));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
     let mut callers = tokio::task::JoinSet::new();
     for n in 0..64 {
-        let (keyring, cert) = (keyring.clone(), view(&directory, &certs[n % certs.len()]));
+        let (keyring, cert) = (keyring.clone(), view(&record_index, &certs[n % certs.len()]));
         callers.spawn(async move { keyring.key(&cert).await.map(drop) });
     }
     while let Some(called) = callers.join_next().await {
@@ -64,9 +64,9 @@ async fn a_policy_that_is_not_satisfied_costs_nothing_and_opens_nothing() {
     let cert = world.cert("a.example", 1, &policy);
     world.serve(&cert);
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
-    let cert = view(&directory, &cert);
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    let cert = view(&record_index, &cert);
     assert_eq!(keyring.key(&cert).await.unwrap_err(), KeyUnavailable::NotSatisfied);
     assert_eq!(keyring.could_open(&cert.cert.policy), Err(KeyUnavailable::NotSatisfied));
     keyring.open_all().await;
@@ -80,15 +80,15 @@ async fn new_keys_are_opened_eagerly_and_dropped_when_this_machine_is_revoked() 
     let cert = world.cert("a.example", 1, &policies[2]);
     world.serve(&cert);
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
     keyring.open_all().await;
     assert_eq!((keyring.open_policies(), keyring.decryptions()), (2, 2));
-    let cert = view(&directory, &cert);
+    let cert = view(&record_index, &cert);
     keyring.key(&cert).await.unwrap();
     assert_eq!(keyring.decryptions(), 2);
     world.revoke("fra-1");
-    directory.catch_up();
+    record_index.catch_up();
     assert_eq!(keyring.key(&cert).await.unwrap_err(), KeyUnavailable::NoKey, "also what was open");
     keyring.open_all().await;
     assert_eq!(keyring.open_policies(), 0);
@@ -103,8 +103,8 @@ async fn a_policy_key_that_was_made_again_after_a_restore_is_opened_at_once() {
     let lost = world.policy("not country: US");
     world.serve(&world.cert("a.example", 1, &lost));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
     keyring.open_all().await;
     world.store.clock.0.fetch_add(1, Ordering::Relaxed);
     restored.put(restored.history(7));
@@ -114,8 +114,8 @@ async fn a_policy_key_that_was_made_again_after_a_restore_is_opened_at_once() {
     assert!(lost.0 == made_again.0 && lost.1.public_key().as_bytes() != made_again.1.public_key().as_bytes());
     let cert = world.cert("a.example", 1, &made_again);
     world.serve(&cert);
-    directory.catch_up();
-    keyring.key(&view(&directory, &cert)).await.unwrap();
+    record_index.catch_up();
+    keyring.key(&view(&record_index, &cert)).await.unwrap();
     keyring.open_all().await;
     assert_eq!(keyring.open_policies(), 2, "the lost one is wiped");
 }
@@ -127,15 +127,15 @@ async fn the_first_pass_completes_once_the_initial_keys_are_opened() {
     world.serve(&world.cert("a.example", 1, &policy));
     world.store.cover();
     let machine = MachineKeys::default();
-    let keyring = Keyring::new(world.store.directory(None), machine.clone());
+    let keyring = Keyring::new(world.store.record_index(None), machine.clone());
     let shutdown = Shutdown::new();
     tokio::spawn(keyring.clone().run(shutdown.clone()));
-    tokio::time::sleep(5 * FIRST_LOOK_EVERY).await;
-    assert!(!keyring.has_looked(), "what an earlier process kept is not here yet");
+    tokio::time::sleep(5 * FIRST_POLL_INTERVAL).await;
+    assert!(!keyring.initial_scan_done(), "what an earlier process kept is not here yet");
     machine.take(BTreeMap::from([(generation(1), world.key("DE"))]));
     machine.settle();
-    while !keyring.has_looked() {
-        tokio::time::sleep(FIRST_LOOK_EVERY).await;
+    while !keyring.initial_scan_done() {
+        tokio::time::sleep(FIRST_POLL_INTERVAL).await;
     }
     assert_eq!(keyring.open_policies(), 1);
     let _ = shutdown.drain().await;
@@ -152,10 +152,10 @@ async fn another_key_than_the_certificate_shows_is_never_used() {
     let moved = Cert { wrapped_key: cert.wrapped_key.clone(), ..world.cert("b.example", 2, &policy) };
     world.serve(&moved);
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
     for cert in [cert, moved] {
-        let refused = keyring.key(&view(&directory, &cert)).await.unwrap_err();
+        let refused = keyring.key(&view(&record_index, &cert)).await.unwrap_err();
         assert!(matches!(refused, KeyUnavailable::Rejected(_)), "{refused}");
     }
 }
@@ -168,14 +168,14 @@ async fn a_key_that_does_not_open_uses_a_thread_only_once() {
     let honest = world.cert("b.example", 2, &policy);
     [&garbage, &honest].into_iter().for_each(|cert| world.serve(cert));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
-    let refused = keyring.key(&view(&directory, &garbage)).await.unwrap_err();
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    let refused = keyring.key(&view(&record_index, &garbage)).await.unwrap_err();
     assert!(matches!(refused, KeyUnavailable::Rejected(_)), "{refused}");
-    keyring.key(&view(&directory, &honest)).await.unwrap();
+    keyring.key(&view(&record_index, &honest)).await.unwrap();
     // From here on, a request for a thread gets `Busy`.
     keyring.shared.parsing.free.close();
-    assert_eq!(keyring.key(&view(&directory, &garbage)).await.unwrap_err(), refused);
+    assert_eq!(keyring.key(&view(&record_index, &garbage)).await.unwrap_err(), refused);
 }
 
 #[tokio::test]
@@ -185,34 +185,34 @@ async fn a_key_that_differs_from_the_issued_one_is_not_used() {
     let cert = world.cert("a.example", 1, &policy);
     world.serve(&cert);
     world.store.cover();
-    let directory = world.store.directory(None);
+    let record_index = world.store.record_index(None);
     // This key could open the policy, but its machine's record says DE.
     let stolen = keys(&world, "US");
-    let me = directory.machine(directory.me()).unwrap();
+    let me = record_index.machine(record_index.me()).unwrap();
     assert_eq!(stolen.usable(generation(1), &me).unwrap_err(), KeyRefused::Differs);
     assert_eq!(stolen.usable(generation(2), &me).unwrap_err(), KeyRefused::Missing);
-    let keyring = Keyring::new(directory.clone(), stolen);
-    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
+    let keyring = Keyring::new(record_index.clone(), stolen);
+    assert_eq!(keyring.key(&view(&record_index, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
     assert_eq!((keyring.decryptions(), keyring.generation()), (0, 0));
     // Later the record says US, and the key is used.
     world.machine("fra-1", "fra", "US");
-    directory.catch_up();
-    keyring.key(&view(&directory, &cert)).await.unwrap();
+    record_index.catch_up();
+    keyring.key(&view(&record_index, &cert)).await.unwrap();
     world.store.end::<Machine>(cinnabar_authority_api::RecordKey::Machine("fra-1".parse().unwrap()));
-    directory.catch_up();
-    assert_eq!(keyring.key(&view(&directory, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
+    record_index.catch_up();
+    assert_eq!(keyring.key(&view(&record_index, &cert)).await.unwrap_err(), KeyUnavailable::NoKey);
 }
 
 #[test]
 fn a_key_with_a_wildcard_is_not_used() {
     let mut world = World::new(Mode::Production);
     world.store.cover();
-    let directory = world.store.directory(None);
+    let record_index = world.store.record_index(None);
     let attributes = cinnabar_abe::danger::attributes([], [&b"country"[..]]);
     let wild = cinnabar_abe::danger::keygen(&world.secret, &mut rng(), &attributes).unwrap();
     let keys = MachineKeys::default();
     keys.take(BTreeMap::from([(generation(1), wild)]));
-    let me = directory.machine(directory.me()).unwrap();
+    let me = record_index.machine(record_index.me()).unwrap();
     assert_eq!(keys.usable(generation(1), &me).unwrap_err(), KeyRefused::Wildcard);
 }
 
@@ -224,8 +224,8 @@ fn cold_keys_are_parsed_on_few_threads() {
     let certs: Vec<_> = (1..=KEYS).map(|n| world.cert(&format!("a{n}.example"), n, &policy)).collect();
     certs.iter().for_each(|cert| world.serve(cert));
     world.store.cover();
-    let directory = world.store.directory(None);
-    let keyring = Keyring::new(directory.clone(), keys(&world, "DE"));
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
     let started = Arc::new(AtomicUsize::new(0));
     let count = started.clone();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -237,7 +237,7 @@ fn cold_keys_are_parsed_on_few_threads() {
         .unwrap();
     runtime.block_on(async {
         let opened = certs.iter().map(|cert| {
-            let cert = view(&directory, cert);
+            let cert = view(&record_index, cert);
             async { keyring.key(&{ cert }).await.map(drop) }
         });
         for opened in futures::future::join_all(opened).await {

@@ -1,4 +1,4 @@
-//! Choice of the machines for a request: data centres in order of their latency, and within one the less loaded of two
+//! Choice of the machines for a request: data centers in order of their latency, and within one the less loaded of two
 //! random machines.
 
 use std::cmp::Ordering;
@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use super::latency::Latency;
 use super::pool::{Pool, Target};
-use crate::directory::{Holder, Holders};
 use crate::limits::TARGETS_PER_DATA_CENTER;
+use crate::record_index::{Holder, Holders};
 
-/// A data centre in the order of requests.
+/// A data center in the order of requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ranked {
-    /// The data centre.
+    /// The data center.
     pub data_center: DataCenterId,
     /// Number of its machines that hold the key, without this machine.
     pub machines: usize,
@@ -26,8 +26,8 @@ pub struct Ranked {
     pub round_trip: Option<Duration>,
 }
 
-/// The data centres that hold a key. Those with a machine that accepts requests come first; then this machine's own
-/// data centre, then the others by latency, then by name.
+/// The data centers that hold a key. Those with a machine that accepts requests come first; then this machine's own
+/// data center, then the others by latency, then by name.
 pub fn order(
     holders: &Holders,
     me: &MachineId,
@@ -42,7 +42,7 @@ pub fn order(
         let count = others.clone().count();
         let usable: Vec<bool> = others.filter_map(|holder| Some(pool.get(holder)?.is_usable(now))).collect();
         let unusable = usable.iter().filter(|usable| !**usable).count();
-        // If no known machine of a data centre answers, the others are assumed to be down, too.
+        // If no known machine of a data center answers, the others are assumed to be down, too.
         let is_down = unusable > 0 && unusable == usable.len();
         let ranked = Ranked {
             data_center: data_center.clone(),
@@ -59,16 +59,16 @@ pub fn order(
     found.into_iter().map(|(_, ranked)| ranked).collect()
 }
 
-/// Compares two data centres, each with its latency in microseconds. The simulator uses the same rule.
+/// Compares two data centers, each with its latency in microseconds. The simulator uses the same rule.
 pub fn rank(a: f64, one: &Ranked, b: f64, other: &Ranked) -> Ordering {
     let health = (one.healthy == 0).cmp(&(other.healthy == 0));
     let distance = a.partial_cmp(&b).unwrap_or(Ordering::Equal);
     health.then(distance).then_with(|| one.data_center.cmp(&other.data_center))
 }
 
-/// A machine of a data centre that was not tried yet: the less loaded of two random ones that are connected and accept
+/// A machine of a data center that was not tried yet: the less loaded of two random ones that are connected and accept
 /// requests. If there is none, the first machines in this node's own order are connected. Each node has a different
-/// order, so that the load spreads over the data centre. Machines that did not answer come last.
+/// order, so that the load spreads over the data center. Machines that did not answer come last.
 pub fn pick(
     holders: &Holders,
     data_center: &DataCenterId,

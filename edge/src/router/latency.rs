@@ -1,8 +1,8 @@
-//! Latency of data centres, measured with probes and requests.
+//! Latency of data centers, measured with probes and requests.
 //!
-//! Invariant: a data centre moves in the order only when its time has changed by 10 % or 5 ms, whichever is less. A
+//! Invariant: a data center moves in the order only when its time has changed by 10 % or 5 ms, whichever is less. A
 //! probe changes the smoothed round trip. A request that took longer than the known time counts at once, and its effect
-//! fades (peak EWMA). So a data centre that answers probes fast and requests slowly moves back as long as this
+//! fades (peak EWMA). So a data center that answers probes fast and requests slowly moves back as long as this
 //! continues.
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::limits::{EWMA_WEIGHT, MOVES_BY_SHARE, MOVES_BY_US, PEAK_FADES};
 
-/// Measured latency of all data centres.
+/// Measured latency of all data centers.
 #[derive(Debug, Default)]
 pub struct Latency {
     data_centers: Mutex<HashMap<DataCenterId, Times>>,
@@ -45,7 +45,7 @@ fn us(time: Duration) -> f64 {
 }
 
 impl Latency {
-    /// Adds the duration of a probe of this data centre.
+    /// Adds the duration of a probe of this data center.
     pub fn probed(&self, data_center: &DataCenterId, took: Duration, now: Instant) {
         let sample = us(took);
         let mut all = self.data_centers.lock();
@@ -55,10 +55,10 @@ impl Latency {
         }
     }
 
-    /// Adds the duration of a request to this data centre, or the time after which it was cancelled.
+    /// Adds the duration of a request to this data center, or the time after which it was cancelled.
     pub fn requested(&self, data_center: &DataCenterId, took: Duration, now: Instant) {
         let sample = us(took);
-        // A data centre without a probe stays unmeasured: the duration of a request is not a distance.
+        // A data center without a probe stays unmeasured: the duration of a request is not a distance.
         if let Some(times) = self.data_centers.lock().get_mut(data_center) {
             times.peak = times.cost(now).max(sample);
             times.peak_at = now;
@@ -71,7 +71,7 @@ impl Latency {
         all.get(data_center).map(|times| Duration::from_secs_f64(times.probed.max(0.0) / 1e6))
     }
 
-    /// The latency that determines the order, in microseconds; infinite for data centres that were not measured.
+    /// The latency that determines the order, in microseconds; infinite for data centers that were not measured.
     pub fn place(&self, data_center: &DataCenterId, now: Instant) -> f64 {
         let mut all = self.data_centers.lock();
         let Some(times) = all.get_mut(data_center) else { return f64::INFINITY };
@@ -82,7 +82,7 @@ impl Latency {
         times.settled
     }
 
-    /// Removes data centres that no longer exist.
+    /// Removes data centers that no longer exist.
     pub fn retain(&self, keep: impl Fn(&DataCenterId) -> bool) {
         self.data_centers.lock().retain(|data_center, _| keep(data_center));
     }
@@ -109,7 +109,7 @@ mod tests {
             latency.probed(&dc("fra"), MS * millis, clock.now());
             assert_eq!(latency.place(&dc("fra"), clock.now()), place, "{millis}");
         }
-        // For a near data centre, 10 % is less than 5 ms.
+        // For a near data center, 10 % is less than 5 ms.
         latency.probed(&dc("ams"), MS * 10, clock.now());
         latency.probed(&dc("ams"), MS * 11, clock.now());
         assert_eq!(latency.place(&dc("ams"), clock.now()), 10_000.0);

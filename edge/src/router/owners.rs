@@ -1,8 +1,8 @@
-//! The router's view of its pod: the data centres that it owns, and the owners that it can use for the others.
+//! The router's view of its pod: the data centers that it owns, and the owners that it can use for the others.
 //!
-//! Flow: every machine probes all members of its pod. The answer lists the data centres that the member owns, with
-//! their round trips and health. So a machine orders data centres to which it has no connection.
-//! Invariant: a data centre is left to its owners only while one of them answers probes in time and lists it. In all
+//! Flow: every machine probes all members of its pod. The answer lists the data centers that the member owns, with
+//! their round trips and health. So a machine orders data centers to which it has no connection.
+//! Invariant: a data center is left to its owners only while one of them answers probes in time and lists it. In all
 //! other cases (owners that are down, slow or have another setting) this node measures and connects it itself.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,18 +19,18 @@ use tokio::time::Instant;
 use super::Router;
 use super::pod::Pod;
 use super::pool::Target;
-use crate::directory::Holders;
 use crate::limits::{OWNER_SLOW, PROBE_TIMEOUT};
+use crate::record_index::Holders;
 
 /// The pod, and the routes of its members.
 #[derive(Default)]
 pub(super) struct Owners {
     pub pod: ArcSwap<Pod>,
-    /// From each member's last probe; only of data centres that it owns.
+    /// From each member's last probe; only of data centers that it owns.
     routes: RwLock<BTreeMap<MachineId, BTreeMap<DataCenterId, Route>>>,
 }
 
-/// An owner that offers to relay requests to a data centre.
+/// An owner that offers to relay requests to a data center.
 pub(super) struct Owner {
     pub target: Arc<Target>,
     /// Has it an open connection there?
@@ -40,7 +40,7 @@ pub(super) struct Owner {
 }
 
 impl Router {
-    /// The usable owners of a data centre; none if this machine is one. Each machine has its own order, so that both
+    /// The usable owners of a data center; none if this machine is one. Each machine has its own order, so that both
     /// owners carry load and keep their connections.
     pub(super) fn owners_of(&self, data_center: &DataCenterId, now: Instant) -> Vec<Owner> {
         let pod = self.owners.pod.load();
@@ -58,18 +58,18 @@ impl Router {
         found
     }
 
-    /// Do the owners of a data centre report it as down?
+    /// Do the owners of a data center report it as down?
     pub(super) fn is_down_for_owners(&self, data_center: &DataCenterId, now: Instant) -> bool {
         self.owners_of(data_center, now).first().is_some_and(|owner| owner.is_down)
     }
 
-    /// The data centres that this node leaves to their owners.
+    /// The data centers that this node leaves to their owners.
     pub(super) fn shared(&self) -> BTreeSet<DataCenterId> {
         let (pod, now) = (self.owners.pod.load(), self.env.clock.now());
         pod.targets().filter(|data_center| !self.owners_of(data_center, now).is_empty()).cloned().collect()
     }
 
-    /// Computes the pod from the directory.
+    /// Computes the pod from the record index.
     pub(super) fn refresh_pod(&self, peers: &Holders) -> Arc<Pod> {
         let pod = Arc::new(Pod::new(self.config.pod_size, &self.me, &self.data_center, peers));
         self.owners.pod.store(pod.clone());
@@ -77,7 +77,7 @@ impl Router {
         pod
     }
 
-    /// Does this node relay requests of this machine to the data centre?
+    /// Does this node relay requests of this machine to the data center?
     pub(super) fn relays(&self, member: &MachineId, data_center: &DataCenterId) -> bool {
         let pod = self.owners.pod.load();
         pod.has(member) && pod.is_owner(&self.me, data_center)

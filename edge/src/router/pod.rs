@@ -1,9 +1,9 @@
-//! Pods: the machines of a data centre that share their connections to other data centres.
+//! Pods: the machines of a data center that share their connections to other data centers.
 //!
-//! Flow: the machines of a data centre, in the order of their names, are divided into pods of equal size. In a pod, two
-//! machines are the owners of each other data centre: only they connect to it.
+//! Flow: the machines of a data center, in the order of their names, are divided into pods of equal size. In a pod, two
+//! machines are the owners of each other data center: only they connect to it.
 //! Invariant: machines with the same records and setting compute the same pods and owners, in every version. When a
-//! machine leaves a pod, only the data centres that it owned get another owner. Source: Thaler and Ravishankar, "Using
+//! machine leaves a pod, only the data centers that it owned get another owner. Source: Thaler and Ravishankar, "Using
 //! name-based mappings to increase hit rates", 1998 (rendezvous hashing).
 
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
 
-use crate::directory::{Holder, Holders};
 use crate::limits::{OWNERS_PER_DATA_CENTER, POD_MACHINES_MAX, PODS_FROM_DATA_CENTERS};
+use crate::record_index::{Holder, Holders};
 
 /// The hash of a name, for rendezvous hashing. It is the same in every version.
 #[derive(Debug, Clone, Copy)]
 pub struct NameHash(u64);
 
 impl NameHash {
-    /// Hashes the name of a machine or a data centre.
+    /// Hashes the name of a machine or a data center.
     pub fn of(name: &str) -> Self {
         Self(name.bytes().fold(0, |hash, byte| split_mix((hash ^ u64::from(byte)).wrapping_add(SPLIT_MIX_STEP))))
     }
@@ -72,17 +72,17 @@ impl Pod {
         self.members.iter().any(|member| member.machine == *machine)
     }
 
-    /// The data centres that have owners.
+    /// The data centers that have owners.
     pub fn targets(&self) -> impl Iterator<Item = &DataCenterId> {
         self.owners.keys()
     }
 
-    /// The owners of a data centre; none for the pod's own.
+    /// The owners of a data center; none for the pod's own.
     pub fn owners(&self, data_center: &DataCenterId) -> impl Iterator<Item = &Holder> {
         self.owners.get(data_center).into_iter().flatten().map(|owner| &self.members[*owner])
     }
 
-    /// Is this machine an owner of the data centre?
+    /// Is this machine an owner of the data center?
     pub fn is_owner(&self, machine: &MachineId, data_center: &DataCenterId) -> bool {
         self.owners(data_center).any(|owner| owner.machine == *machine)
     }
@@ -92,7 +92,7 @@ impl Pod {
 mod tests {
     use super::*;
 
-    /// `dc000` has this many machines, the other data centres have one.
+    /// `dc000` has this many machines, the other data centers have one.
     fn peers(data_centers: usize, machines: usize) -> Holders {
         let machine = |n, m| Holder { machine: format!("m{n:03}-{m:03}").parse().unwrap(), address: String::new() };
         let data_center = |n| {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_the_default_from_50_data_centres_on() {
+    fn pods_are_the_default_from_50_data_centers_on() {
         let size =
             |setting, data_centers, machines| pod(setting, "m000-000", &peers(data_centers, machines)).members().len();
         assert_eq!(

@@ -1,8 +1,8 @@
-//! Connections to other machines: those of the nearest data centres are kept, others are made on demand.
+//! Connections to other machines: those of the nearest data centers are kept, others are made on demand.
 //!
-//! Invariant: every data centre can be reached at any time. The number of connected machines is limited, and a new one
-//! replaces the one that has had no request for the longest time. In each data centre a node uses few machines, and
-//! each node uses different ones (rendezvous hashing), so that a large system does not fill a small data centre with
+//! Invariant: every data center can be reached at any time. The number of connected machines is limited, and a new one
+//! replaces the one that has had no request for the longest time. In each data center a node uses few machines, and
+//! each node uses different ones (rendezvous hashing), so that a large system does not fill a small data center with
 //! connections. A connection is for one machine by name and accepts no other; if it stalls, the machine's other
 //! connection is used.
 
@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
-use cinnabar_edge_api::Refusal;
+use cinnabar_edge_api::Rejection;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_client::PeerClient;
 use cinnabar_edge_api::proto::{ProbeRequest, ProbeResponse, Route, SignRequest, Signature};
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::{Net, Role, Tls};
 use metrics::Histogram;
 use parking_lot::{Mutex, RwLock};
@@ -26,11 +26,11 @@ use tonic::transport::Channel;
 
 use super::breaker::Breaker;
 use super::pod::{NameHash, Pod};
-use crate::directory::{Holder, Holders};
 use crate::limits::{
     CONNECTION_LOADED, CONNECTIONS_PER_MACHINE, DIRECT_IDLE, NEAR_DATA_CENTERS, PROBE_FAILURES, PROBE_TIMEOUT,
     TARGET_IDLE, TARGETS_MAX, TARGETS_PER_DATA_CENTER, TARGETS_PROBED_MAX,
 };
+use crate::record_index::{Holder, Holders};
 use crate::signer::SignMetrics;
 
 /// One connection with its stream.
@@ -50,7 +50,7 @@ struct Connection {
 pub struct Target {
     /// The machine.
     pub machine: MachineId,
-    /// Its data centre.
+    /// Its data center.
     pub data_center: DataCenterId,
     address: String,
     connections: [Connection; CONNECTIONS_PER_MACHINE],
@@ -107,7 +107,7 @@ pub struct AttemptLimit {
 /// Conclusion from an attempt about the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It answers, even if with a refusal. A machine that reports a missed deadline is overloaded, not broken.
+    /// It answers, even if with a rejection. A machine that reports a missed deadline is overloaded, not broken.
     Answers,
     /// It does not answer, or has an internal error.
     Fault,
@@ -117,12 +117,12 @@ pub enum Verdict {
 
 impl Verdict {
     /// `answer` is none if the attempt timed out.
-    fn new(answer: Option<Result<(), RefusalCode>>, is_full: bool) -> Self {
+    fn new(answer: Option<Result<(), RejectionCode>>, is_full: bool) -> Self {
         match answer {
             None if is_full => Self::Fault,
             None => Self::Nothing,
             // No machine sends `NO_HOLDER`: the connection failed.
-            Some(Err(RefusalCode::NoHolder | RefusalCode::Internal)) => Self::Fault,
+            Some(Err(RejectionCode::NoHolder | RejectionCode::Internal)) => Self::Fault,
             Some(_) => Self::Answers,
         }
     }
@@ -131,7 +131,7 @@ impl Verdict {
 /// Result of an attempt.
 pub struct Attempted {
     /// The answer.
-    pub answer: Result<Signature, Refusal>,
+    pub answer: Result<Signature, Rejection>,
     /// Its duration.
     pub took: Duration,
     /// The conclusion about the machine.
@@ -184,7 +184,7 @@ impl Target {
     pub async fn attempt(
         &self,
         request: SignRequest,
-        patience: AttemptLimit,
+        attempt_limit: AttemptLimit,
         clock: &dyn cinnabar_runtime::Clock,
     ) -> Attempted {
         let start = clock.now();
@@ -194,14 +194,14 @@ impl Target {
         let connection = self.connection();
         let _pending = Pending::new(&connection.pending);
         let answered = connection.answered.load(Ordering::Relaxed);
-        let answer = tokio::time::timeout(patience.timeout, connection.client.sign_message(request)).await.ok();
+        let answer = tokio::time::timeout(attempt_limit.timeout, connection.client.sign_message(request)).await.ok();
         let now = clock.now();
         let took = now.saturating_duration_since(start);
         self.seconds.record(took.as_secs_f64());
-        let code = answer.as_ref().map(|answer| answer.as_ref().map(drop).map_err(|refusal| refusal.code));
-        // A refusal with an attempt is an owner's report about a holder.
-        let is_report = matches!(&answer, Some(Err(refusal)) if !refusal.tried.is_empty());
-        let verdict = if is_report { Verdict::Answers } else { Verdict::new(code, patience.is_full) };
+        let code = answer.as_ref().map(|answer| answer.as_ref().map(drop).map_err(|rejection| rejection.code));
+        // A rejection with an attempt is an owner's report about a holder.
+        let is_report = matches!(&answer, Some(Err(rejection)) if !rejection.tried.is_empty());
+        let verdict = if is_report { Verdict::Answers } else { Verdict::new(code, attempt_limit.is_full) };
         let ejected = match verdict {
             Verdict::Answers => {
                 connection.answered.fetch_add(1, Ordering::Relaxed);
@@ -221,8 +221,9 @@ impl Target {
         };
         // If a trial has no conclusion, the next request is the trial.
         entered.settled = verdict != Verdict::Nothing;
-        let silent =
-            || Refusal::new(RefusalCode::Deadline, format!("no answer in {} ms", patience.timeout.as_millis()));
+        let silent = || {
+            Rejection::new(RejectionCode::Deadline, format!("no answer in {} ms", attempt_limit.timeout.as_millis()))
+        };
         Attempted { answer: answer.unwrap_or_else(|| Err(silent())), took, verdict, ejected }
     }
 
@@ -393,9 +394,9 @@ impl Pool {
     }
 
     /// Drops machines that have left, moved, or are no longer needed. Connects some machines in the nearest data
-    /// centres and in those that had requests recently. `near` are data centres by distance: the first
+    /// centers and in those that had requests recently. `near` are data centers by distance: the first
     /// [`NEAR_DATA_CENTERS`] are connected, and existing connections to the others are kept, so that a small change of
-    /// a distance changes nothing. The members of the pod are connected, too; `shared` are the data centres that are
+    /// a distance changes nothing. The members of the pod are connected, too; `shared` are the data centers that are
     /// left to them.
     pub fn refresh(
         &self,
@@ -436,7 +437,7 @@ impl Pool {
         }
     }
 
-    /// The machines of a data centre that this node uses: the first ones in its own order, and more of them while some
+    /// The machines of a data center that this node uses: the first ones in its own order, and more of them while some
     /// cannot be reached.
     fn drawn<'a>(&self, machines: &'a [Holder]) -> impl Iterator<Item = &'a Holder> {
         let mut drawn: Vec<&Holder> = machines.iter().filter(|holder| holder.machine != self.me).collect();
@@ -464,7 +465,7 @@ mod tests {
 
     #[test]
     fn only_real_timeouts_and_broken_connections_count_as_faults() {
-        use RefusalCode::{Deadline, Internal, NoHolder, NotPermitted, Overloaded};
+        use RejectionCode::{Deadline, Internal, NoHolder, NotPermitted, Overloaded};
         assert_eq!(Verdict::new(None, true), Verdict::Fault);
         assert_eq!(Verdict::new(None, false), Verdict::Nothing, "a visitor left it no time");
         for is_full in [true, false] {

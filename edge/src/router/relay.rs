@@ -1,11 +1,11 @@
-//! One attempt at a data centre: through the owners in this machine's pod, or directly.
+//! One attempt at a data center: through the owners in this machine's pod, or directly.
 //!
 //! Flow: [`Router::ask`] tries one owner, then the other, then a direct connection. It goes on only if the owner is the
 //! problem; the answer of a holder ends the attempt. At the owner, [`Router::relay`] sends the request to one holder,
 //! and names that holder in its answer.
-//! Invariant: an owner sends each request once, directly, and only for a member of its pod to a data centre that it
+//! Invariant: an owner sends each request once, directly, and only for a member of its pod to a data center that it
 //! owns. The members together never use up the owner's share at a holder. A relayed request has its zone only
-//! in the field `relay`, so no holder can sign it without a check of the asker.
+//! in the field `relay`, so no holder can sign it without a check of the requester.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use std::time::Duration;
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_edge_api::proto::relay::Hop;
 use cinnabar_edge_api::proto::{self, Signature};
-use cinnabar_edge_api::refusal::{Attempt, RefusalCode};
+use cinnabar_edge_api::rejection::{Attempt, RejectionCode};
 use cinnabar_edge_api::trace::Kind;
-use cinnabar_edge_api::{Refusal, SignRequest, micros};
+use cinnabar_edge_api::{Rejection, SignRequest, micros};
 use tokio::time::Instant;
 
 use super::owners::Owner;
 use super::pool::{AttemptLimit, Target};
 use super::{Ranked, Router, another_may_differ, candidates};
-use crate::directory::Holders;
 use crate::limits::OWNER_MARGIN;
+use crate::record_index::Holders;
 use crate::signer::metrics::SIGNED;
 
 /// A request on its way to a holder.
@@ -33,7 +33,7 @@ pub(super) struct Forward<'a> {
     pub deadline: Instant,
 }
 
-/// The way of one attempt to a data centre.
+/// The way of one attempt to a data center.
 pub(super) struct Way {
     pub data_center: DataCenterId,
     /// False if the machines there are known to be down.
@@ -46,11 +46,11 @@ pub(super) struct Way {
 /// Result of a request to an owner.
 enum Relayed {
     /// The owner asked a holder; this is the result of the attempt.
-    Done(Result<Signature, Refusal>),
-    /// The refusal may be different without this owner.
+    Done(Result<Signature, Rejection>),
+    /// The rejection may be different without this owner.
     Refused,
     /// The owner did not answer.
-    Failed(Refusal),
+    Failed(Rejection),
 }
 
 /// The message of a request that goes to an owner, or comes from one.
@@ -60,15 +60,15 @@ pub(super) fn relayed(request: SignRequest, hop: Hop) -> proto::SignRequest {
     message
 }
 
-/// The refusal with this attempt as its only one.
-fn tried_at(machine: &MachineId, data_center: &DataCenterId, refusal: Refusal, took: Duration) -> Refusal {
+/// The rejection with this attempt as its only one.
+fn tried_at(machine: &MachineId, data_center: &DataCenterId, rejection: Rejection, took: Duration) -> Rejection {
     let (machine, data_center) = (machine.to_string(), data_center.to_string());
-    let (code, message) = (refusal.code.into(), refusal.message.clone());
-    Refusal { tried: vec![Attempt { machine, data_center, code, message, elapsed_us: micros(took) }], ..refusal }
+    let (code, message) = (rejection.code.into(), rejection.message.clone());
+    Rejection { tried: vec![Attempt { machine, data_center, code, message, elapsed_us: micros(took) }], ..rejection }
 }
 
 impl Router {
-    /// The way to a data centre after these attempts; none if all its holders were asked.
+    /// The way to a data center after these attempts; none if all its holders were asked.
     pub(super) fn way(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Way> {
         let now = self.env.clock.now();
         let is_new = |machine: &MachineId| tried.iter().all(|attempt| attempt.machine != machine.as_str());
@@ -89,33 +89,33 @@ impl Router {
         candidates::pick(holders, data_center, &self.me, &asked, &self.pool, self.draw(), self.env.clock.now())
     }
 
-    /// Makes one attempt after the earlier ones. A refusal lists the owners that did not answer, and the holder.
-    pub(super) async fn ask(&self, forward: &Forward<'_>, way: Way, tried: &[Attempt]) -> Result<Signature, Refusal> {
+    /// Makes one attempt after the earlier ones. A rejection lists the owners that did not answer, and the holder.
+    pub(super) async fn ask(&self, forward: &Forward<'_>, way: Way, tried: &[Attempt]) -> Result<Signature, Rejection> {
         let mut failed = Vec::new();
-        let after = |failed, refusal: Refusal| Refusal { tried: [failed, refusal.tried].concat(), ..refusal };
+        let after = |failed, rejection: Rejection| Rejection { tried: [failed, rejection.tried].concat(), ..rejection };
         for owner in &way.owners {
             match self.ask_owner(forward, owner, &way.data_center).await {
                 Relayed::Done(answer) => {
                     self.counts.relays_done.increment(1);
-                    return answer.map_err(|refusal| after(failed, refusal));
+                    return answer.map_err(|rejection| after(failed, rejection));
                 }
                 Relayed::Refused => self.counts.relays_refused.increment(1),
-                Relayed::Failed(refusal) => {
+                Relayed::Failed(rejection) => {
                     self.counts.relays_failed.increment(1);
                     let now = self.env.clock.now();
                     // A silent owner may have relayed the request, so the next one is a retry.
-                    if now >= forward.deadline || refusal.code == RefusalCode::Deadline && !self.retries.take(now) {
-                        return Err(after(failed, refusal));
+                    if now >= forward.deadline || rejection.code == RejectionCode::Deadline && !self.retries.take(now) {
+                        return Err(after(failed, rejection));
                     }
-                    failed.extend(refusal.tried);
+                    failed.extend(rejection.tried);
                 }
             }
         }
         let answer = match way.direct.or_else(|| self.pick(forward.holders, &way.data_center, tried)) {
             Some(target) => self.ask_holder(&target, forward.request, forward.deadline, None).await,
-            None => Err(Refusal::new(RefusalCode::NoHolder, format!("no machine of {} is left", way.data_center))),
+            None => Err(Rejection::new(RejectionCode::NoHolder, format!("no machine of {} is left", way.data_center))),
         };
-        answer.map_err(|refusal| after(failed, refusal))
+        answer.map_err(|rejection| after(failed, rejection))
     }
 
     async fn ask_holder(
@@ -123,11 +123,11 @@ impl Router {
         target: &Target,
         request: &SignRequest,
         deadline: Instant,
-        asker: Option<&MachineId>,
-    ) -> Result<Signature, Refusal> {
+        requester: Option<&MachineId>,
+    ) -> Result<Signature, Rejection> {
         let left = deadline.saturating_duration_since(self.env.clock.now());
-        let (answer, took) = self.attempt(target, request, left, asker).await;
-        let signature = answer.map_err(|refusal| tried_at(&target.machine, &target.data_center, refusal, took))?;
+        let (answer, took) = self.attempt(target, request, left, requester).await;
+        let signature = answer.map_err(|rejection| tried_at(&target.machine, &target.data_center, rejection, took))?;
         let (machine, data_center) = (target.machine.to_string(), target.data_center.to_string());
         Ok(Signature { machine, data_center, remote: true, ..signature })
     }
@@ -137,21 +137,21 @@ impl Router {
         let round_trip = self.latency.round_trip(data_center).unwrap_or_default();
         // The owner gets more than a whole attempt, and we wait longer still. So a silent holder is the owner's to
         // report, and silence here means that the owner has failed.
-        let full = self.patience(owner.is_connected, round_trip, Duration::MAX).timeout + 2 * OWNER_MARGIN;
-        let patience = AttemptLimit { timeout: left.min(full), is_full: left >= full };
-        let budget = patience.timeout - OWNER_MARGIN.min(patience.timeout / 4);
+        let full = self.attempt_limit(owner.is_connected, round_trip, Duration::MAX).timeout + 2 * OWNER_MARGIN;
+        let attempt_limit = AttemptLimit { timeout: left.min(full), is_full: left >= full };
+        let budget = attempt_limit.timeout - OWNER_MARGIN.min(attempt_limit.timeout / 4);
         let mut request = SignRequest { budget, ..forward.request.clone() };
         let span = self.metrics.tracer.child("attempt", Kind::Client, &mut request.traceparent, "");
         let message = relayed(request, Hop::To(data_center.to_string()));
-        let attempted = owner.target.attempt(message, patience, &*self.env.clock).await;
-        span.end(attempted.answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
+        let attempted = owner.target.attempt(message, attempt_limit, &*self.env.clock).await;
+        span.end(attempted.answer.as_ref().map(|_| SIGNED).map_err(Rejection::word));
         if attempted.ejected {
             self.metrics.ejections.increment(1);
             tracing::warn!(peer = %owner.target.machine, data_center = %self.data_center, "ejected a failing peer");
         }
         let holder = match &attempted.answer {
             Ok(signature) => Some(&signature.machine),
-            Err(refusal) => refusal.tried.first().map(|attempt| &attempt.machine),
+            Err(rejection) => rejection.tried.first().map(|attempt| &attempt.machine),
         };
         let holders = forward.holders.data_centers.get(data_center).map_or(&[][..], Vec::as_slice);
         let holder =
@@ -163,46 +163,47 @@ impl Router {
                 }
                 Relayed::Done(Ok(Signature { data_center: data_center.to_string(), remote: true, ..signature }))
             }
-            // The holder may refuse the owner and accept us. And no owner can end a request with a final refusal.
-            (Err(refusal), Some(_))
-                if refusal.code == RefusalCode::NotPermitted || !another_may_differ(refusal.code) =>
+            // The holder may refuse the owner and accept us. And no owner can end a request with a final rejection.
+            (Err(rejection), Some(_))
+                if rejection.code == RejectionCode::NotPermitted || !another_may_differ(rejection.code) =>
             {
                 Relayed::Refused
             }
-            (Err(refusal), Some(holder)) => {
-                if refusal.code == RefusalCode::Deadline && patience.is_full {
+            (Err(rejection), Some(holder)) => {
+                if rejection.code == RejectionCode::Deadline && attempt_limit.is_full {
                     self.latency.requested(data_center, attempted.took, self.env.clock.now());
                 }
-                Relayed::Done(Err(tried_at(holder, data_center, refusal, attempted.took)))
+                Relayed::Done(Err(tried_at(holder, data_center, rejection, attempted.took)))
             }
-            (Err(refusal), None) if matches!(refusal.code, RefusalCode::Deadline | RefusalCode::NoHolder) => {
-                Relayed::Failed(tried_at(&owner.target.machine, &self.data_center, refusal, attempted.took))
+            (Err(rejection), None) if matches!(rejection.code, RejectionCode::Deadline | RejectionCode::NoHolder) => {
+                Relayed::Failed(tried_at(&owner.target.machine, &self.data_center, rejection, attempted.took))
             }
             (_, None) => Relayed::Refused,
         }
     }
 
-    /// Requests a signature from one holder in `data_center` for `asker`, a machine that the caller has checked.
+    /// Requests a signature from one holder in `data_center` for `requester`, a machine that the caller has checked.
     ///
     /// # Errors
-    /// The holder's refusal with the attempt. Without an attempt: `NOT_PERMITTED` if this node does not relay there for
-    /// this machine, `OVERLOADED` if the machine has too many open requests.
+    /// The holder's rejection with the attempt. Without an attempt: `NOT_PERMITTED` if this node does not relay there
+    /// for this machine, `OVERLOADED` if the machine has too many open requests.
     pub async fn relay(
         &self,
-        asker: &MachineId,
+        requester: &MachineId,
         data_center: &DataCenterId,
         request: &SignRequest,
         holders: &Holders,
         deadline: Instant,
-    ) -> Result<Signature, Refusal> {
-        let refusal = |code, problem| Refusal::new(code, format!("relay.to: {data_center} for {asker}: {problem}"));
-        if !self.relays(asker, data_center) {
-            return Err(refusal(RefusalCode::NotPermitted, "this machine is not its owner in that machine's pod"));
+    ) -> Result<Signature, Rejection> {
+        let rejection =
+            |code, problem| Rejection::new(code, format!("relay.to: {data_center} for {requester}: {problem}"));
+        if !self.relays(requester, data_center) {
+            return Err(rejection(RejectionCode::NotPermitted, "this machine is not its owner in that machine's pod"));
         }
-        let permit = self.open_relays.try_admit(asker.clone());
-        let _permit = permit.map_err(|_| refusal(RefusalCode::Overloaded, "too many requests are open"))?;
+        let permit = self.open_relays.try_admit(requester.clone());
+        let _permit = permit.map_err(|_| rejection(RejectionCode::Overloaded, "too many requests are open"))?;
         let target = self.pick(holders, data_center, &[]);
-        let target = target.ok_or_else(|| refusal(RefusalCode::NotPermitted, "no machine there holds the key"))?;
-        self.ask_holder(&target, request, deadline, Some(asker)).await
+        let target = target.ok_or_else(|| rejection(RejectionCode::NotPermitted, "no machine there holds the key"))?;
+        self.ask_holder(&target, request, deadline, Some(requester)).await
     }
 }

@@ -1,7 +1,7 @@
 //! The retry budget: a share of the requests of the last seconds.
 //!
 //! Invariant: if many requests fail at once, their retries add a fifth to the load of the peers, and do not multiply
-//! it. When a data centre fails, a node can use the budget that it has collected in the last seconds.
+//! it. When a data center fails, a node can use the budget that it has collected in the last seconds.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -11,15 +11,15 @@ use cinnabar_runtime::env::{SystemClock, SystemNet};
 use futures::future::join_all;
 
 use super::*;
-use crate::directory::Holder;
 use crate::distance::{Distances, DistantNet};
 use crate::limits::{EJECT_AFTER, TARGETS_MAX};
+use crate::record_index::Holder;
 use crate::server::rates::SignRates;
 use crate::testing::{Cluster, EC, Node, RSA, holders, verify_ec};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node without keys, at simulated distances from holders in three data centres.
+/// A node without keys, at simulated distances from holders in three data centers.
 struct World {
     cluster: Cluster,
     distances: Arc<Distances>,
@@ -63,7 +63,7 @@ impl World {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "{what}: {:?}", self.order());
+        assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "{what}: {:?}", self.order());
     }
 
     async fn measured(&self) {
@@ -74,7 +74,7 @@ impl World {
         .await;
     }
 
-    async fn sign(&self) -> Result<Signature, Refusal> {
+    async fn sign(&self) -> Result<Signature, Rejection> {
         self.asking.local().sign(self.cluster.request(EC, Scheme::EcdsaSecp256r1Sha256)).await
     }
 }
@@ -84,7 +84,7 @@ fn fast() -> RouterConfig {
     RouterConfig {
         deadline: Duration::from_millis(900),
         attempt_timeout: Duration::from_millis(250),
-        probe_every: Duration::from_millis(100),
+        probe_interval: Duration::from_millis(100),
         pod_size: None,
     }
 }
@@ -99,18 +99,18 @@ async fn the_nearest_signs_then_the_second_then_the_third_then_none() {
         assert!(signature.remote && signature.data_center == data_center, "{signature:?}");
         gone.stop().await;
     }
-    let refusal = world.sign().await.unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::NoHolder, "{refusal:?}");
+    let rejection = world.sign().await.unwrap_err();
+    assert_eq!(rejection.code, RejectionCode::NoHolder, "{rejection:?}");
     // The number of attempts depends on the machines that are known to be down by now.
-    assert!(!refusal.tried.is_empty(), "{refusal:?}");
+    assert!(!rejection.tried.is_empty(), "{rejection:?}");
     // After the probes, all machines are considered down.
     world
         .until("nobody is well", |world| {
             ["fra", "iad", "gru"].iter().all(|name| world.asking.router.health(&name.parse().unwrap()).healthy == 0)
         })
         .await;
-    let refusal = world.sign().await.unwrap_err();
-    assert_eq!((refusal.code, refusal.tried.len()), (RefusalCode::NoHolder, 1), "no retry where all are down");
+    let rejection = world.sign().await.unwrap_err();
+    assert_eq!((rejection.code, rejection.tried.len()), (RejectionCode::NoHolder, 1), "no retry where all are down");
     world.asking.records.set_holders(&[]);
     assert_eq!(world.sign().await.unwrap_err().tried, []);
     world
@@ -119,7 +119,7 @@ async fn the_nearest_signs_then_the_second_then_the_third_then_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_by_a_possibly_stale_peer_is_retried_at_the_next() {
+async fn a_rejection_by_a_possibly_stale_peer_is_retried_at_the_next() {
     let world = World::new(fast()).await;
     world.measured().await;
     world.fra.records.revoke("ams-1");
@@ -129,13 +129,13 @@ async fn a_refusal_by_a_possibly_stale_peer_is_retried_at_the_next() {
     // A scheme that does not fit the key does not fit on any machine.
     let wrong = world.cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
     let wrong = SignRequest { zone: "other".to_owned(), ..wrong };
-    let deadline = SystemClock.now() + PATIENCE;
+    let deadline = SystemClock.now() + TIMEOUT;
     let all = holders(&[&world.fra, &world.iad, &world.gru]);
-    let refusal = world.asking.router.sign(&wrong, &all, deadline).await.unwrap_err();
-    let codes: Vec<RefusalCode> = refusal.tried.iter().map(|attempt| attempt.code()).collect();
-    assert_eq!(refusal.code, RefusalCode::NoHolder);
+    let rejection = world.asking.router.sign(&wrong, &all, deadline).await.unwrap_err();
+    let codes: Vec<RejectionCode> = rejection.tried.iter().map(|attempt| attempt.code()).collect();
+    assert_eq!(rejection.code, RejectionCode::NoHolder);
     assert!(
-        codes.contains(&RefusalCode::NotPermitted) && codes.contains(&RefusalCode::UnknownCertificate),
+        codes.contains(&RejectionCode::NotPermitted) && codes.contains(&RejectionCode::UnknownCertificate),
         "{codes:?}"
     );
     world.fra.records.add(&world.cluster, "ams-1", "ams", &[("country", "NL")]);
@@ -158,7 +158,7 @@ async fn a_changed_distance_changes_the_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn parked_remote_requests_delay_no_local_one() {
-    let config = RouterConfig { attempt_timeout: PATIENCE, deadline: PATIENCE, ..fast() };
+    let config = RouterConfig { attempt_timeout: TIMEOUT, deadline: TIMEOUT, ..fast() };
     let cluster = Cluster::new();
     let parked = cluster.node("iad-1", "iad").start().await;
     parked.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
@@ -192,7 +192,7 @@ async fn parked_remote_requests_delay_no_local_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_peer_is_ejected_and_tried_again_later() {
     // Long enough for the others to answer on a busy machine.
-    let config = RouterConfig { attempt_timeout: Duration::from_secs(1), deadline: PATIENCE, ..fast() };
+    let config = RouterConfig { attempt_timeout: Duration::from_secs(1), deadline: TIMEOUT, ..fast() };
     let world = World::new(config).await;
     world.measured().await;
     world.fra.keys.park(EC);
@@ -220,7 +220,7 @@ async fn a_silent_peer_is_ejected_and_tried_again_later() {
 
 /// A network whose first connection stalls when the test sets this.
 struct Stalling {
-    dialled: std::sync::atomic::AtomicUsize,
+    dialed: std::sync::atomic::AtomicUsize,
     stalled: tokio::sync::watch::Sender<bool>,
 }
 
@@ -231,16 +231,16 @@ impl cinnabar_runtime::Net for Stalling {
     ) -> futures::future::BoxFuture<'a, std::io::Result<cinnabar_runtime::env::BoxIo>> {
         Box::pin(async move {
             let mut stream = SystemNet.dial(address).await?;
-            if self.dialled.fetch_add(1, Ordering::SeqCst) > 0 {
+            if self.dialed.fetch_add(1, Ordering::SeqCst) > 0 {
                 return Ok(stream);
             }
             let (near, mut far) = tokio::io::duplex(64 * 1024);
             let mut stalled = self.stalled.subscribe();
             tokio::spawn(async move {
-                let told = async { drop(stalled.wait_for(|stalled| *stalled).await) };
+                let signaled = async { drop(stalled.wait_for(|stalled| *stalled).await) };
                 tokio::select! {
                     biased;
-                    () = told => {}
+                    () = signaled => {}
                     _ = tokio::io::copy_bidirectional(&mut far, &mut stream) => return,
                 }
                 // Both ends stay open, but no data is transmitted.
@@ -260,26 +260,26 @@ async fn a_connection_that_stalls_is_left_for_the_other() {
     let cluster = Cluster::new();
     let holder = cluster.node("fra-1", "fra").start().await;
     holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
-    let net = Arc::new(Stalling { dialled: 0.into(), stalled: tokio::sync::watch::Sender::new(false) });
+    let net = Arc::new(Stalling { dialed: 0.into(), stalled: tokio::sync::watch::Sender::new(false) });
     let mut asking = cluster.node("ams-1", "ams");
     (asking.holds, asking.net) = (false, net.clone());
     // Long enough for a new connection on a busy machine.
     asking.config =
-        RouterConfig { probe_every: PATIENCE, attempt_timeout: Duration::from_secs(1), deadline: PATIENCE, ..fast() };
+        RouterConfig { probe_interval: TIMEOUT, attempt_timeout: Duration::from_secs(1), deadline: TIMEOUT, ..fast() };
     let asking = asking.start().await;
     asking.records.set_holders(&[&holder]);
     let sign = || asking.local().sign(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256));
     // There are no probes: the first request opens the first connection, and only this one is used.
     sign().await.unwrap();
     sign().await.unwrap();
-    assert_eq!(net.dialled.load(Ordering::SeqCst), 1);
+    assert_eq!(net.dialed.load(Ordering::SeqCst), 1);
     net.stalled.send_replace(true);
-    let refusal = sign().await.unwrap_err();
-    assert_eq!(refusal.tried.len(), 1, "one machine, one attempt: {refusal:?}");
+    let rejection = sign().await.unwrap_err();
+    assert_eq!(rejection.tried.len(), 1, "one machine, one attempt: {rejection:?}");
     for _ in 0..3 {
         assert_eq!(sign().await.unwrap().machine, "fra-1");
     }
-    assert_eq!(net.dialled.load(Ordering::SeqCst), 2);
+    assert_eq!(net.dialed.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -287,7 +287,7 @@ async fn probes_open_one_connection_to_a_machine() {
     let cluster = Cluster::new();
     let holder = cluster.node("fra-1", "fra").start().await;
     holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
-    let net = Arc::new(Stalling { dialled: 0.into(), stalled: tokio::sync::watch::Sender::new(false) });
+    let net = Arc::new(Stalling { dialed: 0.into(), stalled: tokio::sync::watch::Sender::new(false) });
     let mut asking = cluster.node("ams-1", "ams");
     (asking.holds, asking.net, asking.config) = (false, net.clone(), fast());
     let asking = asking.start().await;
@@ -297,7 +297,7 @@ async fn probes_open_one_connection_to_a_machine() {
     for _ in 0..2 {
         assert!(matches!(target.probe(None, &SystemClock).await, Probed::Answered(..)));
     }
-    assert_eq!(net.dialled.load(Ordering::SeqCst), 1);
+    assert_eq!(net.dialed.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -315,7 +315,7 @@ async fn a_peer_that_returns_gets_one_connection() {
     assert_eq!(target.open_connections(), 1);
 }
 
-/// Data centres with four machines each, none of which exists.
+/// Data centers with four machines each, none of which exists.
 fn large(count: usize) -> Holders {
     let machine = |n: usize, m: usize| Holder {
         machine: format!("m{n:03}-{m}").parse().unwrap(),
@@ -357,7 +357,7 @@ async fn data_centers_without_a_connection_are_measured_and_only_near_ones_conne
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, measured).await.expect("it is measured, and then it is near");
+    tokio::time::timeout(TIMEOUT, measured).await.expect("it is measured, and then it is near");
     assert_eq!(asking.router.pool.all().len(), 1, "nobody needed the others");
 }
 
@@ -369,8 +369,8 @@ async fn requests_with_short_deadlines_eject_no_peer() {
     let request = world.cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
     for _ in 0..2 * EJECT_AFTER {
         let deadline = SystemClock.now() + Duration::from_millis(20);
-        let refusal = world.asking.router.sign(&request, &holders(&[&world.fra]), deadline).await.unwrap_err();
-        assert_eq!(refusal.code, RefusalCode::Deadline);
+        let rejection = world.asking.router.sign(&request, &holders(&[&world.fra]), deadline).await.unwrap_err();
+        assert_eq!(rejection.code, RejectionCode::Deadline);
     }
     assert_eq!(world.asking.router.health(&"fra".parse().unwrap()).healthy, 1);
     assert_eq!(world.order()[0], "fra", "nor is it thought to be far away");
@@ -388,11 +388,11 @@ async fn overloaded_peers_are_asked_once_more_and_not_three_times() {
         nodes.push(node);
     }
     let mut asking = cluster.node("ams-1", "ams");
-    (asking.holds, asking.config) = (false, RouterConfig { deadline: PATIENCE, attempt_timeout: PATIENCE, ..fast() });
+    (asking.holds, asking.config) = (false, RouterConfig { deadline: TIMEOUT, attempt_timeout: TIMEOUT, ..fast() });
     let asking = asking.start().await;
     asking.records.set_holders(&nodes.iter().collect::<Vec<_>>());
-    let refusal = asking.local().sign(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256)).await.unwrap_err();
-    assert_eq!((refusal.code, refusal.tried.len()), (RefusalCode::Overloaded, 2), "{refusal:?}");
+    let rejection = asking.local().sign(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256)).await.unwrap_err();
+    assert_eq!((rejection.code, rejection.tried.len()), (RejectionCode::Overloaded, 2), "{rejection:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -406,10 +406,10 @@ async fn the_first_request_to_a_far_data_center_has_time_for_its_handshakes() {
     distances.set(far.data_center.clone(), u32::try_from(FAR.as_micros()).unwrap()).unwrap();
     let mut asking = cluster.node("ams-1", "ams");
     asking.net = Arc::new(DistantNet::new(Arc::new(SystemNet), distances, Arc::new(SystemClock)));
-    (asking.holds, asking.config) = (false, RouterConfig { deadline: PATIENCE, ..RouterConfig::default() });
+    (asking.holds, asking.config) = (false, RouterConfig { deadline: TIMEOUT, ..RouterConfig::default() });
     let asking = asking.start().await;
     asking.records.set_holders(&[&far]);
     asking.router.latency.probed(&far.data_center, FAR, SystemClock.now());
-    let request = SignRequest { budget: PATIENCE, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
+    let request = SignRequest { budget: TIMEOUT, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
     assert_eq!(asking.local().sign(request).await.unwrap().data_center, "syd");
 }

@@ -11,8 +11,8 @@ use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, micros};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Rejection, micros};
 use cinnabar_kv::replica::Replica;
 use cinnabar_runtime::Shutdown;
 use futures::StreamExt;
@@ -21,15 +21,15 @@ use tonic::{Request, Response, Status};
 
 use super::local::check_user;
 use super::sign::SignService;
-use crate::directory::{CertRef, CertView, Directory, Staleness};
 use crate::distance::Distances;
 use crate::keyring::Keyring;
+use crate::record_index::{CertRef, CertView, RecordIndex, Staleness};
 use crate::router::Router;
 
 /// Parameters of an [`AgentService`].
 #[allow(missing_docs, reason = "the names are the types'")]
 pub struct AgentParams {
-    pub directory: Directory,
+    pub record_index: RecordIndex,
     pub keyring: Keyring,
     pub router: Arc<Router>,
     pub sign: Arc<SignService>,
@@ -63,7 +63,7 @@ impl AgentService {
     /// would not use come last.
     fn holders(&self, cert: &CertView) -> Vec<proto::ExplainedHolder> {
         let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
-        let holders = self.params.directory.holders(cert);
+        let holders = self.params.record_index.holders(cert);
         let order = self.params.router.order(&holders);
         let shown = holders.data_centers.iter().map(|(center, machines)| {
             let rank = order.iter().position(|ranked| ranked.data_center == *center);
@@ -136,18 +136,19 @@ impl Agent for AgentService {
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let hostname = hostname(&request.get_ref().hostname)?;
         if request.get_ref().acme_challenge {
-            let acme_digest = self.params.directory.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
+            let acme_digest = self.params.record_index.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
             return Ok(Response::new(proto::CertificatesResponse { certificates: Vec::new(), acme_digest }));
         }
-        let certificates = match self.params.directory.serving(&hostname) {
+        let certificates = match self.params.record_index.serving(&hostname) {
             // Visitors must not be able to use up the rate limits of canaries.
             Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
             Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
             Err(error) => {
-                let refusal = Refusal::from(error.clone());
-                // A missing certificate is a normal answer; a certificate that must not be used is a refusal.
-                if matches!(refusal.code, RefusalCode::Stale | RefusalCode::NotPermitted) || error.is_refusal() {
-                    return Err(refusal.into());
+                let rejection = Rejection::from(error.clone());
+                // A missing certificate is a normal answer; a certificate that must not be used is a rejection.
+                if matches!(rejection.code, RejectionCode::Stale | RejectionCode::NotPermitted) || error.is_rejection()
+                {
+                    return Err(rejection.into());
                 }
                 Vec::new()
             }
@@ -163,7 +164,7 @@ impl Agent for AgentService {
     ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
         self.params.sign.caller(&request)?;
         let shutdown = self.params.shutdown.clone();
-        let notices = self.params.directory.notices().take_until(async move { shutdown.wait().await });
+        let notices = self.params.record_index.notices().take_until(async move { shutdown.wait().await });
         Ok(Response::new(notices.map(Ok).boxed()))
     }
 
@@ -173,7 +174,7 @@ impl Agent for AgentService {
         let zone: ZoneId = zone.parse().map_err(|error| Status::invalid_argument(format!("zone: {error}")))?;
         let name: SecretName = name.parse().map_err(|error| Status::invalid_argument(format!("name: {error}")))?;
         let secret =
-            self.params.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Refusal::from(error)))?;
+            self.params.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Rejection::from(error)))?;
         Ok(Response::new(proto::SecretResponse { secret: secret.expose().to_vec().into() }))
     }
 
@@ -182,23 +183,23 @@ impl Agent for AgentService {
         request: Request<proto::ExplainRequest>,
     ) -> Result<Response<proto::ExplainResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
-        let (certificates, problem) = match self.params.directory.serving(&hostname) {
+        let (certificates, problem) = match self.params.record_index.serving(&hostname) {
             Ok(found) => (found.iter().map(|(_, view)| self.explained(view)).collect(), String::new()),
             Err(error) => (Vec::new(), error.to_string()),
         };
-        let trust = self.params.directory.trust();
+        let trust = self.params.record_index.trust();
         Ok(Response::new(proto::ExplainResponse {
             certificates,
             problem,
             head_age_ms: trust.head_age_ms,
             checkpoint_age_ms: trust.checkpoint_age_ms,
-            applied_index: self.params.directory.local().applied_index(),
+            applied_index: self.params.record_index.local().applied_index(),
         }))
     }
 
     async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
-        let trust = self.params.directory.trust();
-        let mut alarms = self.params.directory.alarms(&self.params.staleness);
+        let trust = self.params.record_index.trust();
+        let mut alarms = self.params.record_index.alarms(&self.params.staleness);
         let generation = self.params.keyring.generation();
         if self.params.insecure {
             alarms.push("this machine's attribute keys are in a plain file".to_owned());
@@ -210,19 +211,19 @@ impl Agent for AgentService {
         if unproven > 0 {
             alarms.push(format!("{unproven} policy keys open through an older generation only"));
         }
-        let refused = self.params.directory.refused();
+        let refused = self.params.record_index.refused();
         if refused > 0 {
             alarms.push(format!("{refused} records are refused: their names are not served"));
         }
         let counts = self.params.sign.counts();
         let fed_by = self.params.replica.path().last().cloned();
         Ok(Response::new(proto::StatusResponse {
-            machine: self.params.directory.me().to_string(),
-            data_center: self.params.directory.data_center().map(|center| center.to_string()).unwrap_or_default(),
-            country: self.params.directory.country().unwrap_or_default(),
+            machine: self.params.record_index.me().to_string(),
+            data_center: self.params.record_index.data_center().map(|center| center.to_string()).unwrap_or_default(),
+            country: self.params.record_index.country().unwrap_or_default(),
             health: trust.word().to_owned(),
             alarms,
-            applied_index: self.params.directory.local().applied_index(),
+            applied_index: self.params.record_index.local().applied_index(),
             behind_ms: trust.checkpoint_age_ms,
             head_age_ms: trust.head_age_ms,
             generation,
@@ -243,7 +244,7 @@ impl Agent for AgentService {
         request: Request<proto::SetDistanceRequest>,
     ) -> Result<Response<proto::SetDistanceResponse>, Status> {
         check_user(&request, &self.params.secret_uids)?;
-        if !self.params.directory.trust().demo {
+        if !self.params.record_index.trust().demo {
             return Err(Status::failed_precondition("distances are simulated in a demonstration only"));
         }
         let proto::SetDistanceRequest { data_center, round_trip_us } = request.into_inner();

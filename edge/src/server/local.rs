@@ -1,11 +1,11 @@
 //! Callers over the Unix socket; the kernel reports their user.
 //!
-//! Invariant: no user can use up the connections of another. Every user who can reach the socket's folder may connect,
-//! so connections are counted for each user. Those of users that the configuration does not list are also counted
-//! together. Above a limit, the newest connection is closed.
+//! Invariant: no user can use up the connections of another. Every user who can reach the socket's directory may
+//! connect, so connections are counted for each user. Those of users that the configuration does not list are also
+//! counted together. Above a limit, the newest connection is closed.
 
-use cinnabar_edge_api::Refusal;
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::Rejection;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::admission::{Admission, Full, Permit};
 use cinnabar_runtime::local::LocalPeer;
 use tonic::Request;
@@ -21,15 +21,15 @@ pub fn users(listed: &[u32]) -> Vec<u32> {
 ///
 /// # Errors
 /// `NOT_PERMITTED`, also if the kernel does not report the user.
-pub fn check_user<T>(request: &Request<T>, allowed: &[u32]) -> Result<u32, Refusal> {
+pub fn check_user<T>(request: &Request<T>, allowed: &[u32]) -> Result<u32, Rejection> {
     match request.extensions().get::<LocalPeer>().map(|peer| peer.user) {
         Some(uid) if allowed.contains(&uid) => Ok(uid),
         Some(uid) => {
             tracing::warn!(uid, "refused an unauthorised user");
             let message = format!("user {uid} is not authorised: list it in the edge node's configuration, [local]");
-            Err(Refusal::new(RefusalCode::NotPermitted, message))
+            Err(Rejection::new(RejectionCode::NotPermitted, message))
         }
-        None => Err(Refusal::new(RefusalCode::NotPermitted, "unidentified caller")),
+        None => Err(Rejection::new(RejectionCode::NotPermitted, "unidentified caller")),
     }
 }
 

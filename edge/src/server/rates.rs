@@ -7,12 +7,12 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_edge_api::Refusal;
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::Rejection;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate, VariableLimiter};
 
 use crate::limits::{
-    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REFUSALS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, THROTTLES_MAX,
+    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REJECTIONS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, THROTTLES_MAX,
     ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
 };
 
@@ -38,11 +38,11 @@ pub(crate) fn per_second<K: Hash + Eq + Clone>(limit: u32, clock: &LimiterClock)
     Limiter::new(Rate::per_second(limit), COUNTED_MAX, clock)
 }
 
-/// Counts a request; the refusal names the limit as `what`.
-pub(crate) fn take<K: Hash + Eq + Clone>(limiter: &Limiter<K>, what: &str, key: &K) -> Result<(), Refusal> {
+/// Counts a request; the rejection names the limit as `what`.
+pub(crate) fn take<K: Hash + Eq + Clone>(limiter: &Limiter<K>, what: &str, key: &K) -> Result<(), Rejection> {
     limiter.take(key).map_err(|_| {
         let message = format!("{what} limit for peers: {} signatures a second", limiter.rate().burst);
-        Refusal::new(RefusalCode::Overloaded, message)
+        Rejection::new(RejectionCode::Overloaded, message)
     })
 }
 
@@ -54,7 +54,7 @@ pub struct Rates {
     relays: Limiter<MachineId>,
     zones: Limiter<ZoneId>,
     keys: Limiter<(ZoneId, CertId)>,
-    refusals: Limiter<MachineId>,
+    rejections: Limiter<MachineId>,
     warnings: Limiter<ZoneId>,
     throttled: VariableLimiter<ZoneId>,
 }
@@ -68,7 +68,7 @@ impl Rates {
             relays: per_second(RELAYS_PER_SECOND, &clock),
             zones: per_second(rates.zone_per_second, &clock),
             keys: per_second(rates.key_per_second, &clock),
-            refusals: per_second(REFUSALS_LOGGED_PER_SECOND, &clock),
+            rejections: per_second(REJECTIONS_LOGGED_PER_SECOND, &clock),
             warnings: per_second(ZONE_WARNINGS_PER_SECOND, &clock),
             throttled: VariableLimiter::new(THROTTLES_MAX, &clock),
         }
@@ -78,12 +78,12 @@ impl Rates {
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub fn take_throttled(&self, zone: &ZoneId, per_second: u32) -> Result<(), Refusal> {
+    pub fn take_throttled(&self, zone: &ZoneId, per_second: u32) -> Result<(), Rejection> {
         self.throttled.take(zone, Rate::per_second(per_second)).map_err(|_| {
             let message = format!("an operator limits zone {zone} to {per_second} signatures a second on each machine");
-            let refusal = Refusal::new(RefusalCode::Overloaded, message);
-            self.warn(zone, &refusal);
-            refusal
+            let rejection = Rejection::new(RejectionCode::Overloaded, message);
+            self.warn(zone, &rejection);
+            rejection
         })
     }
 
@@ -91,7 +91,7 @@ impl Rates {
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub fn take_peer(&self, peer: &MachineId) -> Result<(), Refusal> {
+    pub fn take_peer(&self, peer: &MachineId) -> Result<(), Rejection> {
         take(&self.peers, "peer", peer)
     }
 
@@ -99,28 +99,28 @@ impl Rates {
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub fn take_relay(&self, peer: &MachineId) -> Result<(), Refusal> {
+    pub fn take_relay(&self, peer: &MachineId) -> Result<(), Rejection> {
         take(&self.relays, "relay", peer)
     }
 
-    /// May one more refusal of this peer be logged?
-    pub fn may_log_refusal(&self, peer: &MachineId) -> bool {
-        self.refusals.take(peer).is_ok()
+    /// May one more rejection of this peer be logged?
+    pub fn may_log_rejection(&self, peer: &MachineId) -> bool {
+        self.rejections.take(peer).is_ok()
     }
 
     /// Counts a peer's permitted request for a signature with this key.
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub fn take_key(&self, zone: &ZoneId, certificate: &CertId) -> Result<(), Refusal> {
+    pub fn take_key(&self, zone: &ZoneId, certificate: &CertId) -> Result<(), Rejection> {
         let taken = take(&self.zones, "zone", zone)
             .and_then(|()| take(&self.keys, "key", &(zone.clone(), certificate.clone())));
-        taken.inspect_err(|refusal| self.warn(zone, refusal))
+        taken.inspect_err(|rejection| self.warn(zone, rejection))
     }
 
-    fn warn(&self, zone: &ZoneId, refusal: &Refusal) {
+    fn warn(&self, zone: &ZoneId, rejection: &Rejection) {
         if self.may_warn(zone) {
-            tracing::warn!(%zone, reason = %refusal.message, "a zone reached its rate limit");
+            tracing::warn!(%zone, reason = %rejection.message, "a zone reached its rate limit");
         }
     }
 
@@ -138,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn take(rates: &Rates, peer: &MachineId, zone: &ZoneId, key: &CertId) -> Result<(), Refusal> {
+    fn take(rates: &Rates, peer: &MachineId, zone: &ZoneId, key: &CertId) -> Result<(), Rejection> {
         rates.take_peer(peer)?;
         rates.take_key(zone, key)
     }
@@ -167,14 +167,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refusals_are_logged_up_to_a_bound_for_each_peer() {
+    async fn rejections_are_logged_up_to_a_bound_for_each_peer() {
         let rates = Rates::new(SignRates::default(), Arc::new(SystemClock));
         let (one, other) = ("a".parse().unwrap(), "b".parse().unwrap());
-        let logged = (0..1000).filter(|_| rates.may_log_refusal(&one)).count();
-        assert_eq!(logged, usize::try_from(REFUSALS_LOGGED_PER_SECOND).unwrap());
-        assert!(rates.may_log_refusal(&other));
+        let logged = (0..1000).filter(|_| rates.may_log_rejection(&one)).count();
+        assert_eq!(logged, usize::try_from(REJECTIONS_LOGGED_PER_SECOND).unwrap());
+        assert!(rates.may_log_rejection(&other));
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(rates.may_log_refusal(&one));
+        assert!(rates.may_log_rejection(&one));
     }
 
     #[tokio::test(start_paused = true)]
@@ -185,9 +185,9 @@ mod tests {
         let zone = |name: &str| name.parse::<ZoneId>().unwrap();
         let key = |digit: char| digit.to_string().repeat(32).parse::<CertId>().unwrap();
         let refused = |peer: &MachineId, at: &ZoneId, by: &CertId| {
-            let refusal = take(&rates, peer, at, by).unwrap_err();
-            assert_eq!(refusal.code, RefusalCode::Overloaded);
-            refusal.message
+            let rejection = take(&rates, peer, at, by).unwrap_err();
+            assert_eq!(rejection.code, RejectionCode::Overloaded);
+            rejection.message
         };
         for _ in 0..2 {
             take(&rates, &peer("a"), &zone("shop"), &key('1')).unwrap();

@@ -6,10 +6,10 @@
 //! its revocation, its own rate, the state of our copy; `served_by`; the public key and the scheme; the message; the
 //! rates of zone and key; the key itself.
 //! Invariant: every request passes all checks, also inside a stream. No key is opened for a scheme that does not fit
-//! it. A peer's request is forwarded only by an owner for its pod (`relay`), so it makes one hop between data centres.
+//! it. A peer's request is forwarded only by an owner for its pod (`relay`), so it makes one hop between data centers.
 //! Every signature for a peer is logged. A peer that sends and does not read costs a limited amount of memory: its
 //! streams and its unanswered requests are counted for the machine, not for the connection. Requests that wait for
-//! another machine are counted separately: a data centre that does not answer does not block local keys.
+//! another machine are counted separately: a data center that does not answer does not block local keys.
 
 #[cfg(test)]
 mod attacks;
@@ -27,9 +27,9 @@ use cinnabar_authority_api::records::{Client, KeyType, TlsVersion};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::trace::Kind;
-use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake, micros};
+use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest, handshake, micros};
 use cinnabar_runtime::admission::{Admission, Full, Permit};
 use cinnabar_runtime::{Clock, PeerInfo, Role, Shutdown, simulation};
 use futures::future::BoxFuture;
@@ -43,12 +43,12 @@ use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
 use super::local::check_user;
 use super::rates::Rates;
-use crate::dialler::Signed;
-use crate::directory::{CertRef, CertView, Holders, MachineView};
+use crate::keyserver_client::Signed;
 use crate::limits::{
     ANSWERS_QUEUED_MAX, LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX, PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX,
     REMOTE_OPEN_MAX, REMOTE_OPEN_PER_ZONE_MAX, REQUESTS_OPEN_MAX, STREAMS_MAX,
 };
+use crate::record_index::{CertRef, CertView, Holders, MachineView};
 use crate::router::Router;
 use crate::signer::metrics::{SIGNED, SignPath};
 use crate::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
@@ -59,13 +59,13 @@ pub trait Records: Send + Sync + 'static {
     ///
     /// # Errors
     /// `UNKNOWN_CERTIFICATE`.
-    fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<CertRef, Refusal>;
+    fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<CertRef, Rejection>;
     /// The certificate for a handshake in which the client has already received this public key, even if the
     /// certificate was replaced a moment ago.
     ///
     /// # Errors
     /// `UNKNOWN_CERTIFICATE`.
-    fn cert_shown(&self, zone: &ZoneId, id: &CertId, _spki_sha256: &[u8; 32]) -> Result<CertRef, Refusal> {
+    fn cert_shown(&self, zone: &ZoneId, id: &CertId, _spki_sha256: &[u8; 32]) -> Result<CertRef, Rejection> {
         self.cert(zone, id)
     }
     /// A machine that has a record and is not revoked.
@@ -86,12 +86,12 @@ pub trait Records: Send + Sync + 'static {
     ///
     /// # Errors
     /// `STALE`.
-    fn may_sign_local(&self) -> Result<(), Refusal>;
+    fn may_sign_local(&self) -> Result<(), Rejection>;
     /// May it sign for peers?
     ///
     /// # Errors
     /// `STALE`.
-    fn may_sign_for_others(&self) -> Result<(), Refusal>;
+    fn may_sign_for_others(&self) -> Result<(), Rejection>;
 }
 
 /// Access of the service to the keyring.
@@ -101,7 +101,7 @@ pub trait Keys: Send + Sync + 'static {
     /// # Errors
     /// `NOT_PERMITTED` if this machine's attributes do not satisfy the key's policy; any other code means a problem
     /// with the record or the node.
-    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>>;
+    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Rejection>>;
     /// A signature by a certificate's key server, until the deadline.
     ///
     /// # Errors
@@ -111,8 +111,8 @@ pub trait Keys: Send + Sync + 'static {
         _cert: &'a CertRef,
         _request: &'a SignRequest,
         _deadline: Instant,
-    ) -> BoxFuture<'a, Result<Signed, Refusal>> {
-        Box::pin(async { refuse(RefusalCode::NotPermitted, "this machine connects to no key server") })
+    ) -> BoxFuture<'a, Result<Signed, Rejection>> {
+        Box::pin(async { refuse(RejectionCode::NotPermitted, "this machine connects to no key server") })
     }
 }
 
@@ -195,8 +195,8 @@ impl RequestPermit {
     }
 }
 
-fn refuse<T>(code: RefusalCode, message: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal::new(code, message))
+fn refuse<T>(code: RejectionCode, message: impl Into<String>) -> Result<T, Rejection> {
+    Err(Rejection::new(code, message))
 }
 
 impl SignService {
@@ -226,27 +226,27 @@ impl SignService {
     ///
     /// # Errors
     /// `NOT_PERMITTED` if the caller is neither an edge node nor a permitted user.
-    pub fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Refusal> {
+    pub fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Rejection> {
         if let Some(peer) = request.extensions().get::<PeerInfo>() {
             return match &peer.identity {
                 Some(identity) if identity.role == Role::Edge => match identity.name.as_str().parse() {
                     Ok(machine) => Ok(Caller::Peer(machine)),
-                    Err(_) => refuse(RefusalCode::NotPermitted, "its certificate names no machine"),
+                    Err(_) => refuse(RejectionCode::NotPermitted, "its certificate names no machine"),
                 },
-                _ => refuse(RefusalCode::NotPermitted, "only edge nodes may ask for signatures"),
+                _ => refuse(RejectionCode::NotPermitted, "only edge nodes may ask for signatures"),
             };
         }
         check_user(request, &self.params.uids).map(Caller::Local)
     }
 
-    /// A permit for another request, if this caller may have one more open. Refusals are counted here. `_of_stream` is
-    /// the request's permit in its stream.
+    /// A permit for another request, if this caller may have one more open. Rejections are counted here. `_of_stream`
+    /// is the request's permit in its stream.
     fn permit(
         &self,
         caller: &Caller,
         _of_stream: Option<OwnedSemaphorePermit>,
         scheme: u32,
-    ) -> Result<RequestPermit, Refusal> {
+    ) -> Result<RequestPermit, Rejection> {
         let (place, permit) = match caller {
             Caller::Local(_) => {
                 let permit = self.open_local.clone().try_acquire_owned().ok();
@@ -258,8 +258,8 @@ impl SignService {
             }
         };
         permit.ok_or_else(|| {
-            self.params.metrics.answered(place, Scheme::from_code(scheme), Some(RefusalCode::Overloaded), 0.0);
-            Refusal::new(RefusalCode::Overloaded, "too many requests are open")
+            self.params.metrics.answered(place, Scheme::from_code(scheme), Some(RejectionCode::Overloaded), 0.0);
+            Rejection::new(RejectionCode::Overloaded, "too many requests are open")
         })
     }
 
@@ -275,14 +275,14 @@ impl SignService {
         }
     }
 
-    /// Makes the signature for a caller, or returns the refusal. `arrived` is the time at which the request arrived.
+    /// Makes the signature for a caller, or returns the rejection. `arrived` is the time at which the request arrived.
     async fn sign_for(
         &self,
         caller: &Caller,
         mut message: proto::SignRequest,
         arrived: Instant,
         permit: &mut RequestPermit,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         let scheme = Scheme::from_code(message.scheme);
         let mut place = if matches!(caller, Caller::Local(_)) { SignPath::Local } else { SignPath::Peer };
         let source = if let Caller::Peer(peer) = caller { peer.as_str() } else { "" };
@@ -294,12 +294,12 @@ impl SignService {
             Caller::Local(_) => self.sign_local(message, arrived, &mut place, permit).await,
             Caller::Peer(peer) => self.sign_peer(peer, message, arrived).await,
         };
-        span.end(answer.as_ref().map(|_| SIGNED).map_err(Refusal::word));
+        span.end(answer.as_ref().map(|_| SIGNED).map_err(Rejection::word));
         let took = self.params.clock.now().saturating_duration_since(arrived);
         self.params.metrics.answered(
             place,
             scheme,
-            answer.as_ref().err().map(|refusal| refusal.code),
+            answer.as_ref().err().map(|rejection| rejection.code),
             took.as_secs_f64(),
         );
         let mut signature = answer?;
@@ -320,7 +320,7 @@ impl SignService {
         arrived: Instant,
         place: &mut SignPath,
         permit: &mut RequestPermit,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
         self.params.records.may_sign_local()?;
@@ -334,7 +334,7 @@ impl SignService {
         }
         match self.params.keys.key(&cert).await {
             Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
-            Err(refusal) if refusal.code == RefusalCode::NotPermitted => {
+            Err(rejection) if rejection.code == RejectionCode::NotPermitted => {
                 *place = SignPath::Remote;
                 let holders = self.params.records.holders(&cert);
                 let deadline = arrived + request.budget;
@@ -343,10 +343,10 @@ impl SignService {
                 tokio::select! {
                     biased;
                     answer = self.params.router.sign(&request, &holders, deadline) => answer,
-                    () = permit.revoked() => refuse(RefusalCode::Overloaded, "too many requests wait for other machines"),
+                    () = permit.revoked() => refuse(RejectionCode::Overloaded, "too many requests wait for other machines"),
                 }
             }
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         }
     }
 
@@ -355,21 +355,21 @@ impl SignService {
         peer: &MachineId,
         message: proto::SignRequest,
         arrived: Instant,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         // Values from a peer are logged only after they were checked.
         let certificate = message.certificate.parse::<CertId>().map_or("malformed".to_owned(), |id| id.to_string());
         let (scheme, trace) = (message.scheme, message.traceparent.get(3..35).unwrap_or_default().to_owned());
-        let (asker, relay_to) = relay::logged(&message);
+        let (requester, relay_to) = relay::logged(&message);
         let client = message.client.parse::<CertId>().ok().map(tracing::field::display);
         let answer = self.sign_checked(peer, message, arrived).await;
         // A refused peer can repeat its request at any rate: its log lines must not crowd out others.
-        if answer.is_err() && !self.params.rates.may_log_refusal(peer) {
+        if answer.is_err() && !self.params.rates.may_log_rejection(peer) {
             return answer;
         }
-        let result = answer.as_ref().map_or_else(|refusal| refusal.word(), |_| SIGNED);
+        let result = answer.as_ref().map_or_else(|rejection| rejection.word(), |_| SIGNED);
         let scheme = Scheme::from_code(scheme).map_or("none", Scheme::as_str);
         let trace = trace.escape_default();
-        tracing::info!(%peer, asker, relay_to, client, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
+        tracing::info!(%peer, requester, relay_to, client, %certificate, scheme, result, trace_id = %trace, "a peer asked for a signature");
         answer
     }
 
@@ -378,7 +378,7 @@ impl SignService {
         peer: &MachineId,
         mut message: proto::SignRequest,
         arrived: Instant,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         let machine = self.admitted(peer)?;
         self.params.rates.take_peer(peer)?;
         self.params.records.may_sign_for_others()?;
@@ -387,7 +387,7 @@ impl SignService {
         let (zone, id) = named(&request)?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         if !Self::may_ask(&machine, &cert) {
-            return refuse(RefusalCode::NotPermitted, format!("`served_by` leaves {peer} out"));
+            return refuse(RejectionCode::NotPermitted, format!("`served_by` leaves {peer} out"));
         }
         self.check_other(&sender, &cert)?;
         check_shape(&cert, &request)?;
@@ -416,19 +416,24 @@ impl SignService {
     /// request of a local service. It is not counted as one, so a failing canary raises no alert about visitors.
     ///
     /// # Errors
-    /// The refusal that a terminator would get.
-    pub async fn sign_canary(&self, request: SignRequest) -> Result<Signature, Refusal> {
+    /// The rejection that a terminator would get.
+    pub async fn sign_canary(&self, request: SignRequest) -> Result<Signature, Rejection> {
         let (arrived, us) = (self.params.clock.now(), Caller::Local(rustix::process::getuid().as_raw()));
         let mut permit = self.permit(&us, None, request.scheme.code().into())?;
         self.sign_local(request.into(), arrived, &mut SignPath::Local, &mut permit).await
     }
 
     /// Refuses everything but the message of a TLS handshake. The holder of a key checks this itself: it does not trust
-    /// the machine that forwards a request. The exception is a request for a Keyless client: `door` is the data centre
-    /// of the edge node that asks, and none for a local service.
-    fn check_input(&self, cert: &CertView, request: &SignRequest, door: Option<&DataCenterId>) -> Result<(), Refusal> {
+    /// the machine that forwards a request. The exception is a request for a Keyless client: `listener` is the data
+    /// center of the edge node that asks, and none for a local service.
+    fn check_input(
+        &self,
+        cert: &CertView,
+        request: &SignRequest,
+        listener: Option<&DataCenterId>,
+    ) -> Result<(), Rejection> {
         if let Some(client) = &request.client {
-            return self.check_client(client, cert, door);
+            return self.check_client(client, cert, listener);
         }
         let problem = match &request.input {
             Input::Digest(_) => "digest: only unhashed TLS handshakes are signed".to_owned(),
@@ -437,11 +442,11 @@ impl SignService {
                 Err(problem) => format!("message: only TLS handshakes are signed; this is refused: {problem}"),
             },
         };
-        refuse(RefusalCode::BadScheme, problem)
+        refuse(RejectionCode::BadScheme, problem)
     }
 
     /// Refuses a request above an operator's limit for its zone.
-    fn check_throttle(&self, zone: &ZoneId) -> Result<(), Refusal> {
+    fn check_throttle(&self, zone: &ZoneId) -> Result<(), Rejection> {
         match self.params.records.throttle(zone) {
             Some(per_second) => self.params.rates.take_throttled(zone, per_second),
             None => Ok(()),
@@ -449,13 +454,13 @@ impl SignService {
     }
 
     /// The record of a peer that may make requests.
-    fn admitted(&self, peer: &MachineId) -> Result<Arc<MachineView>, Refusal> {
+    fn admitted(&self, peer: &MachineId) -> Result<Arc<MachineView>, Rejection> {
         if self.params.records.is_revoked(peer) {
-            return refuse(RefusalCode::NotPermitted, format!("{peer} is revoked"));
+            return refuse(RejectionCode::NotPermitted, format!("{peer} is revoked"));
         }
         match self.params.records.machine(peer) {
             Some(machine) => Ok(machine),
-            None => refuse(RefusalCode::NotPermitted, format!("there is no machine {peer}")),
+            None => refuse(RejectionCode::NotPermitted, format!("there is no machine {peer}")),
         }
     }
 
@@ -471,7 +476,7 @@ impl SignService {
         request: SignRequest,
         arrived: Instant,
         lane: Lane,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         let SignRequest { scheme, input, budget, .. } = request;
         let work = Work { key, scheme, input, deadline: arrived + budget, lane };
         let signature = self.params.signer.sign(work).await?;
@@ -487,9 +492,9 @@ impl SignService {
     ///
     /// # Errors
     /// `NOT_PERMITTED` if the caller is not a peer or is revoked.
-    pub fn probe<T>(&self, request: &Request<T>) -> Result<ProbeResponse, Refusal> {
+    pub fn probe<T>(&self, request: &Request<T>) -> Result<ProbeResponse, Rejection> {
         let Caller::Peer(peer) = self.caller(request)? else {
-            return refuse(RefusalCode::NotPermitted, "only edge nodes probe");
+            return refuse(RejectionCode::NotPermitted, "only edge nodes probe");
         };
         self.admitted(&peer)?;
         let signs = self.params.records.may_sign_for_others().is_ok();
@@ -497,28 +502,29 @@ impl SignService {
     }
 }
 
-fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Refusal> {
-    let malformed = |error: cinnabar_authority_api::NameError| Refusal::new(RefusalCode::Malformed, error.to_string());
+fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Rejection> {
+    let malformed =
+        |error: cinnabar_authority_api::NameError| Rejection::new(RejectionCode::Malformed, error.to_string());
     Ok((request.zone.parse().map_err(malformed)?, request.certificate.parse().map_err(malformed)?))
 }
 
 /// Checks that the request names the certificate's public key, a TLS version of its site, and a scheme for this kind of
 /// key.
-fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Refusal> {
+fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Rejection> {
     if cert.cert.spki_sha256 != request.spki_sha256 {
-        return refuse(RefusalCode::UnknownCertificate, "the certificate has another public key now");
+        return refuse(RejectionCode::UnknownCertificate, "the certificate has another public key now");
     }
     let is_tls12 = |message: &[u8]| handshake::check(request.scheme, message) == Ok(handshake::Version::Tls12);
     // The requester chooses most bytes of this message, so a site without TLS 1.2 does not take the risk.
     if cert.cert.tls.min_tls_version == TlsVersion::Tls13 && matches!(&request.input, Input::Message(m) if is_tls12(m))
     {
-        return refuse(RefusalCode::BadScheme, "message: the site does not allow TLS 1.2");
+        return refuse(RejectionCode::BadScheme, "message: the site does not allow TLS 1.2");
     }
     if fits(cert.cert.key_type, request.scheme) {
         return Ok(());
     }
     let problem = format!("scheme: {} is not for {}", request.scheme, cert.cert.key_type);
-    refuse(RefusalCode::BadScheme, problem)
+    refuse(RejectionCode::BadScheme, problem)
 }
 
 /// Does a scheme fit a kind of key? RFC 8446 section 4.2.3: each curve has one hash.
@@ -567,7 +573,7 @@ impl SignerRpc for SignService {
         let connection = request.extensions().get::<PeerPermit>().cloned();
         let (sender, answers, cut) = answers(ANSWERS_QUEUED_MAX);
         let Some(service) = self.itself.upgrade() else {
-            return Err(Refusal::new(RefusalCode::Internal, "the node is stopping").into());
+            return Err(Rejection::new(RejectionCode::Internal, "the node is stopping").into());
         };
         self.params.shutdown.spawn(service.serve(caller, request.into_inner(), connection, stream, sender, cut));
         Ok(Response::new(answers))

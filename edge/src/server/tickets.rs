@@ -1,15 +1,15 @@
 //! Calls for the keys of session tickets: by siblings over mutual TLS, and by this machine's terminators.
 //!
-//! Invariant: only machines of this data centre that are not revoked, and users that may request signatures, get keys.
+//! Invariant: only machines of this data center that are not revoked, and users that may request signatures, get keys.
 //! Nothing is queued for a slow reader: its next message has the keys of that moment.
 
 use std::sync::Arc;
 
 use cinnabar_authority_api::MachineId;
-use cinnabar_edge_api::limits::{MESSAGE_BYTES_MAX, TICKET_KEYS_EVERY};
+use cinnabar_edge_api::limits::{MESSAGE_BYTES_MAX, TICKET_KEYS_INTERVAL};
 use cinnabar_edge_api::proto::tickets_server::{Tickets as TicketsRpc, TicketsServer};
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, proto};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Rejection, proto};
 use cinnabar_runtime::{Admission, PeerInfo, Role, Shutdown};
 use futures::stream::{BoxStream, unfold};
 use tonic::{Request, Response, Status};
@@ -46,12 +46,12 @@ impl TicketsRpc for TicketService {
         &self,
         request: Request<proto::FetchTicketKeysRequest>,
     ) -> Result<Response<proto::TicketKeys>, Status> {
-        let stranger = || Refusal::new(RefusalCode::NotPermitted, "only edge nodes may fetch ticket keys");
-        let caller = machine(&request).ok_or_else(stranger)?;
+        let not_permitted = || Rejection::new(RejectionCode::NotPermitted, "only edge nodes may fetch ticket keys");
+        let caller = machine(&request).ok_or_else(not_permitted)?;
         let roster_sha256 = &request.get_ref().roster_sha256;
         if roster_sha256.len() != aws_lc_rs::digest::SHA256_OUTPUT_LEN {
             let problem = format!("roster_sha256: {} bytes, expected 32", roster_sha256.len());
-            return Err(Refusal::new(RefusalCode::Malformed, problem).into());
+            return Err(Rejection::new(RejectionCode::Malformed, problem).into());
         }
         Ok(Response::new(self.tickets.keys_for(&caller, roster_sha256)?))
     }
@@ -63,12 +63,12 @@ impl TicketsRpc for TicketService {
         request: Request<proto::WatchTicketKeysRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let user = check_user(&request, &self.uids)?;
-        let busy = |full| Refusal::new(RefusalCode::Overloaded, format!("streams of ticket keys: {full}"));
+        let busy = |full| Rejection::new(RejectionCode::Overloaded, format!("streams of ticket keys: {full}"));
         let permit = self.streams.try_admit(user).map_err(busy)?;
         let mut state = self.tickets.watch();
         state.mark_changed();
         let messages = unfold((state, self.shutdown.clone(), permit), |(mut state, shutdown, permit)| async move {
-            let waited = shutdown.run_or_stop(tokio::time::timeout(TICKET_KEYS_EVERY, state.changed())).await?;
+            let waited = shutdown.run_or_stop(tokio::time::timeout(TICKET_KEYS_INTERVAL, state.changed())).await?;
             waited.unwrap_or(Ok(())).ok()?;
             let keys = state.borrow_and_update().keys();
             Some((Ok(keys), (state, shutdown, permit)))

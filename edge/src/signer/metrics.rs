@@ -1,8 +1,8 @@
 //! Metrics of signatures, on this machine and on others. Invariant: labels have fixed sets of values, except for data
-//! centres, which the authority names. No label contains a customer's name.
+//! centers, which the authority names. No label contains a customer's name.
 
 use cinnabar_edge_api::Scheme;
-use cinnabar_edge_api::refusal::{CODES, RefusalCode, word};
+use cinnabar_edge_api::rejection::{CODES, RejectionCode, word};
 use cinnabar_edge_api::trace::Tracer;
 use metrics::{Counter, Histogram, counter, histogram};
 
@@ -14,7 +14,7 @@ cinnabar_runtime::metric_names! {
     QUEUE_SECONDS = "cinnabar_sign_queue_seconds",
         describe_histogram(Seconds, "Time that a signature waited for a worker");
     FORWARD_SECONDS = "cinnabar_forward_rtt_seconds",
-        describe_histogram(Seconds, "Latency of a forwarded signing attempt, by the peer's data centre");
+        describe_histogram(Seconds, "Latency of a forwarded signing attempt, by the peer's data center");
     EJECTIONS = "cinnabar_forward_ejections_total", describe_counter(Count, "Peers ejected after consecutive failures");
     PROBES = "cinnabar_forward_probes_total", describe_counter(Count, "Probes of other machines by result");
     ATTEMPTS = "cinnabar_forward_attempts_total", describe_counter(Count, "Forwarded signing attempts by result");
@@ -35,7 +35,7 @@ pub enum SignPath {
     Remote,
     /// A peer made the request.
     Peer,
-    /// A machine of this machine's pod made the request, for a relay to another data centre.
+    /// A machine of this machine's pod made the request, for a relay to another data center.
     Relay,
 }
 
@@ -113,7 +113,7 @@ impl SignMetrics {
 
     /// Counts an answered request with its duration. `refused` is none for a signature, `scheme` is none if it is
     /// unknown.
-    pub fn answered(&self, place: SignPath, scheme: Option<Scheme>, refused: Option<RefusalCode>, seconds: f64) {
+    pub fn answered(&self, place: SignPath, scheme: Option<Scheme>, refused: Option<RejectionCode>, seconds: f64) {
         let scheme = Scheme::ALL.iter().position(|known| Some(*known) == scheme).unwrap_or(Scheme::ALL.len());
         let result = match refused {
             None => 0,
@@ -124,7 +124,7 @@ impl SignMetrics {
         duration.record(seconds);
     }
 
-    /// The handle for the duration of attempts to a data centre; the caller keeps it.
+    /// The handle for the duration of attempts to a data center; the caller keeps it.
     pub fn forward(&self, data_center: &str) -> Histogram {
         histogram!(FORWARD_SECONDS, "to_dc" => data_center.to_owned())
     }

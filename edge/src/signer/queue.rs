@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Input, Refusal, Scheme};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Input, Rejection, Scheme};
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::threads::{Turn, Worker};
 use metrics::Histogram;
@@ -53,12 +53,12 @@ pub struct Work {
 }
 
 impl Work {
-    fn sign(&self) -> Result<Vec<u8>, Refusal> {
+    fn sign(&self) -> Result<Vec<u8>, Rejection> {
         self.key.sign(self.scheme, &self.input).map_err(|error| match error {
-            KeyError::Scheme => Refusal::new(RefusalCode::BadScheme, error.to_string()),
-            // Its owner can cause this. With `Internal`, askers would eject this machine for all zones.
-            KeyError::Inconsistent => Refusal::new(RefusalCode::UnknownCertificate, error.to_string()),
-            KeyError::Library => Refusal::new(RefusalCode::Internal, error.to_string()),
+            KeyError::Scheme => Rejection::new(RejectionCode::BadScheme, error.to_string()),
+            // Its owner can cause this. With `Internal`, requesters would eject this machine for all zones.
+            KeyError::Inconsistent => Rejection::new(RejectionCode::UnknownCertificate, error.to_string()),
+            KeyError::Library => Rejection::new(RejectionCode::Internal, error.to_string()),
         })
     }
 
@@ -105,7 +105,7 @@ impl Signer {
     /// # Errors
     /// `OVERLOADED` if its lane is full, `DEADLINE` if its deadline passed before a worker was free, `BAD_SCHEME`,
     /// `INTERNAL`.
-    pub async fn sign(&self, work: Work) -> Result<Vec<u8>, Refusal> {
+    pub async fn sign(&self, work: Work) -> Result<Vec<u8>, Rejection> {
         let now = self.clock.now();
         if now >= work.deadline {
             return Err(late());
@@ -122,7 +122,7 @@ impl Signer {
         }
         let (answer, answered) = oneshot::channel();
         pool.push(Job { work, queued: now, answer })?;
-        answered.await.unwrap_or_else(|_| Err(Refusal::new(RefusalCode::Overloaded, "the signer is stopping")))
+        answered.await.unwrap_or_else(|_| Err(Rejection::new(RejectionCode::Overloaded, "the signer is stopping")))
     }
 }
 
@@ -133,14 +133,14 @@ impl Drop for Signer {
     }
 }
 
-fn late() -> Refusal {
-    Refusal::new(RefusalCode::Deadline, "deadline exceeded before signing")
+fn late() -> Rejection {
+    Rejection::new(RejectionCode::Deadline, "deadline exceeded before signing")
 }
 
 struct Job {
     work: Work,
     queued: Instant,
-    answer: oneshot::Sender<Result<Vec<u8>, Refusal>>,
+    answer: oneshot::Sender<Result<Vec<u8>, Rejection>>,
 }
 
 // === impl Pool ===
@@ -177,14 +177,14 @@ impl Pool {
         lanes.local.len() + lanes.forwarded.len()
     }
 
-    fn push(&self, job: Job) -> Result<(), Refusal> {
+    fn push(&self, job: Job) -> Result<(), Rejection> {
         let mut lanes = self.lanes.lock();
         let lane = match job.work.lane {
             Lane::Local => &mut lanes.local,
             Lane::Forwarded => &mut lanes.forwarded,
         };
         if lane.len() >= self.lane_max {
-            return Err(Refusal::new(RefusalCode::Overloaded, format!("{} signatures are queued", self.lane_max)));
+            return Err(Rejection::new(RejectionCode::Overloaded, format!("{} signatures are queued", self.lane_max)));
         }
         lane.push_back(job);
         drop(lanes);

@@ -1,4 +1,4 @@
-//! The machines that may know the ticket keys: those of one data centre, with their revocations.
+//! The machines that may know the ticket keys: those of one data center, with their revocations.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,12 @@ use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_authority_api::{DataCenterId, MachineId};
 use cinnabar_runtime::{Revocations, Role};
 
-use crate::directory::Directory;
+use crate::record_index::RecordIndex;
 
 /// Revocation time of a machine that is revoked itself, not only its older certificates.
 const REVOKED: u64 = u64::MAX;
 
-/// The machines of this node's data centre.
+/// The machines of this node's data center.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roster {
     data_center: DataCenterId,
@@ -21,9 +21,9 @@ pub struct Roster {
 
 impl Roster {
     /// The current roster; none if this machine has no usable record.
-    pub fn read(directory: &Directory, revocations: &Revocations) -> Option<Self> {
-        let data_center = directory.data_center()?;
-        let machines = directory.machines_in(&data_center).into_iter().map(|(id, is_revoked)| {
+    pub fn read(record_index: &RecordIndex, revocations: &Revocations) -> Option<Self> {
+        let data_center = record_index.data_center()?;
+        let machines = record_index.machines_in(&data_center).into_iter().map(|(id, is_revoked)| {
             let certificates = || revocations.issued_before_ms(Role::Edge, &id.as_str().parse().ok()?);
             let revoked_ms = if is_revoked { REVOKED } else { certificates().unwrap_or(0) };
             (id, revoked_ms)
@@ -39,7 +39,7 @@ impl Roster {
             && self.machines.iter().all(|(id, revoked_ms)| before.machines.get(id).unwrap_or(&0) == revoked_ms)
     }
 
-    /// Is this a machine of the data centre that is not revoked?
+    /// Is this a machine of the data center that is not revoked?
     pub fn admits(&self, machine: &MachineId) -> bool {
         self.machines.get(machine).is_some_and(|revoked_ms| *revoked_ms != REVOKED)
     }

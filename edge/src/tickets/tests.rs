@@ -89,7 +89,7 @@ impl Network {
         Self { world: World::new(Mode::Production), cluster: Cluster::new() }
     }
 
-    /// Starts machines, each in the data centre with which its name begins.
+    /// Starts machines, each in the data center with which its name begins.
     fn start<const N: usize>(&mut self, machines: [&str; N]) -> [Node; N] {
         let nodes = machines.map(|machine| {
             let env = Env { clock: self.world.store.clock.clone(), ..Env::system() };
@@ -99,7 +99,7 @@ impl Network {
             self.world.store.cover();
             let tls = self.cluster.tls(&format!("spiffe://acme/edge/{machine}"));
             let staleness = Staleness { head_max_ms: HEAD_MAX_MS, remote_stale_max_ms: u64::MAX };
-            let tickets = Tickets::new(self.world.store.directory_of(machine, None), staleness, tls.clone(), env);
+            let tickets = Tickets::new(self.world.store.record_index_of(machine, None), staleness, tls.clone(), env);
             let service = TicketService::server(tickets.clone(), Vec::new(), Shutdown::new());
             let incoming = Acceptor::new(listener, tls, AcceptorLimits::default());
             tokio::spawn(grpc::server().add_service(service).serve_with_incoming(incoming));
@@ -127,7 +127,7 @@ impl Network {
 
 impl Node {
     fn catch_up(&self) {
-        self.tickets.directory.catch_up();
+        self.tickets.record_index.catch_up();
         self.tickets.look();
     }
 
@@ -139,8 +139,8 @@ impl Node {
         self.secrets().iter().all(|secret| !old.contains(secret))
     }
 
-    async fn fetch(&self, from: &Self) -> Result<(), RefusalCode> {
-        self.tickets.fetch(from.tickets.directory.me(), &from.address).await.map_err(|refusal| refusal.code)
+    async fn fetch(&self, from: &Self) -> Result<(), RejectionCode> {
+        self.tickets.fetch(from.tickets.record_index.me(), &from.address).await.map_err(|rejection| rejection.code)
     }
 }
 
@@ -174,15 +174,15 @@ async fn siblings_converge_after_a_partition_and_a_restart_and_lose_no_key() {
 }
 
 #[tokio::test]
-async fn only_a_machine_of_the_same_data_centre_that_is_not_revoked_gets_keys() {
+async fn only_a_machine_of_the_same_data_center_that_is_not_revoked_gets_keys() {
     let mut network = Network::new();
     let [node, _, _] = network.start(["fra-1", "fra-2", "iad-1"]);
     assert_eq!(network.steal("edge/fra-2", &node).await, Code::Ok);
-    for stranger in ["edge/iad-1", "edge/fra-9", "operator/fra-2", "service/fra-2", "replica/fra-2"] {
-        assert_eq!(network.steal(stranger, &node).await, Code::PermissionDenied, "{stranger}");
+    for untrusted in ["edge/iad-1", "edge/fra-9", "operator/fra-2", "service/fra-2", "replica/fra-2"] {
+        assert_eq!(network.steal(untrusted, &node).await, Code::PermissionDenied, "{untrusted}");
     }
     network.world.revoke("fra-2");
-    node.tickets.directory.catch_up();
+    node.tickets.record_index.catch_up();
     assert_eq!(network.steal("edge/fra-2", &node).await, Code::PermissionDenied, "before the roster is read again");
     node.catch_up();
     assert_eq!(network.steal("edge/fra-2", &node).await, Code::PermissionDenied);
@@ -195,9 +195,9 @@ async fn a_sibling_that_missed_a_revocation_brings_no_old_key_back_and_gets_no_n
     let old = converge(&[&knows, &late, &stolen]).await;
     network.world.revoke("fra-3");
     knows.catch_up();
-    assert_eq!(knows.fetch(&late).await, Err(RefusalCode::Stale));
-    assert_eq!(late.fetch(&knows).await, Err(RefusalCode::Stale));
-    assert_eq!(knows.fetch(&stolen).await, Err(RefusalCode::NotPermitted));
+    assert_eq!(knows.fetch(&late).await, Err(RejectionCode::Stale));
+    assert_eq!(late.fetch(&knows).await, Err(RejectionCode::Stale));
+    assert_eq!(knows.fetch(&stolen).await, Err(RejectionCode::NotPermitted));
     assert!(knows.has_none_of(&old) && late.secrets() == old);
     [&late, &stolen].into_iter().for_each(Node::catch_up);
     assert_eq!(converge(&[&knows, &late]).await.len(), 2);
@@ -227,7 +227,7 @@ async fn keys_are_dropped_whenever_somebody_who_may_know_them_is_no_longer_trust
         assert!(!old.is_empty());
         node.has_none_of(&old)
     };
-    assert!(!drops(&|network| network.world.revoke("iad-1")), "another data centre");
+    assert!(!drops(&|network| network.world.revoke("iad-1")), "another data center");
     assert!(!drops(&|network| network.place("fra-4", "fra", "")), "a new machine");
     assert!(drops(&|network| network.place("fra-2", "ams", "")), "a sibling moved away");
     let certificates = Revocation { role: Role::Edge, name: "fra-3".parse().unwrap(), issued_before_ms: 7 };
@@ -247,9 +247,10 @@ async fn keys_are_dropped_whenever_somebody_who_may_know_them_is_no_longer_trust
 async fn only_listed_users_get_keys_and_each_change_is_pushed() {
     let mut network = Network::new();
     let [node, _] = network.start(["fra-1", "fra-2"]);
-    let (folder, shutdown, user) = (tempfile::tempdir().unwrap(), Shutdown::new(), rustix::process::getuid().as_raw());
+    let (directory, shutdown, user) =
+        (tempfile::tempdir().unwrap(), Shutdown::new(), rustix::process::getuid().as_raw());
     let watch = async |listed: u32| {
-        let socket = folder.path().join(listed.to_string());
+        let socket = directory.path().join(listed.to_string());
         let routes = Routes::new(TicketService::server(node.tickets.clone(), vec![listed], shutdown.clone()));
         let listener = tokio::net::UnixListener::bind(&socket).unwrap().into();
         tokio::spawn(serve_local(routes, listener, vec![listed], SignMetrics::new(), shutdown.clone()));

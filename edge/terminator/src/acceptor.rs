@@ -13,7 +13,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use cinnabar_edge_api::client::EdgeClient;
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::trace::{Service, Tracer};
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_runtime::Env;
@@ -165,7 +165,7 @@ impl TlsServer {
         if let Some(site) = self.resolver.cached(&name) {
             match self.attempt(wire, site, deadline).await {
                 // The notice of a change is still on its way.
-                Err(HandshakeError::Signature(refusal)) if refusal.code == RefusalCode::UnknownCertificate => {}
+                Err(HandshakeError::Signature(rejection)) if rejection.code == RejectionCode::UnknownCertificate => {}
                 flight => return flight,
             }
         }

@@ -10,12 +10,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::handshake::Session;
-use crate::limits::{DEMO_HEAD_BYTES_MAX, FAREWELL};
+use crate::limits::{CLOSE_GRACE, DEMO_HEAD_BYTES_MAX};
 
 /// Location of this terminator.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Location {
-    /// The edge node's data centre.
+    /// The edge node's data center.
     pub data_center: String,
     /// Its machine.
     pub machine: String,
@@ -73,14 +73,14 @@ pub async fn respond(
         return Ok(());
     }
     let answer = answer(&String::from_utf8_lossy(&head), place, session);
-    let farewell = async {
+    let closing = async {
         stream.write_all(answer.as_bytes()).await?;
         stream.shutdown().await?;
         // If the connection were closed with unread bytes, the client could lose the answer.
         while stream.read(&mut buffer).await? > 0 {}
         io::Result::Ok(())
     };
-    timeout(FAREWELL, farewell).await.unwrap_or(Ok(()))
+    timeout(CLOSE_GRACE, closing).await.unwrap_or(Ok(()))
 }
 
 #[cfg(test)]

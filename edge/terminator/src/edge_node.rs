@@ -9,7 +9,7 @@ use cinnabar_runtime::process::config;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::STATUS_EVERY;
+use crate::limits::STATUS_INTERVAL;
 
 /// Health of the edge node with which every handshake fails.
 const SERVES_NOTHING: [&str; 3] = ["starting", "refusing", "revoked"];
@@ -44,8 +44,8 @@ impl EdgeStatus {
     }
 }
 
-/// Requests the status of the edge node every [`STATUS_EVERY`]. Returns only if the configuration enables the responder
-/// of the demonstration and the system is not a demonstration.
+/// Requests the status of the edge node every [`STATUS_INTERVAL`]. Returns only if the configuration enables the
+/// responder of the demonstration and the system is not a demonstration.
 pub async fn watch_edge_node(edge: &EdgeStatus, client: EdgeClient, demo_responder: bool) -> ProcessError {
     loop {
         let mut agent = client.agent();
@@ -63,6 +63,6 @@ pub async fn watch_edge_node(edge: &EdgeStatus, client: EdgeClient, demo_respond
             }
             edge.status.send_replace(Some(status));
         }
-        sleep(STATUS_EVERY).await;
+        sleep(STATUS_INTERVAL).await;
     }
 }

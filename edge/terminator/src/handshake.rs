@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use cinnabar_edge_api::Refusal;
+use cinnabar_edge_api::Rejection;
 
 /// Negotiated properties of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Session {
 pub struct SignedBy {
     /// The machine.
     pub machine: String,
-    /// The data centre of this machine.
+    /// The data center of this machine.
     pub data_center: String,
     /// Was it another machine than this one?
     pub remote: bool,
@@ -72,7 +72,7 @@ pub enum HandshakeError {
     #[error("certificate {id}: {problem}")]
     Certificate { id: String, problem: String },
     #[error("no signature: {0}")]
-    Signature(#[from] Refusal),
+    Signature(#[from] Rejection),
     #[error("the client offers no signature scheme that fits the site's keys")]
     NoScheme,
     #[error("the client sent too much before its second ClientHello")]

@@ -17,7 +17,7 @@ pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
 /// Maximum number of bytes per read of a ClientHello.
 pub const HELLO_READ_BYTES: usize = 2048;
 /// Minimum time between two renewals of an open connection's permit. All permits share one lock.
-pub const RENEW_EVERY: Duration = Duration::from_secs(1);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Approximate memory of a site without its certificate chains, in bytes.
 pub const SITE_BYTES: u64 = 1024;
 /// Maximum age of a cached answer. Notices do not cover changes that only time causes, nor a repaired record of a
@@ -30,7 +30,7 @@ pub const WATCH_AGAIN: Duration = Duration::from_millis(500);
 /// Pause before the stream of ticket keys is opened again. It is short because visitors need full handshakes meanwhile.
 pub const TICKET_KEYS_AGAIN: Duration = Duration::from_millis(100);
 /// Silence of this stream after which its keys are dropped.
-pub const TICKET_KEYS_SILENCE_MAX: Duration = cinnabar_edge_api::limits::TICKET_KEYS_EVERY.saturating_mul(3);
+pub const TICKET_KEYS_SILENCE_MAX: Duration = cinnabar_edge_api::limits::TICKET_KEYS_INTERVAL.saturating_mul(3);
 /// Maximum time after a signature for which tickets continue a TLS 1.3 session, unless ticket keys live longer.
 pub const SESSION_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -40,11 +40,11 @@ pub const CERTIFICATES_MAX: usize = 3;
 pub const CHAIN_MAX: usize = 10;
 
 /// Maximum time to close a finished connection.
-pub const FAREWELL: Duration = Duration::from_secs(2);
+pub const CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// Silence after which a connection is closed during a shutdown.
 pub const SHUTDOWN_IDLE: Duration = Duration::from_secs(1);
 /// Interval at which the status of the edge node is requested.
-pub const STATUS_EVERY: Duration = Duration::from_secs(2);
+pub const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failed accept if a silent connection was closed to free a descriptor.
 pub const ACCEPT_PAUSE_EVICTED: Duration = Duration::from_millis(1);
 /// Size of the buffer for each direction, in bytes.
@@ -54,4 +54,4 @@ pub const PROXY_BYTES_MAX: usize = 1024;
 /// Maximum size of a request's head that the responder of the demonstration reads, in bytes.
 pub const DEMO_HEAD_BYTES_MAX: usize = 8 * 1024;
 /// At most one log line about failed handshakes in this time; the counters see all of them.
-pub const LOG_EVERY: Duration = Duration::from_secs(1);
+pub const LOG_INTERVAL: Duration = Duration::from_secs(1);

@@ -47,7 +47,7 @@ pub struct Site {
     pub wants_http2: bool,
     /// Is TLS 1.2 refused?
     pub needs_tls13: bool,
-    /// May other machines of the data centre resume its sessions?
+    /// May other machines of the data center resume its sessions?
     pub shares_tickets: bool,
     /// Approximate memory, in bytes.
     pub bytes: u64,

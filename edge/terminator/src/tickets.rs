@@ -7,7 +7,7 @@
 //! ticket opens only for the certificates and versions for which it was made, and rustls compares the server name. A
 //! client that offers another ticket gets a full handshake (RFC 8446 section 4.2.11, RFC 5077 section 3.4). Resumption
 //! never moves the end of a session. A TLS 1.2 ticket contains the secret of its whole connection, so its key never
-//! leaves this process, and its session ends after two lifetimes. Tickets of TLS 1.3 use the keys of the data centre
+//! leaves this process, and its session ends after two lifetimes. Tickets of TLS 1.3 use the keys of the data center
 //! (`shared`), if the site allows this.
 
 mod shared;
@@ -156,12 +156,12 @@ impl ProducesTickets for Tickets {
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
         let (name, rest) = ticket.split_first_chunk::<NAME_BYTES>()?;
-        let (salt, sealed) = rest.split_first_chunk::<NAME_BYTES>()?;
+        let (salt, ciphertext) = rest.split_first_chunk::<NAME_BYTES>()?;
         let keys = self.keys.keys.read();
         let key = keys.own.iter().chain(keys.shared.iter().filter(|_| self.shares)).find(|key| key.name == *name)?;
         let (aead, nonce) = key.derive(salt, &self.site)?;
-        let mut sealed = Zeroizing::new(sealed.to_vec());
-        let (end_ms, state) = aead.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?.split_first_chunk()?;
+        let mut ciphertext = Zeroizing::new(ciphertext.to_vec());
+        let (end_ms, state) = aead.open_in_place(nonce, Aad::empty(), &mut ciphertext).ok()?.split_first_chunk()?;
         let end_ms = Some(u64::from_be_bytes(*end_ms)).filter(|end_ms| self.keys.env.clock.unix_ms() < *end_ms)?;
         self.end_ms.fetch_min(end_ms, Ordering::Relaxed);
         Some(state.to_vec())

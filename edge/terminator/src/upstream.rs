@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::config::Upstream;
 use crate::handshake::Session;
-use crate::limits::{ALPN_BYTES_MAX, COPY_BYTES, NAME_BYTES_MAX, PROXY_BYTES_MAX, RENEW_EVERY, SHUTDOWN_IDLE};
+use crate::limits::{ALPN_BYTES_MAX, COPY_BYTES, NAME_BYTES_MAX, PROXY_BYTES_MAX, RENEW_INTERVAL, SHUTDOWN_IDLE};
 
 /// The signature of version 2.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
@@ -132,7 +132,7 @@ impl Activity<'_> {
         let now = self.clock.now();
         let mut last = self.last.lock();
         (last.at, last.asked) = (now, asked);
-        if now.saturating_duration_since(last.renewed) >= RENEW_EVERY {
+        if now.saturating_duration_since(last.renewed) >= RENEW_INTERVAL {
             last.renewed = now;
             self.permit.renew();
         }

@@ -27,7 +27,7 @@ use crate::demo::{self, Location};
 use crate::edge_node::EdgeStatus;
 use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
-use crate::limits::{ACCEPT_PAUSE_EVICTED, FAREWELL, LOG_EVERY, OPEN_PER_HANDSHAKE};
+use crate::limits::{ACCEPT_PAUSE_EVICTED, CLOSE_GRACE, LOG_INTERVAL, OPEN_PER_HANDSHAKE};
 use crate::metrics::{Counted, Metrics};
 use crate::site::HTTP2;
 use crate::upstream;
@@ -215,7 +215,7 @@ impl Visitors {
             self.metrics.connections_evicted.increment(1);
         }
         // An evicted connection gets its close_notify only if this is possible without waiting.
-        let _ = timeout(if evicted { Duration::ZERO } else { FAREWELL }, stream.shutdown()).await;
+        let _ = timeout(if evicted { Duration::ZERO } else { CLOSE_GRACE }, stream.shutdown()).await;
     }
 
     /// Answers instead of an upstream, in a demonstration.
@@ -269,7 +269,7 @@ impl Visitors {
     fn log_one(&self, line: impl FnOnce()) {
         let now = self.env.clock.now();
         let mut logged = self.logged.lock();
-        if logged.is_none_or(|last| now.saturating_duration_since(last) >= LOG_EVERY) {
+        if logged.is_none_or(|last| now.saturating_duration_since(last) >= LOG_INTERVAL) {
             *logged = Some(now);
             line();
         }

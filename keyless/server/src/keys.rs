@@ -1,4 +1,4 @@
-//! The keys of the key server, by SKI: from the files of a folder, or on a PKCS #11 token.
+//! The keys of the key server, by SKI: from the files of a directory, or on a PKCS #11 token.
 //!
 //! Invariant: a file that cannot be used stops the start, so that no key is missing unnoticed.
 
@@ -26,21 +26,21 @@ enum Key {
 pub struct Keys(BTreeMap<Ski, (KeyKind, Key)>);
 
 impl Keys {
-    /// Reads every file `*.key` of a folder: PEM without a passphrase, which only its owner may read.
+    /// Reads every file `*.key` of a directory: PEM without a passphrase, which only its owner may read.
     ///
     /// # Errors
     /// The file that is not usable, and the reason.
-    pub fn of_folder(folder: &Path) -> Result<Self, ProcessError> {
+    pub fn of_directory(directory: &Path) -> Result<Self, ProcessError> {
         let mut keys = BTreeMap::new();
-        for entry in std::fs::read_dir(folder).map_err(|error| unusable(folder, error))? {
-            let path = entry.map_err(|error| unusable(folder, error))?.path();
+        for entry in std::fs::read_dir(directory).map_err(|error| unusable(directory, error))? {
+            let path = entry.map_err(|error| unusable(directory, error))?.path();
             if path.extension().is_some_and(|ending| ending == "key") {
                 let pem = file::read_private(&path, PEM_BYTES_MAX).map_err(|error| unusable(&path, error))?;
                 let key = SigningKey::from_pem(&pem).map_err(|error| unusable(&path, error))?;
                 keys.insert(Ski::of_public_key(key.public_key()), (key.kind(), Key::Memory(key)));
             }
         }
-        if keys.is_empty() { Err(unusable(folder, "has no file *.key")) } else { Ok(Self(keys)) }
+        if keys.is_empty() { Err(unusable(directory, "has no file *.key")) } else { Ok(Self(keys)) }
     }
 
     /// Logs in at the token with this label, through the library `module`, and finds its key pairs.

@@ -39,8 +39,8 @@ struct Keyserver {
     /// PEM certificates that verify clients. Each of their clients may use every key.
     #[arg(long, value_name = "FILE")]
     client_ca: PathBuf,
-    /// Folder with the keys that sign: every PEM file *.key.
-    #[arg(long, value_name = "FOLDER", required_unless_present = "pkcs11", conflicts_with = "pkcs11")]
+    /// Directory with the keys that sign: every PEM file *.key.
+    #[arg(long, value_name = "DIR", required_unless_present = "pkcs11", conflicts_with = "pkcs11")]
     keys: Option<PathBuf>,
     /// PKCS #11 library of a token with the keys that sign, in place of --keys.
     #[arg(long, value_name = "FILE", requires_all = ["token_label", "pin_file"])]
@@ -69,7 +69,7 @@ async fn serve(command: Keyserver) -> Result<(), ProcessError> {
     let Keyserver { listen, certificate, key_file, client_ca, keys, pkcs11, token_label, pin_file, log } = command;
     let tls = TlsPaths { certificate, key: key_file, client_ca }.load()?;
     let keys = match (keys, pkcs11, token_label, pin_file) {
-        (Some(folder), ..) => Keys::of_folder(&folder)?,
+        (Some(directory), ..) => Keys::of_directory(&directory)?,
         (None, Some(module), Some(label), Some(pin)) => Keys::of_token(&module, &label, &pin)?,
         _ => return Err(config("--keys or --pkcs11 is missing")),
     };

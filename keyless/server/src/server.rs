@@ -104,13 +104,13 @@ pub async fn serve(listener: BoxListener, tls: ServerConfig, keys: Keys, shutdow
 }
 
 impl Server {
-    async fn connection(self: Arc<Self>, socket: BoxIo, peer: SocketAddr, stranger: Permit<Source>) {
+    async fn connection(self: Arc<Self>, socket: BoxIo, peer: SocketAddr, unauthenticated: Permit<Source>) {
         let accepted = tokio::select! {
             accepted = timeout(HANDSHAKE_TIMEOUT, self.tls.accept(socket)) => accepted,
-            () = stranger.revoked() => return,
+            () = unauthenticated.revoked() => return,
             () = self.shutdown.wait() => return,
         };
-        drop(stranger);
+        drop(unauthenticated);
         let stream = match accepted.unwrap_or_else(|late| Err(late.into())) {
             Ok(stream) => stream,
             // Anybody can cause this, so it is not logged by default.

@@ -216,7 +216,7 @@ mod tests {
 
     use super::*;
 
-    /// The authority's tests check the reasons of refusals with the same files.
+    /// The authority's tests check the reasons of rejections with the same files.
     macro_rules! fixture {
         ($name:literal) => {
             include_bytes!(concat!("../../../authority/testdata/", $name)).as_slice()

@@ -1325,7 +1325,7 @@ pub struct StatusResponse {
     pub upstreams: ::prost::alloc::vec::Vec<Upstream>,
     #[prost(message, repeated, tag = "20")]
     pub downstreams: ::prost::alloc::vec::Vec<Downstream>,
-    /// Labels from the process that embeds a replica, such as its data centre; empty for others.
+    /// Labels from the process that embeds a replica, such as its data center; empty for others.
     #[prost(map = "string, string", tag = "21")]
     pub labels: ::std::collections::HashMap<
         ::prost::alloc::string::String,

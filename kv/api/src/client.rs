@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_runtime::mtls::{REVOKED, certificate_refusal, uds_channel};
+use cinnabar_runtime::mtls::{REVOKED, certificate_rejection, uds_channel};
 use cinnabar_runtime::{Backoff, Env, Revocation, Role, Tls};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -62,7 +62,7 @@ pub enum Target {
 pub struct ClientConfig {
     /// Nodes to connect to.
     pub target: Target,
-    /// Clocks, randomness, dialling.
+    /// Clocks, randomness, dialing.
     pub env: Env,
     /// Longest duration of a call, retries included.
     pub deadline: Duration,
@@ -251,13 +251,13 @@ impl Client {
             nodes.leave(n);
             // A single node may be hostile, behind, or of another role: the others are asked, too, and at once.
             let mut is_new = false;
-            if let Some(refusal) = certificate_refusal(&status) {
+            if let Some(rejection) = certificate_rejection(&status) {
                 is_new = refused.insert(n % nodes.links.len());
                 if refused.len() >= nodes.links.len() {
-                    return Err(if refusal == REVOKED {
+                    return Err(if rejection == REVOKED {
                         ClientError::Revoked
                     } else {
-                        ClientError::Certificate(refusal)
+                        ClientError::Certificate(rejection)
                     });
                 }
             } else {

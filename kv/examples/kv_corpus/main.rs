@@ -1,4 +1,4 @@
-//! Writes the fuzzers' first corpus: `kv_corpus FOLDER` fills `FOLDER/<target>/`.
+//! Writes the fuzzers' first corpus: `kv_corpus DIR` fills `DIR/<target>/`.
 
 #[path = "../../fuzz/bodies.rs"]
 mod bodies;
@@ -9,12 +9,12 @@ use std::fs;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = std::env::args().nth(1).ok_or("usage: kv_corpus FOLDER")?;
+    let directory = std::env::args().nth(1).ok_or("usage: kv_corpus DIR")?;
     for (target, body, input) in seeds::all() {
         assert!(body(&input), "the seed of {target} is sound");
-        let folder = Path::new(&folder).join(target);
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join("seed"), input)?;
+        let directory = Path::new(&directory).join(target);
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join("seed"), input)?;
     }
     Ok(())
 }

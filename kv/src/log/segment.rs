@@ -15,7 +15,7 @@ use super::record::{
     LogPoint, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, claims, newer_format, read_mark, read_record,
     read_segment_header, record_length,
 };
-use crate::limits::{LOG_INDEX_EVERY, SEGMENT_BYTES};
+use crate::limits::{LOG_INDEX_INTERVAL, SEGMENT_BYTES};
 
 /// Bytes that a search for entries reads at once.
 const READ_BYTES: usize = 64 * 1024;
@@ -33,7 +33,7 @@ pub struct Segment {
     pub path: Arc<Path>,
     /// Bytes written, including the header, without the mark after the last record.
     pub bytes: u64,
-    /// The first record and every [`LOG_INDEX_EVERY`]th: its index and offset.
+    /// The first record and every [`LOG_INDEX_INTERVAL`]th: its index and offset.
     pub marks: Vec<(u64, u64)>,
 }
 
@@ -51,10 +51,10 @@ pub fn file_name(first_index: u64) -> String {
     format!("{first_index:020}.log")
 }
 
-/// First indexes of the segment files in a folder, ascending.
+/// First indexes of the segment files in a directory, ascending.
 ///
 /// # Errors
-/// I/O errors of the folder.
+/// I/O errors of the directory.
 pub fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let mut found = Vec::new();
     for name in fs::list(dir)? {
@@ -70,7 +70,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<u64>> {
 impl Segment {
     /// Stores the offset of a record, if the index has a position for it.
     pub fn mark(&mut self, index: u64, offset: u64) {
-        if self.marks.is_empty() || index.is_multiple_of(LOG_INDEX_EVERY) {
+        if self.marks.is_empty() || index.is_multiple_of(LOG_INDEX_INTERVAL) {
             self.marks.push((index, offset));
         }
     }

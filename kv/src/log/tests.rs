@@ -35,7 +35,7 @@ fn try_open(dir: &Path) -> Result<Log, LogError> {
     Log::open_sized(dir, options(), SEGMENT, 0)
 }
 
-/// Writes a log up to an index and closes it; returns its folder and entries.
+/// Writes a log up to an index and closes it; returns its directory and entries.
 fn closed(upto: u64) -> (TempDir, Vec<LogEntry>) {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
@@ -50,9 +50,9 @@ fn waiting() -> (Done, Receiver<io::Result<()>>) {
     (Box::new(move |result| sender.send(result).unwrap_or(())), receiver)
 }
 
-fn wait(act: impl FnOnce(Done)) -> io::Result<()> {
+fn wait(action: impl FnOnce(Done)) -> io::Result<()> {
     let (done, answer) = waiting();
-    act(done);
+    action(done);
     answer.recv().expect("every job is answered")
 }
 
@@ -350,7 +350,7 @@ fn a_log_that_does_not_sync_appends_syncs_a_file_before_the_next_is_begun() {
 fn a_second_opener_is_kept_out() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
-    assert!(matches!(try_open(dir.path()), Err(LogError::Io { act: "lock", .. })));
+    assert!(matches!(try_open(dir.path()), Err(LogError::Io { action: "lock", .. })));
     drop(log);
     open(dir.path());
 }
@@ -398,7 +398,7 @@ fn entries_out_of_order_and_payloads_out_of_bounds_are_refused_whole() {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     Append(u64),
     Truncate(u64),
     Purge(u64),
@@ -406,15 +406,15 @@ enum Act {
     Reopen,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
-    let act = prop_oneof![
-        4 => (1..30u64).prop_map(Act::Append),
-        2 => (0..40u64).prop_map(Act::Truncate),
-        2 => (0..40u64).prop_map(Act::Purge),
-        1 => (1..9u64).prop_map(Act::Reset),
-        2 => Just(Act::Reopen),
+fn actions() -> impl Strategy<Value = Vec<Action>> {
+    let action = prop_oneof![
+        4 => (1..30u64).prop_map(Action::Append),
+        2 => (0..40u64).prop_map(Action::Truncate),
+        2 => (0..40u64).prop_map(Action::Purge),
+        1 => (1..9u64).prop_map(Action::Reset),
+        2 => Just(Action::Reopen),
     ];
-    proptest::collection::vec(act, 1..25)
+    proptest::collection::vec(action, 1..25)
 }
 
 proptest! {
@@ -422,7 +422,7 @@ proptest! {
 
     #[test]
     fn a_log_matches_its_model_under_any_operations(
-        acts in acts(),
+        actions in actions(),
         cache in prop_oneof![Just(0), Just(900), Just(1 << 20)],
         segment in prop_oneof![Just(SEGMENT), Just(1 << 20)],
     ) {
@@ -431,14 +431,14 @@ proptest! {
         let mut log = reopen();
         let mut purged = LogPoint::default();
         let mut model: Vec<LogEntry> = Vec::new();
-        for (term, act) in (1..).zip(acts) {
+        for (term, action) in (1..).zip(actions) {
             let last = model.last().map_or(purged, |entry| entry.point);
             let point = |back: u64| match last.index.saturating_sub(back) {
                 at if at <= purged.index => purged,
                 at => model[usize::try_from(at - purged.index - 1).unwrap()].point,
             };
-            match act {
-                Act::Append(count) => {
+            match action {
+                Action::Append(count) => {
                     let mut at = last;
                     for (index, term, payload) in entries(last.index + 1..=last.index + count, term) {
                         at = LogPoint { index, term, head: at.head.next(index, term, &payload) };
@@ -446,22 +446,22 @@ proptest! {
                     }
                     append(&log, last.index + 1..=last.index + count, term);
                 }
-                Act::Truncate(back) => {
+                Action::Truncate(back) => {
                     let point = point(back);
                     model.retain(|entry| entry.point.index <= point.index);
                     truncate(&log, point.index);
                 }
-                Act::Purge(back) => {
+                Action::Purge(back) => {
                     purged = point(back);
                     model.retain(|entry| entry.point.index > purged.index);
                     purge(&log, purged);
                 }
-                Act::Reset(ahead) => {
+                Action::Reset(ahead) => {
                     purged = LogPoint { index: last.index + ahead, term, head: last.head.next(ahead, term, b"x") };
                     model.clear();
                     purge(&log, purged);
                 }
-                Act::Reopen => {
+                Action::Reopen => {
                     drop(log);
                     log = reopen();
                 }

@@ -1,9 +1,9 @@
 //! The log's only thread: it writes, syncs once for all jobs that wait, then answers.
 //!
-//! Invariant: an answer comes after the `fdatasync`; the folder of a new file is synced before anything in the file is
-//! answered. A crash between any two steps leaves a log that opens: each step begins only after the disk has everything
-//! that it depends on. After any error, no job succeeds: the process must end, because a failed sync may have lost data
-//! in the kernel's cache.
+//! Invariant: an answer comes after the `fdatasync`; the directory of a new file is synced before anything in the file
+//! is answered. A crash between any two steps leaves a log that opens: each step begins only after the disk has
+//! everything that it depends on. After any error, no job succeeds: the process must end, because a failed sync may
+//! have lost data in the kernel's cache.
 
 use std::io;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub enum Job {
     Purge(LogPoint, Done),
     /// Remove every entry and restart after this point.
     Restart(LogPoint, Done),
-    /// Replace a small file in the folder.
+    /// Replace a small file in the directory.
     Put(&'static str, Vec<u8>, Done),
     /// Sync what was written; for a log that does not sync every append.
     Sync(Done),
@@ -60,7 +60,7 @@ impl Job {
 
 /// The log's writer, which runs on its thread.
 pub struct Writer {
-    /// The folder.
+    /// The directory.
     pub dir: PathBuf,
     /// The index, shared with readers.
     pub index: Arc<RwLock<Index>>,

@@ -40,11 +40,11 @@ pub fn vote_file(term: u64, id: u64) -> (&'static str, Vec<u8>) {
 
 /// A callback, and a future of its result.
 fn answer() -> (Done, impl Future<Output = io::Result<()>>) {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
-        let _ = tell.send(result);
+        let _ = sender.send(result);
     });
-    let wait = async move { told.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited"))) };
+    let wait = async move { receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited"))) };
     (done, wait)
 }
 

@@ -134,7 +134,7 @@ impl AcceptedAppends {
 /// Creates the connections to peers.
 #[derive(Clone)]
 pub struct Network {
-    /// Clocks and dialling.
+    /// Clocks and dialing.
     pub env: Env,
     /// Identity, certificate and key of this node.
     pub tls: Arc<Tls>,
@@ -249,7 +249,7 @@ impl Peer {
         request
     }
 
-    /// Logs why the other node did not install a snapshot, and gives it time to make room if that is the reason.
+    /// Logs why the other node did not install a snapshot, and gives it time to free disk space if that is the reason.
     async fn not_installed(&mut self, status: &Status) {
         if status.message() != self.problem {
             status.message().clone_into(&mut self.problem);

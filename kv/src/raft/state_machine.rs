@@ -33,17 +33,17 @@ pub enum SnapshotData {
     File(Arc<Fetched>),
 }
 
-/// A fetched snapshot file. When dropped, it removes the file and frees the folder for the next fetch.
+/// A fetched snapshot file. When dropped, it removes the file and frees the directory for the next fetch.
 #[derive(Debug)]
 pub struct Fetched {
     path: PathBuf,
-    _folder: OwnedMutexGuard<()>,
+    _directory: OwnedMutexGuard<()>,
 }
 
 impl Fetched {
-    /// Takes over a file in a folder that nothing else uses in the meantime.
-    pub fn new(path: PathBuf, folder: OwnedMutexGuard<()>) -> Self {
-        Self { path, _folder: folder }
+    /// Takes over a file in a directory that nothing else uses in the meantime.
+    pub fn new(path: PathBuf, directory: OwnedMutexGuard<()>) -> Self {
+        Self { path, _directory: directory }
     }
 
     /// Path of the file.

@@ -17,7 +17,7 @@ use super::{LogStore, Node, Proposal, StateMachine, Types, encode, single_member
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, LogPoint};
 use crate::milestones::Milestones;
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Rejection};
 
 struct Builder {
     on_disk: bool,
@@ -70,10 +70,10 @@ fn voters_of_the_version_before_understand_these_messages() {
         ("done", encode(&Outcome::Done { index: 5 })),
         ("written", encode(&Outcome::Written { index: 5 })),
         ("unmet", encode(&Outcome::Unmet { index: 5, condition: 1, actual: 4 })),
-        ("malformed", encode(&Outcome::Refused { index: 5, refusal: Refusal::Malformed })),
-        ("answered before", encode(&Outcome::Refused { index: 5, refusal: Refusal::AnsweredBefore })),
-        ("no genesis", encode(&Outcome::Refused { index: 5, refusal: Refusal::NoGenesis })),
-        ("second genesis", encode(&Outcome::Refused { index: 5, refusal: Refusal::SecondGenesis })),
+        ("malformed", encode(&Outcome::Refused { index: 5, rejection: Rejection::Malformed })),
+        ("answered before", encode(&Outcome::Refused { index: 5, rejection: Rejection::AnsweredBefore })),
+        ("no genesis", encode(&Outcome::Refused { index: 5, rejection: Rejection::NoGenesis })),
+        ("second genesis", encode(&Outcome::Refused { index: 5, rejection: Rejection::SecondGenesis })),
     ];
     let hex = |body: &Body| body.data.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let found: Vec<_> = messages.iter().map(|(name, body)| format!("{name} {}", hex(body))).collect();

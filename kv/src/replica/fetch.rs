@@ -22,7 +22,7 @@ impl Replica {
                 self.metrics.snapshots_failed.increment(1);
                 // Only fetched data that fails verification is an alarm; an upstream that cannot be reached is not.
                 let is_alarm = match end {
-                    TailEnd::Disbelieved(why) => why.is_alarm(),
+                    TailEnd::Unverified(why) => why.is_alarm(),
                     TailEnd::Snapshot(error) => matches!(error, snapshot::SnapshotError::Damaged { .. }),
                     _ => false,
                 };

@@ -39,7 +39,7 @@ pub struct Histories {
 }
 
 impl Histories {
-    /// Reads the history in this folder; without a folder, nothing is stored.
+    /// Reads the history in this directory; without a directory, nothing is stored.
     ///
     /// # Errors
     /// I/O errors; [`io::ErrorKind::InvalidData`] with the file's name if it does not follow its format.

@@ -13,10 +13,10 @@ use tonic::transport::Channel;
 use crate::limits::{UPSTREAM_BEHIND_MS_MAX, UPSTREAMS_MAX};
 
 /// Interval between two measurements of the followed upstream and of those before it in the list.
-pub const PROBE_EVERY: Duration = Duration::from_secs(5);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest interval between two measurements of the upstreams after it; the shortest is half of it. Every machine may
 /// list the same node last, and each measurement is a new connection to it.
-pub const PROBE_LATER_EVERY: Duration = Duration::from_secs(600);
+pub const PROBE_LATER_INTERVAL: Duration = Duration::from_secs(600);
 /// Longest wait for the answer to a measurement.
 const PROBE_WAIT: Duration = Duration::from_secs(2);
 /// Successful measurements in a row after which this node returns to a better upstream.

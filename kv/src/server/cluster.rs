@@ -19,7 +19,7 @@ use super::leader::{leader_channel, passed_on, propose};
 use super::restore::restore;
 use super::revoke::revoke;
 use super::unassigned;
-use crate::folder::Assignment;
+use crate::directory::Assignment;
 use crate::limits::WRITE_WAIT_MS_MAX;
 use crate::node::{Node, NodeError};
 use crate::raft::{self, RaftProblem, Voter};

@@ -29,7 +29,7 @@ use crate::local::Local;
 use crate::node::{Core, Node};
 use crate::raft::{RaftProblem, Voter};
 use crate::state::scan::ScanError;
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Rejection};
 
 const TOKEN_FORMAT: u8 = 1;
 const TOKEN_BYTES_MAX: usize = 64 + KEY_BYTES_MAX;
@@ -137,12 +137,12 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
         Outcome::Unmet { index, condition, actual } => {
             Ok(proto::WriteResponse { index, succeeded: false, failed_condition: condition, actual_mod_index: actual })
         }
-        Outcome::Refused { refusal, .. } => Err(match refusal {
-            Refusal::AnsweredBefore => {
+        Outcome::Refused { rejection, .. } => Err(match rejection {
+            Rejection::AnsweredBefore => {
                 Status::already_exists("this sequence is older than the remembered answers of its client")
             }
-            Refusal::NoGenesis => Status::unavailable("the store has no id yet: `cinnabar cluster init`"),
-            Refusal::Malformed | Refusal::SecondGenesis => Status::internal("a checked write was refused at apply"),
+            Rejection::NoGenesis => Status::unavailable("the store has no id yet: `cinnabar cluster init`"),
+            Rejection::Malformed | Rejection::SecondGenesis => Status::internal("a checked write was refused at apply"),
         }),
     }
 }

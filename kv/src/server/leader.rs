@@ -170,7 +170,7 @@ fn channel(node: &Arc<Node>, to: &raft::Node) -> Channel {
     channel
 }
 
-/// Converts a leader's refusal of a forwarded call, for the caller: if this voter was removed, another one can help.
+/// Converts a leader's rejection of a forwarded call, for the caller: if this voter was removed, another one can help.
 pub fn passed_on(status: Status) -> Status {
     match status.code() {
         tonic::Code::PermissionDenied => Status::unavailable(format!("ask another voter: {}", status.message())),

@@ -43,7 +43,7 @@ impl Quotas {
     /// Counts a service's write, if it is within the limits.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`, as for a full disk: the write may be a retry of one that was applied, so the refusal is
+    /// `RESOURCE_EXHAUSTED`, as for a full disk: the write may be a retry of one that was applied, so the rejection is
     /// not final. `UNAVAILABLE` if the records cannot be measured.
     pub async fn admit(
         &self,

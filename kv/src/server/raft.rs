@@ -63,15 +63,15 @@ impl Raft for RaftService {
         let clock = self.node.env.clock.clone();
         // A request that cannot be decoded or accepted ends the stream: those after it would not fit either.
         let failed = Arc::new(Mutex::new(None));
-        let (noted, heard) = (failed.clone(), voter.clone());
+        let (noted, contacted) = (failed.clone(), voter.clone());
         let requests = request.into_inner().map(move |body| {
             let decoded = body.and_then(|body| decode_request(&body));
             if decoded.is_ok() {
-                heard.note_heard(clock.unix_ms());
+                contacted.note_contact(clock.unix_ms());
             }
             // Same status as from an unreachable node: the leader waits before it sends the entries again.
             let full = |full: DiskFull| Status::unavailable(full.to_string());
-            let accepted = decoded.and_then(|request| heard.accept(&request).map_err(full).map(|()| request));
+            let accepted = decoded.and_then(|request| contacted.accept(&request).map_err(full).map(|()| request));
             accepted.map_err(|status| *noted.lock() = Some(status)).ok()
         });
         let requests = requests.take_while(|request| std::future::ready(request.is_some()));
@@ -129,11 +129,11 @@ impl Raft for RaftService {
         let request = request.into_inner();
         let vote = decode_request(&Body { data: request.vote })?;
         let busy = |_| Status::unavailable("another snapshot is being installed here");
-        let folder = self.fetching.clone().try_lock_owned().map_err(busy)?;
+        let directory = self.fetching.clone().try_lock_owned().map_err(busy)?;
         let channel = self.node.tls.channel(&request.from, VOTER_ROLES, Some(sender), self.node.env.net.clone());
         let dir = self.node.data_dir.join("fetch");
         let mut fetch = Fetch::for_install(&dir, request.index).map_err(fatal)?;
-        let file = Fetched::new(fetch.run(&mut client(channel), None).await?, folder);
+        let file = Fetched::new(fetch.run(&mut client(channel), None).await?, directory);
         let header = snapshot::read_header(file.path()).map_err(fatal)?;
         // The leader would continue after an entry that this node does not have, and make no progress.
         let is_older = (header.term, header.index) < (request.term, request.index);

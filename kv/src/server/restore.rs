@@ -1,7 +1,7 @@
 //! `Cluster/Restore`: an empty voter receives a backup from an operator and creates a new store from it.
 //!
-//! Flow: the file is written to a folder in `data_dir`, checked and imported; the voter gets its id last, and starts.
-//! If this is interrupted before the voter has its id, it begins again.
+//! Flow: the file is written to a directory in `data_dir`, checked and imported; the voter gets its id last, and
+//! starts. If this is interrupted before the voter has its id, it begins again.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use cinnabar_runtime::threads::blocking;
 use prost::Message;
 use tonic::{Status, Streaming};
 
+use crate::directory::{self, Assignment, ORIGIN_FILE, UPLOAD_DIRECTORY};
 use crate::files::{create_dir, read_if_there, replace_file};
-use crate::folder::{self, Assignment, ORIGIN_FILE, UPLOAD_FOLDER};
 use crate::limits::{INSTALL_BYTES_PER_SNAPSHOT, RESTORE_SILENT_MS_MAX};
 use crate::node::Node;
 use crate::raft;
@@ -28,7 +28,7 @@ use crate::snapshot;
 ///
 /// # Errors
 /// `NOT_FOUND` if the first message is not followed by the file; `FAILED_PRECONDITION` if the voter belongs to another
-/// store, or its folder is not empty; `RESOURCE_EXHAUSTED` if there is no room; `INVALID_ARGUMENT` for a backup that
+/// store, or its directory is not empty; `RESOURCE_EXHAUSTED` if there is no room; `INVALID_ARGUMENT` for a backup that
 /// fails verification.
 pub async fn restore(node: &Arc<Node>, mut messages: Streaming<RestoreRequest>) -> Result<RestoreResponse, Status> {
     let RestoreRequest { backup, old_ca, .. } = next(&mut messages).await?.unwrap_or_default();
@@ -56,7 +56,7 @@ pub async fn restore(node: &Arc<Node>, mut messages: Streaming<RestoreRequest>) 
         let _one = one;
         let restored = begin_store(&node, tls, &backup, part, messages).await;
         if restored.is_err()
-            && let Err(error) = folder::remove_cut(&node.data_dir)
+            && let Err(error) = directory::remove_cut(&node.data_dir)
         {
             tracing::warn!(%error, "cannot remove an unrestored backup");
         }
@@ -117,8 +117,8 @@ struct Upload {
 impl Upload {
     #[allow(clippy::result_large_err)]
     fn begin(node: &Node, backup: &BackupPoint) -> Result<Self, Status> {
-        let (folder, left) = (node.data_dir.join(UPLOAD_FOLDER), backup.total_bytes);
-        folder::remove_cut(&node.data_dir).map_err(|error| io_status(&error))?;
+        let (directory, left) = (node.data_dir.join(UPLOAD_DIRECTORY), backup.total_bytes);
+        directory::remove_cut(&node.data_dir).map_err(|error| io_status(&error))?;
         if fs::exists(node.data_dir.join("state")) {
             let message = format!("{}: is not empty; a restore begins in an empty data_dir", node.data_dir.display());
             return Err(Status::failed_precondition(message));
@@ -126,8 +126,8 @@ impl Upload {
         let begin = || -> io::Result<Self> {
             // Room for the file itself, and for the state that is created from it.
             node.disk.check_room(left.saturating_mul(1 + INSTALL_BYTES_PER_SNAPSHOT))?;
-            create_dir(&folder)?;
-            let path = folder.join("backup");
+            create_dir(&directory)?;
+            let path = directory.join("backup");
             Ok(Self { file: File::create(&path)?, path, left })
         };
         begin().map_err(|error| io_status(&error))
@@ -186,7 +186,7 @@ fn fill(
     // Before the voter has its id, so that the remains of a crash take no room.
     fs::remove_file(backup)?;
     replace_file(&node.data_dir, ORIGIN_FILE, origin)?;
-    folder::assign(&node.data_dir, &assignment, node.tls.identity())?;
-    fs::remove_dir_all(node.data_dir.join(UPLOAD_FOLDER))?;
+    directory::assign(&node.data_dir, &assignment, node.tls.identity())?;
+    fs::remove_dir_all(node.data_dir.join(UPLOAD_DIRECTORY))?;
     Ok(assignment)
 }

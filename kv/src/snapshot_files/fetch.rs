@@ -25,7 +25,7 @@ const FIRST_CHUNK_MS_MAX: u64 = 10 * 60 * 1000;
 /// Attempts to resume an interrupted fetch before the upstream is left.
 const RESUMES_MAX: usize = 5;
 
-/// A fetch into a folder, which continues an interrupted one.
+/// A fetch into a directory, which continues an interrupted one.
 pub struct Fetch {
     dir: PathBuf,
     index: u64,
@@ -39,7 +39,7 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// Opens the folder, and finds an interrupted fetch to continue.
+    /// Opens the directory, and finds an interrupted fetch to continue.
     ///
     /// # Errors
     /// I/O errors.

@@ -38,7 +38,7 @@ impl Scene {
         let log = Log::open_sized(&dir.path().join("log"), options, SEGMENT_BYTES, 0).unwrap();
         let local = Local::open(LocalOptions::default()).unwrap();
         let free = Arc::new(AtomicU64::new(u64::MAX));
-        let told = free.clone();
+        let message = free.clone();
         let witness = |point: &Point| {
             let certificate = Bytes::copy_from_slice(&point.applied.index.to_be_bytes());
             Some(SignedCheckpoint { body: Bytes::new(), certificate, scheme: 0, signature: Bytes::new() })
@@ -49,7 +49,7 @@ impl Scene {
         let source = Source {
             local: local.clone(),
             log: log.clone(),
-            disk: Arc::new(Disk::measured_by(move || Ok(told.load(Ordering::Relaxed)))),
+            disk: Arc::new(Disk::measured_by(move || Ok(message.load(Ordering::Relaxed)))),
             clock: clock.clone(),
             witness: Box::new(witness),
             is_revoked: Box::new(is_revoked),
@@ -99,7 +99,7 @@ impl Scene {
     }
 }
 
-fn refusal(served: Result<Serving, Status>) -> Status {
+fn rejection(served: Result<Serving, Status>) -> Status {
     served.map(|serving| serving.index()).expect_err("nothing is served")
 }
 
@@ -120,7 +120,7 @@ async fn the_log_goes_on_where_a_snapshot_ends_however_long_it_takes_to_arrive()
     // The next reader gets a file whose next entries are in the log.
     scene.files.remove_idle();
     assert!(scene.serve(0, 0, 0).await.unwrap().index() >= scene.log.purged().index);
-    assert_eq!(refusal(scene.serve(index, 1, 0).await).code(), tonic::Code::NotFound);
+    assert_eq!(rejection(scene.serve(index, 1, 0).await).code(), tonic::Code::NotFound);
 }
 
 #[tokio::test]
@@ -143,14 +143,14 @@ async fn no_snapshot_older_than_requested_is_served() {
     assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), old);
     let new = scene.write(10);
     assert_eq!(scene.serve(0, 0, old).await.unwrap().index(), old, "a fresh one that will do");
-    assert_eq!(refusal(scene.serve(old, 1, old + 1).await).code(), tonic::Code::NotFound);
+    assert_eq!(rejection(scene.serve(old, 1, old + 1).await).code(), tonic::Code::NotFound);
     assert_eq!(
-        refusal(scene.serve_to(Role::Replica, 0, 0, old + 1).await).code(),
+        rejection(scene.serve_to(Role::Replica, 0, 0, old + 1).await).code(),
         tonic::Code::Unavailable,
         "too soon"
     );
     assert_eq!(scene.serve(0, 0, old + 1).await.unwrap().index(), new);
-    assert_eq!(refusal(scene.serve(0, 0, new + 1).await).code(), tonic::Code::Unavailable);
+    assert_eq!(rejection(scene.serve(0, 0, new + 1).await).code(), tonic::Code::Unavailable);
 }
 
 #[tokio::test]
@@ -159,9 +159,9 @@ async fn a_file_that_a_revoked_voter_signed_is_served_to_nobody() {
     let old = scene.write(10);
     let mut reading = scene.serve(0, 0, 0).await.unwrap();
     scene.revoked_before.store(old + 1, Ordering::Relaxed);
-    assert_eq!(refusal(scene.serve(old, 1, 0).await).code(), tonic::Code::NotFound);
+    assert_eq!(rejection(scene.serve(old, 1, 0).await).code(), tonic::Code::NotFound);
     assert!(reading.next_chunk().is_err(), "what its reader fetches is worth nothing");
-    assert_eq!(refusal(scene.serve(0, 0, 0).await).code(), tonic::Code::Unavailable, "nobody vouches for the state");
+    assert_eq!(rejection(scene.serve(0, 0, 0).await).code(), tonic::Code::Unavailable, "nobody vouches for the state");
     let new = scene.write(1);
     assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), new);
 }
@@ -171,7 +171,7 @@ async fn a_disk_without_room_makes_no_file_and_reports_it() {
     let scene = Scene::new();
     scene.write(10);
     scene.free.store(SNAPSHOT_RESERVE_BYTES, Ordering::Relaxed);
-    let refused = refusal(scene.serve(0, 0, 0).await);
+    let refused = rejection(scene.serve(0, 0, 0).await);
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
     assert!(refused.message().contains("has no room for a snapshot"), "{refused}");
     assert_eq!(scene.on_disk(), 0);
@@ -230,7 +230,7 @@ async fn a_replica_ends_no_snapshot_that_is_being_read() {
         unread.push(scene.serve_to(Role::Replica, 0, 0, newest).await);
     }
     assert!(reading.next_chunk().unwrap().is_some());
-    assert_eq!(refusal(unread.pop().unwrap()).code(), tonic::Code::Unavailable);
+    assert_eq!(rejection(unread.pop().unwrap()).code(), tonic::Code::Unavailable);
     let newest = scene.write(10);
     assert_eq!(scene.serve(0, 0, newest).await.unwrap().index(), newest, "a voter does not wait");
 }
@@ -244,7 +244,7 @@ async fn one_caller_reads_a_bounded_number_of_snapshots() {
         open.push(scene.serve_to(Role::Replica, 0, 0, 0).await.unwrap());
     }
     // With another code, the caller would delete what it has fetched.
-    assert_eq!(refusal(scene.serve_to(Role::Replica, 0, 0, 0).await).code(), tonic::Code::Unavailable);
+    assert_eq!(rejection(scene.serve_to(Role::Replica, 0, 0, 0).await).code(), tonic::Code::Unavailable);
     scene.serve(0, 0, 0).await.unwrap();
     open.clear();
     scene.serve_to(Role::Replica, 0, 0, 0).await.unwrap();

@@ -23,7 +23,7 @@ use crate::store::{StoreError, each_with_prefix};
 
 /// Reason why a command was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum Rejection {
     /// Its bytes do not follow the format or exceed a limit.
     Malformed,
     /// The write was answered before, and its answer is no longer stored.
@@ -216,8 +216,8 @@ impl StateWriter {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
         let index = entry.point.index;
-        let refused = |refusal| Ok(Outcome::Refused { index, refusal });
-        let Some((kind, body)) = entry.payload.split_first() else { return refused(Refusal::Malformed) };
+        let refused = |rejection| Ok(Outcome::Refused { index, rejection });
+        let Some((kind, body)) = entry.payload.split_first() else { return refused(Rejection::Malformed) };
         match *kind {
             Entry::BLANK => return Ok(Outcome::Done { index }),
             Entry::MEMBERSHIP if body.len() <= MEMBERSHIP_BYTES_MAX => {
@@ -225,17 +225,17 @@ impl StateWriter {
                 return Ok(Outcome::Done { index });
             }
             Entry::COMMAND => {}
-            _ => return refused(Refusal::Malformed),
+            _ => return refused(Rejection::Malformed),
         }
         let command = Command::decode_up_to(self.formats.newest(), body);
-        let Ok(command) = command else { return refused(Refusal::Malformed) };
+        let Ok(command) = command else { return refused(Rejection::Malformed) };
         match command {
-            Command::Genesis { .. } if self.tip.store.is_some() => refused(Refusal::SecondGenesis),
+            Command::Genesis { .. } if self.tip.store.is_some() => refused(Rejection::SecondGenesis),
             Command::Genesis { cluster, store_id } => {
                 self.tip.store = Some((cluster, store_id));
                 Ok(Outcome::Done { index })
             }
-            _ if self.tip.store.is_none() => refused(Refusal::NoGenesis),
+            _ if self.tip.store.is_none() => refused(Rejection::NoGenesis),
             Command::AllocateNode => Ok(Outcome::Done { index }),
             Command::Write(write) => self.apply_write(index, write, touched, changes),
         }
@@ -251,7 +251,7 @@ impl StateWriter {
         match self.tip.sessions.get(&write.client).map_or(SessionLookup::New, |kept| kept.look_up(write.sequence)) {
             SessionLookup::New => {}
             SessionLookup::Answered(outcome) => return Ok(outcome),
-            SessionLookup::Forgotten => return Ok(Outcome::Refused { index, refusal: Refusal::AnsweredBefore }),
+            SessionLookup::Forgotten => return Ok(Outcome::Refused { index, rejection: Rejection::AnsweredBefore }),
         }
         let mut outcome = Outcome::Written { index };
         for (condition, expected) in (0..).zip(&write.conditions) {

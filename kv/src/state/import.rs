@@ -61,7 +61,7 @@ impl Importer {
     /// Creates an importer that stores into an empty engine.
     ///
     /// # Errors
-    /// Errors of the engine or its folder.
+    /// Errors of the engine or its directory.
     pub fn into(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
         Ok(Self::new(Some(RecordWriter::open(engine)?)))
     }

@@ -16,7 +16,7 @@ use crate::store::{Engine, StoreError};
 
 /// The engine's key of this record.
 pub const META_KEY: &[u8] = b"m";
-/// Format of this record and of everything else in the engine and its folder. It is read first, so that an older
+/// Format of this record and of everything else in the engine and its directory. It is read first, so that an older
 /// version does not read the rest.
 const META_FORMAT: u8 = 1;
 const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX + 12 * VALUE_FILES_MAX;

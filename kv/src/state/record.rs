@@ -123,7 +123,7 @@ impl Head {
     }
 }
 
-/// The stored records. An engine without a folder has no value files, and stores every value itself.
+/// The stored records. An engine without a directory has no value files, and stores every value itself.
 #[derive(Debug, Clone)]
 pub struct Records {
     /// The engine.

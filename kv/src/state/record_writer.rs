@@ -136,7 +136,7 @@ impl RecordWriter {
             || Some(Location { file: appender.most_wasteful(|file| !self.damaged.contains(&file))?, offset: 0 });
         let at = self.cleaning.filter(|at| appender.usage(at.file).is_some()).or_else(begin)?;
         let needed = u64::from(appender.usage(at.file)?.live) + CLEANING_RESERVE_BYTES;
-        // An error: the state was replaced, and its folder removed.
+        // An error: the state was replaced, and its directory removed.
         fs::free_bytes(self.records.engine.dir()?).is_ok_and(|free| free >= needed).then_some(at)
     }
 

@@ -160,7 +160,7 @@ impl ValueFiles {
             // Closed after the lock is released: closing frees the file's blocks, and readers must not wait for that.
             let _file = self.open.write().remove(&number);
             match fs::remove_file(self.path(number)) {
-                // The folder of a replaced state is removed as a whole.
+                // The directory of a replaced state is removed as a whole.
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }

@@ -71,7 +71,7 @@ fn decode(bytes: &mut &[u8]) -> Option<Batch> {
 }
 
 impl JournalEngine {
-    /// Opens the engine in a folder, or creates one.
+    /// Opens the engine in a directory, or creates one.
     ///
     /// # Errors
     /// I/O errors.

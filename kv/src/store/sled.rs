@@ -1,8 +1,8 @@
 //! sled as an [`Engine`], with the durability that sled does not provide.
 //!
 //! sled's `flush` hands bytes to the kernel (`sync_file_range`) and does no more. So this engine opens sled's log file
-//! as well and syncs it after each flush; sled's small files and folders are synced when they are created. A page above
-//! a quarter of a segment gets its own file under `blobs/`, which sled never syncs. No page of a state is that
+//! as well and syncs it after each flush; sled's small files and directories are synced when they are created. A page
+//! above a quarter of a segment gets its own file under `blobs/`, which sled never syncs. No page of a state is that
 //! large, because long values are in value files (`state/values.rs`). docs/adr/0005 has the measurements.
 //!
 //! sled leaves replaced objects to crossbeam-epoch, which frees at most 512 of them at every 128th batch of a thread,
@@ -131,11 +131,11 @@ impl Engine for SledEngine {
 
     fn disk_bytes(&self) -> u64 {
         let mut bytes = 0;
-        let mut folders = vec![self.dir.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let mut directories = vec![self.dir.clone()];
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 match entry.metadata() {
-                    Ok(found) if found.is_dir() => folders.push(entry.path()),
+                    Ok(found) if found.is_dir() => directories.push(entry.path()),
                     Ok(found) => bytes += std::os::unix::fs::MetadataExt::blocks(&found) * 512,
                     Err(_) => {}
                 }

@@ -121,7 +121,7 @@ fn no_reader_sees_a_part_of_a_batch() {
 }
 
 #[test]
-fn an_engine_in_a_nested_folder_is_there_after_a_reopen() {
+fn an_engine_in_a_nested_directory_is_there_after_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let nested = dir.path().join("voter/state");
     let engine = sled(&nested);
@@ -134,7 +134,7 @@ fn an_engine_in_a_nested_folder_is_there_after_a_reopen() {
 }
 
 #[test]
-fn a_folder_that_is_open_is_not_opened_again() {
+fn a_directory_that_is_open_is_not_opened_again() {
     let dir = tempfile::tempdir().unwrap();
     let engine = sled(dir.path());
     assert!(matches!(SledEngine::open(dir.path(), 1 << 20), Err(StoreError::Engine(_))));

@@ -18,7 +18,7 @@ use crate::snapshots::Scene;
 const CHUNK_BYTES: usize = 512;
 
 /// Starts a replica with two upstreams, first one that sends these chunks, then an honest one; returns it and its
-/// folder.
+/// directory.
 async fn meets(
     scene: &Scene,
     what: &str,

@@ -1,7 +1,7 @@
 //! A certificate authority, voters and replicas of one cluster in this process, and helpers that wait in tests.
 //!
-//! Every node has its own folder and its own ephemeral port. All run on the test's thread, so that a recorder for that
-//! thread counts only this test.
+//! Every node has its own directory and its own ephemeral port. All run on the test's thread, so that a recorder for
+//! that thread counts only this test.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
 /// Longest wait for any expected event.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// The cluster of every fixture.
 pub const CLUSTER: &str = "prod";
 /// Short, because everything is in one process, but long enough to keep the leader while the machine is busy for a
@@ -50,12 +50,12 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Waits for a future, at most for a limited time.
 pub async fn soon<F: Future>(what: &str, future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("never: {what}"))
+    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
 /// A certificate and its key, PEM.
@@ -65,10 +65,10 @@ pub struct Credentials {
     pub key_pem: String,
 }
 
-/// An authority and a folder for its certificates.
+/// An authority and a directory for its certificates.
 pub struct Pki {
     pub authority: CertificateAuthority,
-    pub folder: TempDir,
+    pub directory: TempDir,
     pub env: Env,
 }
 
@@ -83,9 +83,9 @@ impl Pki {
         let now_s = env.clock.unix_ms() / 1000;
         let validity = Validity { not_before_s: now_s - 400 * 86_400, not_after_s: now_s + 400 * 86_400 };
         let authority = CertificateAuthority::create(&cluster.parse().unwrap(), validity, &*env.rng).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        authority.write(&folder.path().join("ca.pem"), &folder.path().join("ca.key"), false).unwrap();
-        Self { authority, folder, env }
+        let directory = tempfile::tempdir().unwrap();
+        authority.write(&directory.path().join("ca.pem"), &directory.path().join("ca.key"), false).unwrap();
+        Self { authority, directory, env }
     }
 
     fn identity(&self, role: Role, name: &str) -> Identity {
@@ -114,10 +114,10 @@ impl Pki {
 
     /// Writes a new certificate to the files that [`Pki::tls`] reads.
     pub fn place(&self, role: Role, name: &str) -> TlsFiles {
-        let path = |end: &str| self.folder.path().join(format!("{role}-{name}.{end}"));
+        let path = |end: &str| self.directory.path().join(format!("{role}-{name}.{end}"));
         let issued = self.authority.issue(&self.identity(role, name), &[], self.valid(), &*self.env.rng).unwrap();
         issued.write(&path("pem"), &path("key"), true).unwrap();
-        TlsFiles { ca: self.folder.path().join("ca.pem"), cert: path("pem"), key: path("key") }
+        TlsFiles { ca: self.directory.path().join("ca.pem"), cert: path("pem"), key: path("key") }
     }
 
     pub fn tls(&self, role: Role, name: &str) -> Arc<Tls> {
@@ -141,7 +141,7 @@ impl Pki {
     pub fn client(&self, role: Role, address: &str) -> Client {
         let tls = self.tls(role, &format!("client-{role}"));
         let target = Target::Tcp { addresses: vec![address.to_owned()], tls, roles: COPY_ROLES };
-        Client::new(ClientConfig { target, env: self.env.clone(), deadline: PATIENCE }).unwrap()
+        Client::new(ClientConfig { target, env: self.env.clone(), deadline: TIMEOUT }).unwrap()
     }
 }
 
@@ -183,15 +183,15 @@ impl Counted {
 }
 
 thread_local! {
-    static FOLDERS: RefCell<Vec<TempDir>> = const { RefCell::new(Vec::new()) };
+    static DIRECTORIES: RefCell<Vec<TempDir>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A folder that stays until the test's thread ends, and so after its runtime. If a voter's folder disappeared while
-/// the voter writes, it would end the process, as it must, and all tests with it.
-fn lasting_folder() -> PathBuf {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().to_owned();
-    FOLDERS.with_borrow_mut(|folders| folders.push(folder));
+/// A directory that stays until the test's thread ends, and so after its runtime. If a voter's directory disappeared
+/// while the voter writes, it would end the process, as it must, and all tests with it.
+fn lasting_directory() -> PathBuf {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_owned();
+    DIRECTORIES.with_borrow_mut(|directories| directories.push(directory));
     path
 }
 
@@ -217,7 +217,7 @@ impl TestNode {
     }
 
     fn start_as(pki: &Pki, tls: Arc<Tls>) -> Self {
-        let dir = lasting_folder();
+        let dir = lasting_directory();
         let listener = pki.env.net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let socket = dir.join("local.sock");
@@ -382,7 +382,7 @@ impl TestReplica {
         upstreams: &[&str],
         follow: Option<StoreId>,
     ) -> Self {
-        // A store that was just closed releases its folder when its last thread has ended.
+        // A store that was just closed releases its directory when its last thread has ended.
         for _ in 0..500 {
             match Self::try_open(pki, name, dir, keeps, upstreams, follow) {
                 Ok(replica) => return replica,
@@ -390,7 +390,7 @@ impl TestReplica {
                 Err(error) => panic!("{error}"),
             }
         }
-        panic!("the folder stays locked");
+        panic!("the directory stays locked");
     }
 
     fn try_open(
@@ -429,7 +429,7 @@ impl TestReplica {
         self.running = Some(tokio::spawn(self.replica.clone().run(self.shutdown.clone())));
     }
 
-    /// Stops the replica and releases its folder.
+    /// Stops the replica and releases its directory.
     pub async fn stop(mut self) {
         self.local.make_durable().unwrap();
         self.shutdown.drain().await;
@@ -470,7 +470,7 @@ impl TestReplica {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let reached = tokio::time::timeout(PATIENCE, waiting).await;
+        let reached = tokio::time::timeout(TIMEOUT, waiting).await;
         assert!(reached.is_ok(), "at {} of {}: {:?}", self.index(), node.point().applied.index, self.upstreams());
     }
 

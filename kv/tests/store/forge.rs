@@ -23,7 +23,7 @@ use crate::fixture::{Credentials, Pki};
 
 /// Lets the cluster's own authority issue a certificate for any name, which it would never do.
 pub fn issue_foreign(pki: &Pki, uri: &str) -> Credentials {
-    let key = std::fs::read_to_string(pki.folder.path().join("ca.key")).unwrap();
+    let key = std::fs::read_to_string(pki.directory.path().join("ca.key")).unwrap();
     let key = KeyPair::from_pem_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256).unwrap();
     let issuer = Issuer::from_ca_cert_pem(pki.authority.certificate_pem(), key).unwrap();
     let mut params = CertificateParams::default();
@@ -109,7 +109,7 @@ impl Kind {
         [Self::Flip, Self::Drop, Self::Repeat, Self::Reorder, Self::Replay, Self::Fork, Self::Truncate];
 }
 
-/// One attack, and the expected reason of the replica's refusal: `Rejection::reason`.
+/// One attack, and the expected reason of the replica's rejection: `Rejection::reason`.
 pub struct Attack {
     pub kind: Kind,
     pub what: &'static str,
@@ -136,7 +136,7 @@ pub struct Forger {
     relay: Signer,
     voter: Signer,
     /// Certificates that are not a voter's of this cluster, and a description of each.
-    strangers: Vec<(&'static str, Signer)>,
+    untrusted: Vec<(&'static str, Signer)>,
 }
 
 const CHAIN: &[&str] = &["chain"];
@@ -148,7 +148,7 @@ const FOREIGN: &[&str] = &["foreign"];
 impl Forger {
     pub fn new(pki: &Pki) -> Self {
         let own = |what, role| (what, Signer::new(&pki.issue(role, "x")));
-        let strangers = vec![
+        let untrusted = vec![
             own("signed by a replica", Role::Replica),
             own("signed by an edge node", Role::Edge),
             own("signed by the authority", Role::Authority),
@@ -158,7 +158,7 @@ impl Forger {
             ("signed by another cluster's voter", Signer::new(&issue_foreign(pki, "spiffe://test/voter/v1"))),
         ];
         let voter = Signer::new(&pki.issue(Role::Voter, "v7"));
-        Self { relay: Signer::new(&pki.issue(Role::Replica, "relay")), voter, strangers }
+        Self { relay: Signer::new(&pki.issue(Role::Replica, "relay")), voter, untrusted }
     }
 
     /// Every attack on one frame; `n` changes the position of the altered bytes.
@@ -257,7 +257,7 @@ impl Forger {
                 Frame { after_index: other.index, entries: Vec::new(), checkpoint: self.voter.sign(&other) };
             attacks.push(attack(Kind::Fork, "another state at the newest entry, signed by a voter", &heartbeat, CHAIN));
         }
-        for (what, signer) in &self.strangers {
+        for (what, signer) in &self.untrusted {
             attacks.push(fork(what, signer.sign(&genuine), SIGNATURE));
         }
         attacks
@@ -426,7 +426,7 @@ impl SnapshotFile {
             out.extend_from_slice(value);
         }
         out.push(0xff);
-        sealed(out)
+        checksummed(out)
     }
 
     /// Corrects the counts in the header.
@@ -439,7 +439,7 @@ impl SnapshotFile {
 }
 
 /// Appends a file's hash.
-pub fn sealed(mut file: Vec<u8>) -> Bytes {
+pub fn checksummed(mut file: Vec<u8>) -> Bytes {
     let hash = blake3::hash(&file);
     file.extend_from_slice(hash.as_bytes());
     file.into()

@@ -36,7 +36,7 @@ fn attempt(replica: &TestReplica, attack: &Attack) {
     let before = replica.traces();
     let what = || format!("{:?}: {}", attack.kind, attack.what);
     match replica.replica.take_frame(&attack.bytes) {
-        Err(TailEnd::Disbelieved(why)) => assert!(attack.reasons.contains(&why.reason()), "{}: {why}", what()),
+        Err(TailEnd::Unverified(why)) => assert!(attack.reasons.contains(&why.reason()), "{}: {why}", what()),
         other => panic!("{}: {other:?}", what()),
     }
     assert_eq!(replica.traces(), before, "{} left a trace", what());

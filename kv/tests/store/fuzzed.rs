@@ -8,9 +8,9 @@ use crate::seeds;
 fn every_seed_is_sound_and_every_regression_input_holds() {
     for (target, body, seed) in seeds::all() {
         assert!(body(&seed), "the seed of {target}");
-        let folder = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
-        // A target without findings has no folder.
-        for entry in fs::read_dir(&folder).into_iter().flatten() {
+        let directory = format!("{}/fuzz/regressions/{target}", env!("CARGO_MANIFEST_DIR"));
+        // A target without findings has no directory.
+        for entry in fs::read_dir(&directory).into_iter().flatten() {
             let path = entry.unwrap().path();
             println!("{}", path.display());
             body(&fs::read(path).unwrap());

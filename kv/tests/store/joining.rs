@@ -104,7 +104,7 @@ async fn a_voter_sends_no_other_voters_snapshot() {
 }
 
 #[tokio::test]
-async fn a_second_snapshot_does_not_go_into_the_folder_of_the_first() {
+async fn a_second_snapshot_does_not_go_into_the_directory_of_the_first() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
     let asked = Arc::<AtomicUsize>::default();

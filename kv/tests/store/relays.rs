@@ -112,8 +112,8 @@ async fn a_tampering_relay_is_left_for_the_honest_upstream() {
         assert!(upstreams[0].1.starts_with("rejected"), "{kind:?}: {upstreams:?}");
         assert!(!upstreams[0].0 && upstreams[1].0, "{kind:?}: {upstreams:?}");
         assert_eq!(replica.replica.path(), ["v1"], "{kind:?}");
-        let disbelieved = ["malformed", "signature", "foreign", "chain", "old"].map(|result| counted.frames(result));
-        assert_eq!(disbelieved.iter().sum::<f64>(), 1.0, "{kind:?}: {disbelieved:?}");
+        let unverified = ["malformed", "signature", "foreign", "chain", "old"].map(|result| counted.frames(result));
+        assert_eq!(unverified.iter().sum::<f64>(), 1.0, "{kind:?}: {unverified:?}");
         assert_eq!(counted.frames("state"), 0.0, "{kind:?}");
         assert_eq!(counted.value("cinnabar_replica_alarm"), 1.0, "{kind:?}");
         replica.stop().await;
@@ -183,7 +183,7 @@ async fn of_frames_that_arrive_together_those_before_a_forged_one_are_applied() 
     let (hostile, dir) = (Hostile::start(&pki, script), tempfile::tempdir().unwrap());
     let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&hostile.address], None);
     replica.run();
-    until("the refusal", || replica.upstreams()[0].1.contains("does not reach the signed head")).await;
+    until("the rejection", || replica.upstreams()[0].1.contains("does not reach the signed head")).await;
     assert_eq!(replica.index(), before);
     replica.stop().await;
 }

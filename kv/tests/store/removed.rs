@@ -132,9 +132,9 @@ async fn a_replica_leaves_a_voter_that_is_removed_at_once() {
     let pki = Pki::new();
     let nodes = joining::led(&pki).await;
     let [leader, follower, removed] = &nodes[..] else { panic!("three voters") };
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let upstreams = [removed.address.as_str(), &follower.address];
-    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Storage::InMemory, &upstreams, None);
+    let mut replica = TestReplica::open(&pki, "r1", directory.path(), Storage::InMemory, &upstreams, None);
     replica.run();
     replica.reaches(leader).await;
     assert_eq!(replica.upstreams()[0], (true, String::new()), "it follows the one that goes");
@@ -191,7 +191,7 @@ async fn a_replica_whose_upstreams_left_the_cluster_follows_the_voters_that_its_
     let mut pki = Pki::new();
     let nodes = joining::led(&pki).await;
     let [leader, _, removed] = &nodes[..] else { panic!("three voters") };
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let client = pki.client(Role::Authority, &leader.address);
     let operator = ClusterClient::new(pki.channel(Role::Operator, &leader.address));
     // It has the whole copy, and may feed the nodes that list it as an upstream.
@@ -206,7 +206,7 @@ async fn a_replica_whose_upstreams_left_the_cluster_follows_the_voters_that_its_
         is_misled: AtomicBool::new(false),
     });
     pki.env = Env { clock: machine.clone(), net: machine.clone(), ..pki.env };
-    let mut replica = TestReplica::open(&pki, "r1", folder.path(), Storage::InMemory, &[&removed.address], None);
+    let mut replica = TestReplica::open(&pki, "r1", directory.path(), Storage::InMemory, &[&removed.address], None);
     replica.run();
     replica.reaches(leader).await;
 

@@ -30,7 +30,7 @@ impl Scene {
         let old = voter(&pki, "v1").await;
         let client = pki.client(Role::Authority, &old.address);
         write_many(&client, "kept", 3).await;
-        let backup = pki.folder.path().join("store.backup");
+        let backup = pki.directory.path().join("store.backup");
         std::fs::write(&backup, snapshot_of(&old).await).unwrap();
         write_many(&client, "lost", 20).await;
         Self { pki, old, backup }
@@ -265,7 +265,7 @@ async fn an_invalid_backup_leaves_the_voter_empty() {
     let scene = Scene::new().await;
     let node = TestNode::start(&scene.pki, Role::Voter, "v2");
     let good = std::fs::read(&scene.backup).unwrap();
-    let place = scene.pki.folder.path().join("damaged");
+    let place = scene.pki.directory.path().join("damaged");
     let mut flipped = good.clone();
     let at = flipped.len() - 60;
     flipped[at] ^= 1;
@@ -290,12 +290,12 @@ async fn an_invalid_backup_leaves_the_voter_empty() {
 #[tokio::test]
 async fn a_backup_from_before_the_ca_was_replaced_needs_the_operator_to_name_the_old_one() {
     let scene = Scene::new().await;
-    let (now, stranger) = (Pki::new(), Pki::new());
+    let (now, untrusted) = (Pki::new(), Pki::new());
     let fresh = TestNode::start(&now, Role::Voter, "v2");
     let send = async |old_ca: &str| {
         restore::send(now.channel(Role::Operator, &fresh.address), &scene.backup, old_ca.as_bytes()).await
     };
-    for old_ca in ["", stranger.authority.certificate_pem()] {
+    for old_ca in ["", untrusted.authority.certificate_pem()] {
         assert_eq!(send(old_ca).await.unwrap_err().code(), Code::InvalidArgument);
     }
     let foreign = send(Pki::of("other").authority.certificate_pem()).await.unwrap_err();

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::fixture::{
-    PATIENCE, Pki, Recording, Storage, TestNode, TestReplica, cluster, soon, until, voter, write, write_many,
+    Pki, Recording, Storage, TIMEOUT, TestNode, TestReplica, cluster, soon, until, voter, write, write_many,
 };
 use crate::outsider::is_transport;
 
@@ -111,7 +111,7 @@ async fn a_voter_that_was_removed_takes_no_revocation_back() {
 
     let (addresses, tls) = ([2, 0].map(|n| nodes[n].address.clone()).to_vec(), pki.tls(Role::Authority, "a1"));
     let target = Target::Tcp { addresses, tls: tls.clone(), roles: VOTER_ROLES };
-    let client = Client::new(ClientConfig { target, env: pki.env.clone(), deadline: PATIENCE }).unwrap();
+    let client = Client::new(ClientConfig { target, env: pki.env.clone(), deadline: TIMEOUT }).unwrap();
     let committed = async {
         loop {
             if let Ok(found) = revocations::scan_committed(&client).await {
@@ -133,7 +133,7 @@ async fn a_revoked_voter_is_left_out_and_a_quorum_is_never_revoked_by_mistake() 
     // Immediately afterwards, while v3 can still reach the others, and later.
     is_the_last_but_one(revoke(&pki, &nodes[0], Role::Voter, "v2").await);
     let refused = async { while status(&pki, &stolen, &nodes[0]).await.is_ok() {} };
-    soon("the refusal of a stolen certificate", refused).await;
+    soon("the rejection of a stolen certificate", refused).await;
     let authority = pki.client(Role::Authority, &nodes[0].address);
     write(&authority, "zone/a", "two voters go on").await;
     is_the_last_but_one(revoke(&pki, &nodes[0], Role::Voter, "v2").await);
@@ -200,7 +200,7 @@ async fn operators_cannot_lock_themselves_out_and_a_revocation_never_moves_back(
     let edge = pki.tls(Role::Edge, "e2");
     revoke(&pki, &node, Role::Edge, "e2").await.unwrap();
     let refused = async { while status(&pki, &edge, &node).await.is_ok() {} };
-    soon("the refusal", refused).await;
+    soon("the rejection", refused).await;
     let forget = RevokeRequest { role: "edge".to_owned(), name: "e2".to_owned(), forget: true, ..Default::default() };
     ClusterClient::new(pki.channel(Role::Operator, &node.address)).revoke(forget).await.unwrap();
     let taken = async { while status(&pki, &edge, &node).await.is_err() {} };

@@ -78,7 +78,7 @@ fn kept_index(dir: &Path) -> u64 {
 }
 
 fn is_old(answer: &Result<bool, TailEnd>) -> bool {
-    matches!(answer, Err(TailEnd::Disbelieved(why)) if why.reason() == "old")
+    matches!(answer, Err(TailEnd::Unverified(why)) if why.reason() == "old")
 }
 
 #[tokio::test]
@@ -217,7 +217,7 @@ async fn another_store_is_refused_until_an_operator_names_it() {
     until("it is refused", || replica.upstreams()[0].1.contains("follows store")).await;
     let frames = Recording::start(&scene.pki, &other.address).await.up_to(other.point().applied.index).await;
     let refused = take(&replica, &join(&frames)).unwrap_err();
-    assert!(matches!(&refused, TailEnd::Disbelieved(why) if why.reason() == "foreign"), "{refused}");
+    assert!(matches!(&refused, TailEnd::Unverified(why) if why.reason() == "foreign"), "{refused}");
     assert_eq!(replica.local.point(), ours);
     replica.stop().await;
 
@@ -227,7 +227,7 @@ async fn another_store_is_refused_until_an_operator_names_it() {
     replica.reaches(&other).await;
     assert_eq!(replica.value("early/0000"), None);
     let back = take(&replica, &scene.late_heartbeat).unwrap_err();
-    assert!(matches!(&back, TailEnd::Disbelieved(why) if why.reason() == "foreign"), "{back}");
+    assert!(matches!(&back, TailEnd::Unverified(why) if why.reason() == "foreign"), "{back}");
     replica.stop().await;
     let mut replica = open(&scene.node, None);
     assert_eq!(replica.replica.store_id(), Some(other.store_id()));
@@ -249,7 +249,7 @@ async fn a_replica_configured_to_follow_another_store_serves_nothing_newer_of_th
     let before = replica.local.point();
     for frame in [join(&scene.late), scene.heartbeat.clone(), scene.late_heartbeat.clone()] {
         let refused = take(&replica, &frame).unwrap_err();
-        assert!(matches!(&refused, TailEnd::Disbelieved(why) if why.reason() == "foreign"), "{refused}");
+        assert!(matches!(&refused, TailEnd::Unverified(why) if why.reason() == "foreign"), "{refused}");
     }
     assert_eq!(replica.local.point(), before);
     assert!(replica.local.is_stale(), "what it serves is not what it was told to follow");

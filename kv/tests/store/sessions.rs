@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
-use crate::fixture::{PATIENCE, Pki, put, soon, until, voter, write};
+use crate::fixture::{Pki, TIMEOUT, put, soon, until, voter, write};
 use crate::hostile::Answers;
 
 /// Key of the delayed write.
@@ -97,7 +97,7 @@ async fn a_late_write_is_applied_however_many_newer_ones_its_client_has() {
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
     let service = KvServer::new(Server(held_up.clone()));
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
-    let config = ClientConfig { target: Target::Unix(socket), env: Env::system(), deadline: PATIENCE };
+    let config = ClientConfig { target: Target::Unix(socket), env: Env::system(), deadline: TIMEOUT };
     let client = Client::new(config).unwrap();
 
     let late = tokio::spawn({

@@ -89,15 +89,15 @@ fn threads() -> usize {
 #[tokio::test(start_paused = true)]
 async fn voters_elect_write_and_sync_on_one_thread() {
     // Other tests of this program start threads.
-    let Some(folder) = child::argument() else {
-        let folder = tempfile::tempdir().unwrap();
-        return child::run("simulation::voters_elect_write_and_sync_on_one_thread", folder.path());
+    let Some(directory) = child::argument() else {
+        let directory = tempfile::tempdir().unwrap();
+        return child::run("simulation::voters_elect_write_and_sync_on_one_thread", directory.path());
     };
     let before = threads();
     let _simulated = simulation::enter(Rc::new(Machine));
     let env = Env { clock: Arc::new(Time(Instant::now())), rng: Arc::new(SystemRng), net: Arc::new(Wires::default()) };
     let cluster = "prod".parse().unwrap();
-    let place = |name: &str| folder.join(name);
+    let place = |name: &str| directory.join(name);
     let authority = CertificateAuthority::create(&cluster, Validity::days(9, START_MS), &*env.rng).unwrap();
     authority.write(&place("ca.pem"), &place("ca.key"), false).unwrap();
     let certify = |role: Role, name: &str| {

@@ -106,7 +106,7 @@ async fn a_watch_that_does_not_read_learns_that_it_missed_changes() {
     // A client that reads gets every change in the meantime.
     let mut quick = pki.kv(Role::Edge, &node.address).watch(request).await.unwrap().into_inner();
     let from = node.point().applied.index;
-    let heard = tokio::spawn(async move {
+    let received = tokio::spawn(async move {
         let mut indexes = Vec::new();
         loop {
             match quick.message().await.unwrap().expect("it goes on").message {
@@ -136,6 +136,6 @@ async fn a_watch_that_does_not_read_learns_that_it_missed_changes() {
     assert!(resync.oldest_index > expected.last().copied().unwrap_or(from) && resync.oldest_index < last, "{resync:?}");
     assert!(soon("the end", slow.message()).await.unwrap().is_none(), "the stream ends with it");
     assert_eq!(counted.value("cinnabar_kv_watch_resyncs_total{reason=\"slow\"}"), 1.0);
-    let heard = soon("the quick one", heard).await.unwrap();
-    assert_eq!(heard, (from + 1..=last).collect::<Vec<_>>());
+    let received = soon("the quick one", received).await.unwrap();
+    assert_eq!(received, (from + 1..=last).collect::<Vec<_>>());
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
-use crate::forge::{Signer, SnapshotFile, chunks, flipped, join, other_history, sealed};
+use crate::forge::{Signer, SnapshotFile, checksummed, chunks, flipped, join, other_history};
 use crate::hostile::{Hostile, Script};
 
 /// A key whose value the new snapshot changes.
@@ -238,11 +238,11 @@ fn malformed(genuine: &Bytes) -> Vec<Case> {
     format[8] = 3;
     vec![
         ("its end cut", genuine.slice(..genuine.len() - 40), "snapshot"),
-        ("its end cut, sealed", sealed(body[..body.len() - 9].to_vec()), "snapshot"),
+        ("its end cut, checksummed", checksummed(body[..body.len() - 9].to_vec()), "snapshot"),
         ("its hash flipped", flipped(genuine, genuine.len() - 1), "hash mismatch"),
         ("a byte more", [&genuine[..], &[0]].concat().into(), "hash mismatch"),
-        ("a header without end", sealed(long), "a header of"),
-        ("another format", sealed(format), "is of a newer version"),
+        ("a header without end", checksummed(long), "a header of"),
+        ("another format", checksummed(format), "is of a newer version"),
         ("something else", Bytes::from_static(b"not a snapshot at all"), "not a snapshot"),
     ]
 }

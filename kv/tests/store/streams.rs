@@ -42,7 +42,7 @@ async fn each_write_of_a_stream_is_checked_and_answered_like_a_single_call() {
 async fn a_client_that_reads_no_answers_holds_nothing_that_others_need() {
     let pki = Pki::new();
     let node = voter(&pki, "v1").await;
-    // Refusals with long messages fill the client's window; between them are valid writes.
+    // Rejections with long messages fill the client's window; between them are valid writes.
     let key = |n: u64| if n.is_multiple_of(16) { format!("operator/{n}") } else { "\u{1}".repeat(500) };
     let endless = futures::stream::iter(1..).map(move |n| request(n, &key(n)));
     let mut silent = WritesClient::new(pki.channel(Role::Operator, &node.address));

@@ -1,4 +1,5 @@
-//! A call that reaches another node than the intended one, or a node that lost its folder, gets no answer in its place.
+//! A call that reaches another node than the intended one, or a node that lost its directory, gets no answer in its
+//! place.
 
 use bytes::Bytes;
 use cinnabar_kv::raft::proto::raft_client::RaftClient;
@@ -117,7 +118,7 @@ async fn every_read_and_write(pki: &Pki, address: &str) -> Vec<(&'static str, St
 }
 
 #[tokio::test]
-async fn a_voter_with_a_fresh_folder_answers_for_nobody_until_it_is_assigned() {
+async fn a_voter_with_a_fresh_directory_answers_for_nobody_until_it_is_assigned() {
     let pki = Pki::new();
     let store = StoreId([7; 16]);
     let node = TestNode::start(&pki, Role::Voter, "v1");

@@ -1,4 +1,4 @@
-//! Precedence, types and refusals of configuration.
+//! Precedence, types and rejections of configuration.
 
 use std::net::SocketAddr;
 
@@ -179,8 +179,8 @@ fn an_error_names_the_position_the_field_and_the_fault() {
 
 #[test]
 fn a_file_that_is_not_there_too_large_or_not_text_is_an_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("kv.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("kv.toml");
     let load = || load_with::<Config>(Some(&path), ENV_PREFIX, [], &[]).unwrap_err();
     assert!(matches!(load(), ConfigError::Read { .. }));
     std::fs::write(&path, vec![b'#'; CONFIG_BYTES_MAX + 1]).unwrap();

@@ -91,7 +91,7 @@ async fn https_goes_through_a_tunnel_and_is_still_verified() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_proxy_without_its_credentials() {
+async fn a_rejection_names_the_proxy_without_its_credentials() {
     let (_server, ca) = serve_tls();
     for (scheme, response, expected) in [
         ("http", "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n", "authorization required"),
@@ -108,7 +108,7 @@ async fn a_refusal_names_the_proxy_without_its_credentials() {
 }
 
 #[test]
-fn loopback_and_the_hosts_of_no_proxy_are_dialled_directly() {
+fn loopback_and_the_hosts_of_no_proxy_are_dialed_directly() {
     let is_proxied = |url: &str, exceptions| proxy_for(url.parse().unwrap(), "proxy:3128", exceptions).is_some();
     for url in ["https://127.0.0.1:1", "https://[::1]", "https://localhost", "https://a.corp", "https://10.1.2.3"] {
         assert!(!is_proxied(url, "corp, 10.0.0.0/8"), "{url}");
@@ -125,8 +125,8 @@ async fn size_and_time_of_a_response_are_bounded() {
     let small = client(HELLO, Limits { response_bytes_max: 4, ..LIMITS });
     assert!(matches!(small.fetch(get("/")).await, Err(HttpError::Protocol(_))));
     let unfinished = "HTTP/1.1 503 Busy\r\ncontent-length: 5\r\n\r\nhe";
-    let impatient = client(unfinished, Limits { timeout: Duration::from_millis(50), ..LIMITS });
-    assert!(matches!(impatient.fetch(get("/")).await, Err(HttpError::Timeout)));
+    let short_timeouts = client(unfinished, Limits { timeout: Duration::from_millis(50), ..LIMITS });
+    assert!(matches!(short_timeouts.fetch(get("/")).await, Err(HttpError::Timeout)));
     let delivered = client(unfinished, LIMITS).deliver(get("/")).await;
     assert!(matches!(delivered, Err(HttpError::Status(StatusCode::SERVICE_UNAVAILABLE))));
 }

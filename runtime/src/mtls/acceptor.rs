@@ -27,7 +27,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::io::{OpenConnection, RevocableIo, TlsIo};
-use super::refusal;
+use super::rejection;
 use super::verify::{VerifyError, peer_of};
 use super::{HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
 use crate::accept::{ACCEPT_PAUSE, is_of_the_peer};
@@ -52,11 +52,11 @@ pub const CONNECTIONS_PER_IDENTITY_MAX: usize = 64;
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Finished connections that wait to be polled.
 const READY_MAX: usize = 64;
-/// Turns to compute for a peer that may be a stranger, at all ports of the process together: half of its cores.
+/// Turns to compute for an unauthenticated peer, at all ports of the process together: half of its cores.
 pub(super) static TURNS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(turns_max()));
 /// At most one log line about failed handshakes in this time; the counters see all of them.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Times that a peer's bytes make its handshake the youngest again: enough for an honest one. A stranger's trickle of
+/// Times that a peer's bytes make its handshake the youngest again: enough for an honest one. An attacker's trickle of
 /// bytes would keep it younger than the handshakes of honest peers far away.
 const RENEWALS_MAX: usize = 4;
 
@@ -306,14 +306,14 @@ impl Handshaker {
 
 /// Reason for a failed handshake, for the log.
 fn reason(error: &io::Error) -> String {
-    let fault = refusal::tls_error(error).and_then(VerifyError::of_handshake);
-    fault.map_or_else(|| error.to_string(), |fault| refusal::text(&fault))
+    let fault = rejection::tls_error(error).and_then(VerifyError::of_handshake);
+    fault.map_or_else(|| error.to_string(), |fault| rejection::text(&fault))
 }
 
 /// Reason for a failed handshake, as one of [`metrics::RESULTS`](super::metrics::RESULTS); for either side's error.
 #[must_use]
 pub fn handshake_result(error: &io::Error) -> &'static str {
-    let Some(inner) = refusal::tls_error(error) else {
+    let Some(inner) = rejection::tls_error(error) else {
         return if error.kind() == io::ErrorKind::TimedOut { "timeout" } else { "io" };
     };
     match inner {

@@ -61,7 +61,7 @@ impl Tls {
     }
 
     /// One connection to `host:port`, as [`Tls::channel`] makes them. In TLS 1.3 the server checks our certificate
-    /// after this returns: its refusal is the first read's error.
+    /// after this returns: its rejection is the first read's error.
     ///
     /// # Errors
     /// Of the dial; [`io::ErrorKind::TimedOut`] after [`HANDSHAKE_TIMEOUT`]; of the handshake, where

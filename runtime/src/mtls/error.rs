@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::refusal::text;
+use super::rejection::text;
 use super::verify::{AuthorityError, VerifyError};
 use crate::id::Identity;
 

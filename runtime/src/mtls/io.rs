@@ -13,7 +13,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
-use super::refusal::Presented;
+use super::rejection::Presented;
 use super::revocations::OpenCertificate;
 use super::verify::{Accept, VerifyError};
 use crate::admission::Permit;

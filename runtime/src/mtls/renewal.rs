@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use zeroize::Zeroizing;
 
-use super::{FILE_BYTES_MAX, Tls, TlsError, certificate_refusal, read};
+use super::{FILE_BYTES_MAX, Tls, TlsError, certificate_rejection, read};
 use crate::backoff::Backoff;
 use crate::env::Env;
 use crate::file;
@@ -28,7 +28,7 @@ pub const LEFT_MIN: Duration = Duration::from_secs(6 * 24 * 3600);
 /// Longest that an authority may take to answer.
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// Interval at which the certificate is checked.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after a renewal: when the authority's own certificate is about to expire, a new one is due at once.
 const RENEWED_PAUSE: Duration = Duration::from_secs(3600);
 /// Bounds of the pause between two attempts.
@@ -56,14 +56,14 @@ pub enum RenewalError {
 }
 
 fn reason(status: &Status) -> String {
-    certificate_refusal(status).unwrap_or_else(|| status.message().to_owned())
+    certificate_rejection(status).unwrap_or_else(|| status.message().to_owned())
 }
 
 /// Requests the renewal of a certificate from an authority: the caller's, or the given one (DER). `request` is signed
 /// with its key.
 ///
 /// # Errors
-/// The authority's refusal, or an error when it does not answer.
+/// The authority's rejection, or an error when it does not answer.
 pub async fn renew_at(channel: Channel, request: Vec<u8>, certificate: Vec<u8>) -> Result<String, RenewalError> {
     let mut client = RenewalClient::new(channel).max_decoding_message_size(FILE_BYTES_MAX);
     let call = client.renew_certificate(RenewCertificateRequest { certificate_request: request, certificate });
@@ -75,7 +75,7 @@ pub async fn renew_at(channel: Channel, request: Vec<u8>, certificate: Vec<u8>) 
 /// Reports to an authority which CAs we trust; returns its answer about a change of CA.
 ///
 /// # Errors
-/// The authority's refusal, or an error when it does not answer.
+/// The authority's rejection, or an error when it does not answer.
 pub async fn trust_at(channel: Channel, authorities: Vec<Vec<u8>>) -> Result<TrustResponse, Status> {
     let mut client = RenewalClient::new(channel).max_decoding_message_size(FILE_BYTES_MAX);
     let answer = tokio::time::timeout(CALL_MAX, client.trust(TrustRequest { authorities })).await;
@@ -139,7 +139,7 @@ impl Tls {
     pub async fn keep_renewed(self: Arc<Self>, authorities: Vec<String>, env: Env, shutdown: Shutdown) {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX, env.rng.clone());
         loop {
-            let mut pause = LOOK_EVERY;
+            let mut pause = POLL_INTERVAL;
             if self.is_due() {
                 pause = backoff.next_delay();
                 for address in &authorities {

@@ -129,7 +129,7 @@ impl Revocations {
 
     /// Ends the connections whose certificate, DER, is refused now.
     pub fn end(&self, is_refused: impl Fn(&[u8]) -> bool) {
-        // Judged without the lock: that takes a while.
+        // Evaluated without the lock: that takes a while.
         let open: Vec<(Arc<[u8]>, CancellationToken)> =
             self.0.lock().open.values().map(|open| (open.certificate.clone(), open.revoked.clone())).collect();
         for (certificate, revoked) in open {

@@ -2,10 +2,10 @@
 
 mod authorities;
 mod channel;
+mod dos;
 mod reload;
 mod renewed;
 mod revoked;
-mod siege;
 mod signed;
 mod successor;
 
@@ -31,7 +31,7 @@ use crate::members::PeerInfo;
 use crate::pki::{CertificateAuthority, CertificateRequest, Issued, Validity};
 use crate::timestamp::rfc3339;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const VOTERS: &[Role] = &[Role::Voter];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -52,10 +52,10 @@ fn now() -> u64 {
     SystemClock.unix_ms()
 }
 
-/// An authority and a folder for what it issues.
+/// An authority and a directory for what it issues.
 struct Pki {
     authority: CertificateAuthority,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Pki {
@@ -64,9 +64,9 @@ impl Pki {
         let validity =
             Validity { not_before_s: now() / 1000 - 400 * 24 * 3600, not_after_s: now() / 1000 + 999_999_999 };
         let authority = CertificateAuthority::create(&cluster, validity, &SystemRng).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        authority.write(&folder.path().join("ca.pem"), &folder.path().join("ca.key"), false).unwrap();
-        Self { authority, folder }
+        let directory = tempfile::tempdir().unwrap();
+        authority.write(&directory.path().join("ca.pem"), &directory.path().join("ca.key"), false).unwrap();
+        Self { authority, directory }
     }
 
     fn issue(&self, identity: &str, validity: Validity) -> Issued {
@@ -80,9 +80,9 @@ impl Pki {
     }
 
     fn place(&self, issued: &Issued, stem: &str) -> TlsFiles {
-        let path = |end: &str| self.folder.path().join(format!("{stem}.{end}"));
+        let path = |end: &str| self.directory.path().join(format!("{stem}.{end}"));
         issued.write(&path("pem"), &path("key"), true).unwrap();
-        TlsFiles { ca: self.folder.path().join("ca.pem"), cert: path("pem"), key: path("key") }
+        TlsFiles { ca: self.directory.path().join("ca.pem"), cert: path("pem"), key: path("key") }
     }
 
     fn files(&self, identity: &str, validity: Validity) -> TlsFiles {
@@ -165,15 +165,14 @@ impl Server {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        timeout(PATIENCE, counted).await.unwrap_or_else(|_| panic!("no {result}: {}", self.counters.render()));
+        timeout(TIMEOUT, counted).await.unwrap_or_else(|_| panic!("no {result}: {}", self.counters.render()));
         assert_eq!(self.count(result), count);
     }
 
     async fn dial(&self, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
         let socket = TcpStream::connect(&self.address).await.unwrap();
         let name = ServerName::try_from("any.invalid").unwrap();
-        let mut stream =
-            timeout(PATIENCE, TlsConnector::from(Arc::new(config)).connect(name, socket)).await.unwrap()?;
+        let mut stream = timeout(TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, socket)).await.unwrap()?;
         // A server that refuses may have closed already: the next read says so.
         let _ = stream.write_all(PREFACE).await;
         Ok(stream)
@@ -199,7 +198,7 @@ impl Server {
 /// In TLS 1.3 a client learns with its first read whether the server took its certificate.
 async fn echoes(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin)) -> bool {
     let echo = async { stream.write_u8(7).await.is_ok() && stream.read_u8().await.is_ok_and(|byte| byte == 7) };
-    timeout(PATIENCE, echo).await.unwrap()
+    timeout(TIMEOUT, echo).await.unwrap()
 }
 
 #[tokio::test]
@@ -247,7 +246,7 @@ async fn a_client_without_a_certificate_is_turned_away() {
 
 #[tokio::test]
 async fn a_client_with_a_bad_certificate_is_turned_away_for_that_reason() {
-    let (pki, stranger) = (Pki::new(), Pki::new());
+    let (pki, untrusted) = (Pki::new(), Pki::new());
     let tls = pki.tls("spiffe://prod/voter/v1");
     let server = Server::start(&tls, AcceptorLimits::default());
     let both = [ServerAuth, ClientAuth];
@@ -255,7 +254,7 @@ async fn a_client_with_a_bad_certificate_is_turned_away_for_that_reason() {
     let past = Validity { not_before_s: now() / 1000 - 7200, not_after_s: now() / 1000 - 3600 };
     let future = Validity { not_before_s: now() / 1000 + 3600, not_after_s: now() / 1000 + 7200 };
     let attacks = [
-        ("unknown_issuer", stranger.issue(voter, Validity::days(1, now()))),
+        ("unknown_issuer", untrusted.issue(voter, Validity::days(1, now()))),
         ("expired", pki.issue(voter, past)),
         ("not_yet_valid", pki.issue(voter, future)),
         ("purpose", pki.forge(&[voter], &[ServerAuth])),
@@ -289,26 +288,26 @@ async fn a_client_with_a_bad_certificate_is_turned_away_for_that_reason() {
 
 #[tokio::test]
 async fn a_client_does_not_talk_to_the_wrong_server() {
-    let (pki, stranger) = (Pki::new(), Pki::new());
+    let (pki, untrusted) = (Pki::new(), Pki::new());
     let client = pki.tls("spiffe://prod/edge/e1");
     let replica = Server::start(&pki.tls("spiffe://prod/replica/r1"), AcceptorLimits::default());
-    let refusal = |result: std::io::Result<ClientIo>| handshake_result(&result.err().expect("it must not connect"));
-    assert_eq!(refusal(replica.connect(&client, VOTERS, None).await), "role");
-    assert_eq!(refusal(replica.connect(&client, &[], None).await), "role");
-    assert_eq!(refusal(replica.connect(&client, &[Role::Replica], Some("r2")).await), "name");
+    let rejection = |result: std::io::Result<ClientIo>| handshake_result(&result.err().expect("it must not connect"));
+    assert_eq!(rejection(replica.connect(&client, VOTERS, None).await), "role");
+    assert_eq!(rejection(replica.connect(&client, &[], None).await), "role");
+    assert_eq!(rejection(replica.connect(&client, &[Role::Replica], Some("r2")).await), "name");
     replica.until_counted("peer_alert", 3).await;
     assert!(echoes(&mut replica.connect(&client, &[Role::Voter, Role::Replica], Some("r1")).await.unwrap()).await);
     drop(replica);
 
-    let foreign = Server::start(&stranger.tls("spiffe://prod/voter/v1"), AcceptorLimits::default());
-    assert_eq!(refusal(foreign.connect(&client, VOTERS, None).await), "unknown_issuer");
+    let foreign = Server::start(&untrusted.tls("spiffe://prod/voter/v1"), AcceptorLimits::default());
+    assert_eq!(rejection(foreign.connect(&client, VOTERS, None).await), "unknown_issuer");
     drop(foreign);
 
     // Two days ago this certificate was good, and this server's clock stands there.
     let week = Validity { not_before_s: now() / 1000 - 7 * 24 * 3600, not_after_s: now() / 1000 - 24 * 3600 };
     let late = load(&pki.files("spiffe://prod/voter/v9", week), -2).unwrap();
     let expired = Server::start(&late, AcceptorLimits::default());
-    assert_eq!(refusal(expired.connect(&client, VOTERS, None).await), "expired");
+    assert_eq!(rejection(expired.connect(&client, VOTERS, None).await), "expired");
 }
 
 #[tokio::test]
@@ -333,7 +332,7 @@ async fn a_tls_1_2_client_is_refused() {
     let mut socket = TcpStream::connect(&server.address).await.unwrap();
     socket.write_all(&hello).await.unwrap();
     let mut answer = Vec::new();
-    timeout(PATIENCE, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
+    timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
     assert_eq!(answer, [21, 3, 3, 0, 2, 2, 70], "a fatal protocol_version alert");
     server.until_counted("protocol", 1).await;
 }

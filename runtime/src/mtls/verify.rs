@@ -97,7 +97,7 @@ pub enum VerifyError {
     /// The right role, another member.
     #[error("the peer is {actual}, expected the name `{expected}`")]
     Name {
-        /// The name that was dialled.
+        /// The name that was dialed.
         expected: NodeName,
         /// The identity that answered.
         actual: Identity,

@@ -141,7 +141,7 @@ mod tests {
         params.serialize_request(key).unwrap().der().to_vec()
     }
 
-    fn refusal(bytes: &[u8]) -> &'static str {
+    fn rejection(bytes: &[u8]) -> &'static str {
         match CertificateRequest::from_bytes(bytes) {
             Err(PkiError::Request(problem)) => problem,
             other => panic!("{other:?}"),
@@ -185,7 +185,7 @@ mod tests {
     fn only_p256_keys_that_signed_their_request_are_taken() {
         for algorithm in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519, &rcgen::PKCS_RSA_SHA256] {
             let key = KeyPair::generate_for(algorithm).unwrap();
-            assert_eq!(refusal(&demanding(&key)), "the key is not ECDSA P-256");
+            assert_eq!(rejection(&demanding(&key)), "the key is not ECDSA P-256");
         }
         let good = NewKey::generate().unwrap().request_der;
         CertificateRequest::from_bytes(&good).unwrap();
@@ -197,8 +197,8 @@ mod tests {
         }
         let mut flipped = good.clone();
         flipped[last] ^= 1;
-        assert_eq!(refusal(&flipped), "its signature is invalid");
-        assert_eq!(refusal(&[&good[..], &[0]].concat()), "bytes are left over");
+        assert_eq!(rejection(&flipped), "its signature is invalid");
+        assert_eq!(rejection(&[&good[..], &[0]].concat()), "bytes are left over");
     }
 
     #[test]
@@ -206,12 +206,12 @@ mod tests {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let pem = CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
         CertificateRequest::from_bytes(pem.as_bytes()).unwrap();
-        assert_eq!(refusal(pem.repeat(2).as_bytes()), "expected exactly one CERTIFICATE REQUEST block");
-        assert_eq!(refusal(key.serialize_pem().as_bytes()), "expected exactly one CERTIFICATE REQUEST block");
-        assert_eq!(refusal(b"-----BEGIN CERTIFICATE REQUEST-----"), "not PEM");
-        assert_eq!(refusal(&vec![0x30; REQUEST_BYTES_MAX + 1]), "larger than 8 KiB");
+        assert_eq!(rejection(pem.repeat(2).as_bytes()), "expected exactly one CERTIFICATE REQUEST block");
+        assert_eq!(rejection(key.serialize_pem().as_bytes()), "expected exactly one CERTIFICATE REQUEST block");
+        assert_eq!(rejection(b"-----BEGIN CERTIFICATE REQUEST-----"), "not PEM");
+        assert_eq!(rejection(&vec![0x30; REQUEST_BYTES_MAX + 1]), "larger than 8 KiB");
         for bytes in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0; 64]] {
-            assert_eq!(refusal(bytes), "not a certificate signing request (PKCS #10)");
+            assert_eq!(rejection(bytes), "not a certificate signing request (PKCS #10)");
         }
     }
 }

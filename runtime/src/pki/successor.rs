@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn only_the_old_ca_vouches_for_the_new_one() {
-        let (ca, stranger, cluster) = (authority("prod"), authority("prod"), "prod".parse().unwrap());
+        let (ca, untrusted, cluster) = (authority("prod"), authority("prod"), "prod".parse().unwrap());
         let (next, link) = ca.successor(Validity::days(300, NOW), &SystemRng).unwrap();
         let (last, link) = (der(ca.certificate_pem()), der(&link));
         let next = der(next.certificate_pem());
         check_successor(&cluster, &last, &next, &link).unwrap();
         // An attacker without the old key, or with a link to another CA.
-        let (theirs, forged) = stranger.successor(Validity::days(300, NOW), &SystemRng).unwrap();
+        let (theirs, forged) = untrusted.successor(Validity::days(300, NOW), &SystemRng).unwrap();
         let (theirs, forged) = (der(theirs.certificate_pem()), der(&forged));
         for (last, next, link) in
             [(&last, &theirs, &forged), (&last, &theirs, &link), (&last, &next, &next), (&last, &last, &last)]

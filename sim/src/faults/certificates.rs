@@ -18,10 +18,10 @@ pub const CLUSTER: &str = "sim";
 /// DER header before the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
 const PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// A certificate authority, and the folder for the files that it issues.
+/// A certificate authority, and the directory for the files that it issues.
 pub struct Certificates {
     issuer: Issuer<'static, KeyPair>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     cluster: ClusterId,
 }
 
@@ -51,9 +51,9 @@ impl Certificates {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = key("authority")?;
-        let folder = tempfile::tempdir()?;
-        std::fs::write(folder.path().join("ca.pem"), params.self_signed(&key)?.pem())?;
-        Ok(Self { issuer: Issuer::new(params, key), folder, cluster: CLUSTER.parse()? })
+        let directory = tempfile::tempdir()?;
+        std::fs::write(directory.path().join("ca.pem"), params.self_signed(&key)?.pem())?;
+        Ok(Self { issuer: Issuer::new(params, key), directory, cluster: CLUSTER.parse()? })
     }
 
     /// Makes every process trust another CA of the cluster, too. Call it before any process starts.
@@ -73,7 +73,7 @@ impl Certificates {
     }
 
     fn path(&self, file: &str) -> PathBuf {
-        Path::join(self.folder.path(), file)
+        Path::join(self.directory.path(), file)
     }
 
     /// Issues a certificate, and writes it to the paths in [`TlsFiles`].

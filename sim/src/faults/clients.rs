@@ -24,8 +24,8 @@ use super::network::HostId;
 use super::system::{System, address};
 use super::trace::Trace;
 
-/// Longest wait of a patient client.
-const PATIENT: Duration = Duration::from_secs(20);
+/// Timeout of a client that outlasts faults.
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest wait of a hasty client: an election takes longer, so its writes stay without an answer.
 const HASTY: Duration = Duration::from_millis(700);
 /// Longest wait of a client of one voter: a voter that is cut off must not answer from its old state.
@@ -74,7 +74,7 @@ pub struct Clients {
     watchers: usize,
     host: HostId,
     /// Reads and writes with the longest timeout.
-    pub patient: Store,
+    pub long_wait: Store,
     operator: Arc<Tls>,
     env: Env,
     /// Commands that have no answer yet.
@@ -165,7 +165,7 @@ impl Clients {
                 watches: Arc::default(),
                 watchers: 0,
                 host,
-                patient: store(&env, &tls, voters.clone(), PATIENT)?,
+                long_wait: store(&env, &tls, voters.clone(), LONG_TIMEOUT)?,
                 operator,
                 env: env.clone(),
                 commands: Arc::default(),
@@ -177,18 +177,18 @@ impl Clients {
                 let store = match number % 4 {
                     1 => store(&env, &tls, voters, HASTY),
                     2 => store(&env, &tls, vec![voters.swap_remove(0)], PINNED),
-                    _ => store(&env, &tls, voters, PATIENT),
+                    _ => store(&env, &tls, voters, LONG_TIMEOUT),
                 };
                 clients.employ(u32::try_from(number)?, store?);
             }
             for (number, node) in system.nodes().enumerate() {
                 // Replaces an upstream that leaves the cluster.
                 let from = [vec![address(node)], voters.clone()].concat();
-                clients.watch(store(&env, &tls, from, PATIENT)?, PREFIXES[number % 2], system.name(node));
+                clients.watch(store(&env, &tls, from, LONG_TIMEOUT)?, PREFIXES[number % 2], system.name(node));
             }
             // The clients must not touch the authority's records.
             let prefix = if config.edges == 0 { "" } else { PREFIXES[0] };
-            clients.watch(clients.patient.clone(), prefix, "any voter");
+            clients.watch(clients.long_wait.clone(), prefix, "any voter");
             Ok(clients)
         })
     }
@@ -285,7 +285,7 @@ impl Clients {
     pub fn read_back(&mut self, system: &System, read: Vec<HostId>, until: u64) {
         self.queues.clear();
         self.until.send_replace(until);
-        let (shared, patient) = (self.shared.clone(), self.patient.clone());
+        let (shared, long_wait) = (self.shared.clone(), self.long_wait.clone());
         let commands = self.commands.clone();
         commands.fetch_add(1, Ordering::Relaxed);
         system.hosts.on(self.host, || {
@@ -294,9 +294,9 @@ impl Clients {
                     expected: None,
                     value: Some(format!("last-{turn}").into_bytes()),
                 };
-                insist(&shared.tape, &patient, &key(READER as usize), last).await;
+                insist(&shared.tape, &long_wait, &key(READER as usize), last).await;
                 for key in shared.tape.finish().keys {
-                    insist(&shared.tape, &patient, &key, |_| StoreRequest::Get).await;
+                    insist(&shared.tape, &long_wait, &key, |_| StoreRequest::Get).await;
                     for host in &read {
                         let (store, copy) = &shared.copies[*host];
                         store.recorded_local(&shared.tape, READER, &key, copy).await;

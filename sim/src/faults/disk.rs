@@ -2,7 +2,8 @@
 //!
 //! A disk accepts as much as fits, even only the first part of a write, as a real one does; then writes fail.
 //! A power cut keeps, of each file, the synced bytes and some of the writes after them, in their order, the last one
-//! perhaps in part. Of the changes of names since the last sync of a folder it keeps the first few, as a journal does.
+//! perhaps in part. Of the changes of names since the last sync of a directory it keeps the first few, as a journal
+//! does.
 //! Invariant: synced data survives every crash. Source: Pillai and others, "All File Systems Are Not Created Equal",
 //! OSDI 2014, for what an application may rely on.
 
@@ -24,7 +25,7 @@ type FileId = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Entry {
-    Folder,
+    Directory,
     File(FileId),
 }
 
@@ -140,7 +141,7 @@ impl State {
     fn used(&self) -> u64 {
         let length = |entry: &Entry| match entry {
             Entry::File(id) => self.contents.get(id).map_or(0, |content| content.now.len() as u64),
-            Entry::Folder => 0,
+            Entry::Directory => 0,
         };
         self.entries.values().map(length).sum()
     }
@@ -169,7 +170,7 @@ impl State {
     fn file(&self, path: &Path) -> io::Result<Option<FileId>> {
         match self.entries.get(path) {
             Some(Entry::File(id)) => Ok(Some(*id)),
-            Some(Entry::Folder) => Err(io::ErrorKind::IsADirectory.into()),
+            Some(Entry::Directory) => Err(io::ErrorKind::IsADirectory.into()),
             None => Ok(None),
         }
     }
@@ -285,8 +286,10 @@ impl Disk for HostDisk {
             }
             (Some(id), _) => id,
             (None, _) => {
-                let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-                if folder.is_some_and(|folder| folder != Path::new("/") && !state.entries.contains_key(folder)) {
+                let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+                if directory
+                    .is_some_and(|directory| directory != Path::new("/") && !state.entries.contains_key(directory))
+                {
                     return Err(missing());
                 }
                 state.check_room(1)?;
@@ -303,9 +306,9 @@ impl Disk for HostDisk {
     fn kind(&self, path: &Path) -> io::Result<Kind> {
         let state = self.on()?;
         match state.entries.get(path) {
-            Some(Entry::Folder) => Ok(Kind::Folder),
+            Some(Entry::Directory) => Ok(Kind::Directory),
             Some(Entry::File(id)) => Ok(Kind::File(state.contents.get(id).map_or(0, |found| found.now.len() as u64))),
-            None if path == Path::new("/") => Ok(Kind::Folder),
+            None if path == Path::new("/") => Ok(Kind::Directory),
             None => Err(missing()),
         }
     }
@@ -322,14 +325,16 @@ impl Disk for HostDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.on()?;
         let mut missing: Vec<PathBuf> = Vec::new();
-        for folder in dir.ancestors().filter(|folder| folder.parent().is_some() && !folder.as_os_str().is_empty()) {
-            match state.entries.get(folder) {
-                Some(Entry::Folder) => break,
+        for directory in
+            dir.ancestors().filter(|directory| directory.parent().is_some() && !directory.as_os_str().is_empty())
+        {
+            match state.entries.get(directory) {
+                Some(Entry::Directory) => break,
                 Some(Entry::File(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
-                None => missing.push(folder.to_owned()),
+                None => missing.push(directory.to_owned()),
             }
         }
-        missing.into_iter().rev().for_each(|folder| state.change(vec![(folder, Some(Entry::Folder))]));
+        missing.into_iter().rev().for_each(|directory| state.change(vec![(directory, Some(Entry::Directory))]));
         Ok(())
     }
 

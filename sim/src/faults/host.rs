@@ -190,10 +190,10 @@ impl Hosts {
     }
 
     /// Runs a function as a host, inside its runtime if it runs.
-    pub fn on<T>(&self, host: HostId, act: impl FnOnce() -> T) -> T {
+    pub fn on<T>(&self, host: HostId, action: impl FnOnce() -> T) -> T {
         let before = self.current.host.replace(host);
         let _inside = self.hosts[host].runtime.as_ref().map(Runtime::enter);
-        let result = act();
+        let result = action();
         self.current.host.set(before);
         result
     }

@@ -20,7 +20,7 @@ pub const ACTIVE_MS: u64 = 40_000;
 /// Quiet time at its beginning.
 const QUIET_MS: u64 = 1_000;
 /// Mean time between two requests of all clients together.
-const QUESTION_EVERY_MS: u64 = 70;
+const REQUEST_INTERVAL_MS: u64 = 70;
 /// Bounds of the number of faults. A few of them change nothing when their time comes.
 const FAULTS: (usize, usize) = (22, 34);
 /// Time between the end of a full disk and the end of all faults: a node that was refused a snapshot for lack of room
@@ -123,7 +123,7 @@ pub enum Question {
 /// One step of a history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Act {
+pub enum Action {
     /// A client sends a request, after the answer to the one before.
     Ask { client: usize, key: usize, question: Question },
     /// These hosts cannot reach the others, and the others cannot reach them.
@@ -161,22 +161,22 @@ pub enum Act {
     /// A replica loses its disk.
     Wipe { host: HostId },
     /// A step that concerns the authority and the edge nodes.
-    Service(steps::Act),
+    Service(steps::Action),
 }
 
-impl Act {
+impl Action {
     /// Is the step a fault, and not a request?
     pub fn is_fault(&self) -> bool {
         match self {
             Self::Ask { .. } => false,
-            Self::Service(act) => act.is_fault(),
+            Self::Service(action) => action.is_fault(),
             _ => true,
         }
     }
 
     /// Name of the kind of step, without its arguments.
     pub fn kind(&self) -> String {
-        let text = if let Self::Service(act) = self { format!("{act:?}") } else { format!("{self:?}") };
+        let text = if let Self::Service(action) = self { format!("{action:?}") } else { format!("{self:?}") };
         text.split([' ', '(']).next().unwrap_or_default().to_owned()
     }
 }
@@ -187,12 +187,12 @@ pub struct Step {
     /// Milliseconds after the cluster was ready.
     pub at_ms: u64,
     /// The step.
-    pub act: Act,
+    pub action: Action,
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:6.3} s  {:?}", Duration::from_millis(self.at_ms).as_secs_f64(), self.act)
+        write!(f, "{:6.3} s  {:?}", Duration::from_millis(self.at_ms).as_secs_f64(), self.action)
     }
 }
 
@@ -283,7 +283,7 @@ fn is_possible(kind: Kind, config: &Config) -> bool {
     }
 }
 
-fn fault(kind: Kind, at_ms: u64, config: &Config, random: &mut Random) -> Act {
+fn fault(kind: Kind, at_ms: u64, config: &Config, random: &mut Random) -> Action {
     let ms = duration(random);
     let (nodes, voters) = (config.nodes(), config.all_voters());
     // Mostly voters: a copy's faults affect only that copy.
@@ -294,26 +294,28 @@ fn fault(kind: Kind, at_ms: u64, config: &Config, random: &mut Random) -> Act {
             if left.is_empty() || left.len() == nodes {
                 left = vec![host];
             }
-            Act::Halves { left, ms }
+            Action::Halves { left, ms }
         }
-        Kind::Ring => Act::Ring { ms },
-        Kind::OneWay => Act::OneWay { from: host, to: (host + 1 + random.below(nodes - 1)) % nodes, ms },
-        Kind::Loss => Act::Loss { per_mille: 20 + random.below(280), ms },
-        Kind::Delay => Act::Delay { host, extra_ms: 50 + random.below(400) as u64, ms },
-        Kind::Kill => Act::Kill { host, ms },
-        Kind::PowerCut => Act::PowerCut { host, ms },
-        Kind::Blackout => Act::Blackout { ms: ms.min(3_000) },
-        Kind::Stop => Act::Stop { host, ms },
-        Kind::FullDisk => {
-            Act::FullDisk { host, bytes: *random.pick(&FREE_BYTES), ms: ms.min(ACTIVE_MS - ROOM_BEFORE_END_MS - at_ms) }
-        }
-        Kind::FailedSync => Act::FailedSync { host },
-        Kind::SlowDisk => Act::SlowDisk { host, pause_ms: 20 + random.below(400) as u64, ms },
-        Kind::Clock => Act::Clock { host, by_ms: random.below(20_000) as i64 - 10_000, ms },
-        Kind::AddVoter => Act::AddVoter { host: random.below(voters) },
-        Kind::RemoveVoter => Act::RemoveVoter { host: random.below(voters) },
-        Kind::Transfer => Act::Transfer,
-        Kind::Wipe => Act::Wipe { host: voters + random.below(nodes - voters) },
+        Kind::Ring => Action::Ring { ms },
+        Kind::OneWay => Action::OneWay { from: host, to: (host + 1 + random.below(nodes - 1)) % nodes, ms },
+        Kind::Loss => Action::Loss { per_mille: 20 + random.below(280), ms },
+        Kind::Delay => Action::Delay { host, extra_ms: 50 + random.below(400) as u64, ms },
+        Kind::Kill => Action::Kill { host, ms },
+        Kind::PowerCut => Action::PowerCut { host, ms },
+        Kind::Blackout => Action::Blackout { ms: ms.min(3_000) },
+        Kind::Stop => Action::Stop { host, ms },
+        Kind::FullDisk => Action::FullDisk {
+            host,
+            bytes: *random.pick(&FREE_BYTES),
+            ms: ms.min(ACTIVE_MS - ROOM_BEFORE_END_MS - at_ms),
+        },
+        Kind::FailedSync => Action::FailedSync { host },
+        Kind::SlowDisk => Action::SlowDisk { host, pause_ms: 20 + random.below(400) as u64, ms },
+        Kind::Clock => Action::Clock { host, by_ms: random.below(20_000) as i64 - 10_000, ms },
+        Kind::AddVoter => Action::AddVoter { host: random.below(voters) },
+        Kind::RemoveVoter => Action::RemoveVoter { host: random.below(voters) },
+        Kind::Transfer => Action::Transfer,
+        Kind::Wipe => Action::Wipe { host: voters + random.below(nodes - voters) },
     }
 }
 
@@ -363,12 +365,12 @@ impl Input {
             let kind = *random.pick(&kinds);
             let last_ms = if kind == Kind::FullDisk { ACTIVE_MS - 2 * ROOM_BEFORE_END_MS } else { ACTIVE_MS };
             let at_ms = QUIET_MS + random.bits() % (last_ms - QUIET_MS);
-            steps.push(Step { at_ms, act: fault(kind, at_ms, &config, random) });
+            steps.push(Step { at_ms, action: fault(kind, at_ms, &config, random) });
         }
-        for _ in 0..ACTIVE_MS / QUESTION_EVERY_MS {
+        for _ in 0..ACTIVE_MS / REQUEST_INTERVAL_MS {
             let (client, key) = (random.below(config.clients), random.below(config.keys));
-            let act = Act::Ask { client, key, question: question(&config, random) };
-            steps.push(Step { at_ms: random.bits() % ACTIVE_MS, act });
+            let action = Action::Ask { client, key, question: question(&config, random) };
+            steps.push(Step { at_ms: random.bits() % ACTIVE_MS, action });
         }
         steps.extend(steps::steps(&config, seed));
         steps.sort_by_key(|step| step.at_ms);
@@ -377,7 +379,7 @@ impl Input {
 
     /// Number of faults.
     pub fn faults(&self) -> usize {
-        self.steps.iter().filter(|step| step.act.is_fault()).count()
+        self.steps.iter().filter(|step| step.action.is_fault()).count()
     }
 }
 
@@ -404,9 +406,9 @@ mod tests {
         let inputs: Vec<Input> = (0..500).map(Input::of).collect();
         let faults: usize = inputs.iter().map(Input::faults).sum();
         assert!(faults >= 10_000, "{faults}");
-        let of_store = |step: &&Step| !matches!(step.act, Act::Service(_));
+        let of_store = |step: &&Step| !matches!(step.action, Action::Service(_));
         let steps = inputs.iter().flat_map(|input| &input.steps).filter(of_store);
-        let mut kinds: Vec<String> = steps.map(|step| step.act.kind()).collect();
+        let mut kinds: Vec<String> = steps.map(|step| step.action.kind()).collect();
         kinds.sort_unstable();
         kinds.dedup();
         assert_eq!(kinds.len(), KINDS.len() + 1, "{kinds:?}");

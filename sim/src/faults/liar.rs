@@ -34,7 +34,7 @@ struct Lies {
 
 impl Lies {
     /// Returns the frame to send in place of this one; none to send nothing.
-    fn tell(&mut self, honest: Bytes) -> Option<Bytes> {
+    fn alter(&mut self, honest: Bytes) -> Option<Bytes> {
         let before = self.old.back().cloned();
         self.old.push_back(honest.clone());
         if self.old.len() > OLD_FRAMES {
@@ -90,14 +90,14 @@ impl Replication for Liar {
     async fn tail(&self, request: Request<TailRequest>) -> Result<Response<Self::TailStream>, Status> {
         let honest = self.client().tail(request.into_inner()).await?.into_inner();
         let lies = self.lies.clone();
-        let told = honest.filter_map(move |message| {
-            let told = message.map(|message| {
-                let frame = lies.lock().unwrap_or_else(PoisonError::into_inner).tell(message.frame);
+        let forged = honest.filter_map(move |message| {
+            let forged = message.map(|message| {
+                let frame = lies.lock().unwrap_or_else(PoisonError::into_inner).alter(message.frame);
                 frame.map(|frame| TailResponse { frame, path: message.path })
             });
-            std::future::ready(told.transpose())
+            std::future::ready(forged.transpose())
         });
-        Ok(Response::new(Box::pin(told)))
+        Ok(Response::new(Box::pin(forged)))
     }
 
     type SnapshotStream = Messages<SnapshotChunk>;
@@ -106,7 +106,7 @@ impl Replication for Liar {
         let honest = self.client().snapshot(request.into_inner()).await?.into_inner();
         let at = self.lies.lock().unwrap_or_else(PoisonError::into_inner).random.below(4096);
         let mut hasher = blake3::Hasher::new();
-        let told = honest.map(move |chunk| {
+        let forged = honest.map(move |chunk| {
             let mut chunk = chunk?;
             let mut data = chunk.data.to_vec();
             if let Some(byte) = at.checked_sub(usize::try_from(chunk.offset).unwrap_or(usize::MAX)) {
@@ -118,7 +118,7 @@ impl Replication for Liar {
             chunk.data = data.into();
             Ok(chunk)
         });
-        Ok(Response::new(Box::pin(told)))
+        Ok(Response::new(Box::pin(forged)))
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {

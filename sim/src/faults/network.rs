@@ -28,7 +28,7 @@ pub type HostId = usize;
 const RESEND_US: u64 = 200_000;
 /// The longest such pause.
 const RESEND_US_MAX: u64 = 30_000_000;
-/// First port that a dialling host uses.
+/// First port that a dialing host uses.
 const EPHEMERAL_PORT: u16 = 40_000;
 
 /// Faults of the link from one host to another.
@@ -166,7 +166,7 @@ impl State {
                 }
                 None => Body::Refused,
             };
-            let answer = Segment { connection: segment.connection, to: Side::Dialler, number: 0, body: answer };
+            let answer = Segment { connection: segment.connection, to: Side::Dialer, number: 0, body: answer };
             return self.send(to, from, answer);
         }
         let Some(connection) = self.connections.get_mut(&segment.connection) else { return };
@@ -198,9 +198,9 @@ impl Network {
     }
 
     /// Runs a function on the state, and wakes the affected tasks after the lock is released.
-    fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    fn with<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
-        let result = act(&mut state);
+        let result = action(&mut state);
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
@@ -285,7 +285,7 @@ impl Interface {
             id
         });
         // From here on, the connection is dropped, and thereby closed, when its caller no longer waits.
-        let stream = Stream::new(self.network.clone(), connection, Side::Dialler);
+        let stream = Stream::new(self.network.clone(), connection, Side::Dialer);
         stream.opened().await?;
         Ok(stream)
     }
@@ -333,11 +333,11 @@ impl Listener for Listening {
                 drop(before);
                 return Poll::Pending;
             };
-            let dialler = state.connections.get(&connection).map_or(0, |connection| connection.host(Side::Dialler));
+            let dialer = state.connections.get(&connection).map_or(0, |connection| connection.host(Side::Dialer));
             drop(state);
             let from = u16::try_from(connection % 20_000).expect("it is small");
             let stream = Stream::new(self.network.clone(), connection, Side::Acceptor);
-            Poll::Ready(Ok((Box::new(stream) as BoxIo, (ip(dialler), EPHEMERAL_PORT + from).into())))
+            Poll::Ready(Ok((Box::new(stream) as BoxIo, (ip(dialer), EPHEMERAL_PORT + from).into())))
         }))
     }
 

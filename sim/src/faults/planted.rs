@@ -26,7 +26,7 @@ pub enum Defect {
     LowerGeneration,
     /// An edge node that another one asks for a signature asks a third one.
     SecondHop,
-    /// A change is planned with one directory, and its conditions are those of a newer one.
+    /// A change is planned with one record index, and its conditions are those of a newer one.
     NewerConditions,
     /// An AND gate gives its first input the whole share.
     AndShare,

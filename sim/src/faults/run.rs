@@ -1,10 +1,10 @@
 //! One history: a cluster starts, gets requests and suffers faults as its input says, then recovers and is checked.
 //!
-//! Flow: [`Run::begin`] waits for the cluster; [`Run::suffer`] runs the steps ([`acts`]); [`Run::recover`] ends all
-//! faults and gives the system [`RECOVERY`] to recover; [`Run::judge`] reads everything back and checks every
+//! Flow: [`Run::begin`] waits for the cluster; [`Run::suffer`] runs the steps ([`actions`]); [`Run::recover`] ends all
+//! faults and gives the system [`RECOVERY`] to recover; [`Run::evaluate`] reads everything back and checks every
 //! invariant.
 
-mod acts;
+mod actions;
 mod services;
 
 use std::collections::BTreeMap;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use cinnabar_harness::random::Random;
 use serde::{Deserialize, Serialize};
 
-use acts::Ends;
+use actions::Ends;
 
 use super::clients::{Clients, Command};
-use super::input::{ACTIVE_MS, Act, Input};
+use super::input::{ACTIVE_MS, Action, Input};
 use super::invariants::{self, Invariant, NodeView};
 use super::liveness;
 use super::network::HostId;
@@ -32,9 +32,9 @@ pub const RECOVERY: Duration = Duration::from_secs(10);
 /// Longest time to read everything back.
 const READ_BACK: Duration = Duration::from_secs(60);
 /// Slices of time between two checks of the nodes.
-const LOOK_EVERY: u64 = 10;
+const POLL_INTERVAL: u64 = 10;
 /// Checks between two measurements of the nodes' memory and disks: a second.
-const MEASURE_EVERY: u64 = 50;
+const MEASURE_INTERVAL: u64 = 50;
 /// Least number of answered requests; a history with fewer tests nothing.
 const ANSWERED_MIN: u64 = 50;
 
@@ -114,7 +114,7 @@ impl Run<'_> {
         let begun_ms = self.begin()?;
         self.suffer(begun_ms)?;
         self.recover()?;
-        self.judge()
+        self.evaluate()
     }
 
     fn fail<T>(&self, invariant: &str, problem: impl Into<String>) -> Step<T> {
@@ -138,11 +138,11 @@ impl Run<'_> {
                 return self.fail("goes-on", format!("{} ended itself: {why}", self.system.name(host)));
             }
         }
-        if !self.slices.is_multiple_of(LOOK_EVERY) {
+        if !self.slices.is_multiple_of(POLL_INTERVAL) {
             return Ok(());
         }
         let mut seen = self.system.look();
-        let closely = self.slices.is_multiple_of(LOOK_EVERY * MEASURE_EVERY);
+        let closely = self.slices.is_multiple_of(POLL_INTERVAL * MEASURE_INTERVAL);
         if closely {
             self.system.measure(&mut seen);
             self.note_progress(&seen);
@@ -178,7 +178,7 @@ impl Run<'_> {
         let end = self.system.hosts.now() + within;
         while self.system.hosts.now() < end {
             self.slice()?;
-            if self.slices.is_multiple_of(LOOK_EVERY) && holds(self) {
+            if self.slices.is_multiple_of(POLL_INTERVAL) && holds(self) {
                 return Ok(true);
             }
         }
@@ -209,12 +209,12 @@ impl Run<'_> {
             while self.system.now_ms() < begun_ms + step.at_ms {
                 self.slice()?;
             }
-            let is_fault = step.act.is_fault();
+            let is_fault = step.action.is_fault();
             if is_fault {
-                self.trace.note(format_args!("{:?}", step.act));
+                self.trace.note(format_args!("{:?}", step.action));
             }
-            match self.act(&step.act) {
-                true if is_fault => *self.faults.entry(step.act.kind()).or_default() += 1,
+            match self.act(&step.action) {
+                true if is_fault => *self.faults.entry(step.action.kind()).or_default() += 1,
                 true => {}
                 false => self.trace.note(format_args!("that changes nothing")),
             }
@@ -226,8 +226,8 @@ impl Run<'_> {
     }
 
     /// Removes a fault from the count, because it had no effect.
-    fn uncount(&mut self, act: &Act) {
-        self.faults.entry(act.kind()).and_modify(|count| *count = count.saturating_sub(1));
+    fn uncount(&mut self, action: &Action) {
+        self.faults.entry(action.kind()).and_modify(|count| *count = count.saturating_sub(1));
     }
 
     /// Ends every fault, and waits until the system has recovered.
@@ -251,10 +251,10 @@ impl Run<'_> {
         if !whole {
             return self.fail("liveness", format!("{RECOVERY:?} after the last fault {problem}"));
         }
-        self.judge_services()
+        self.evaluate_services()
     }
 
-    fn judge(&mut self) -> Step {
+    fn evaluate(&mut self) -> Step {
         let seen = self.system.look();
         let members = liveness::members(&seen);
         let voters = self.input.config.all_voters();

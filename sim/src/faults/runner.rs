@@ -20,9 +20,9 @@ const PROCESSES: usize = 2;
 /// Longest time of one history.
 const HISTORY_MAX: Duration = Duration::from_secs(180);
 /// Pause between two checks of a process.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of histories between two lines of progress.
-const TELL_EVERY: u64 = 50;
+const PROGRESS_INTERVAL: u64 = 50;
 
 /// Totals of the histories so far.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -101,9 +101,9 @@ pub fn run_one(input: &Input, options: Options<'_>, trace: Option<&Path>) -> any
     if let Some(filter) = options.log {
         command.args(["--log", filter]);
     }
-    // The process creates its folder inside this one, which is removed even if the process is killed.
-    let folder = tempfile::tempdir()?;
-    command.env("TMPDIR", folder.path());
+    // The process creates its directory inside this one, which is removed even if the process is killed.
+    let directory = tempfile::tempdir()?;
+    command.env("TMPDIR", directory.path());
     let errors = tempfile::NamedTempFile::new()?;
     let shown = if options.log.is_some() { Stdio::inherit() } else { errors.reopen()?.into() };
     let answer = tempfile::NamedTempFile::new()?;
@@ -122,8 +122,8 @@ pub fn run_one(input: &Input, options: Options<'_>, trace: Option<&Path>) -> any
             child.wait()?;
             return Ok(broken("ends", format!("timed out after {HISTORY_MAX:?}")));
         }
-        std::thread::sleep(LOOK_EVERY);
-        waited += LOOK_EVERY;
+        std::thread::sleep(POLL_INTERVAL);
+        waited += POLL_INTERVAL;
     };
     if !status.success() {
         let said = std::fs::read_to_string(errors.path())?;
@@ -144,7 +144,7 @@ pub fn run_all(
     inputs: impl Iterator<Item = Input> + Send,
     options: Options<'_>,
     counts: impl Fn(&Failure) -> bool + Sync,
-    tell: bool,
+    verbose: bool,
 ) -> anyhow::Result<(Sum, Option<(Input, Failure)>)> {
     let (inputs, stop) = (Mutex::new(inputs.enumerate()), AtomicBool::new(false));
     let found: Mutex<(Sum, Option<Broken>)> = Mutex::default();
@@ -156,7 +156,7 @@ pub fn run_all(
             let mut found = found.lock().expect("no worker panics");
             let (sum, first) = &mut *found;
             sum.add(&verdict);
-            if tell && sum.histories.is_multiple_of(TELL_EVERY) {
+            if verbose && sum.histories.is_multiple_of(PROGRESS_INTERVAL) {
                 print_error(&format!("{sum}\n"));
             }
             if let Some(failure) = verdict.failure.filter(&counts) {

@@ -20,7 +20,7 @@ pub mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cinnabar_authority::audit::read_acts;
+use cinnabar_authority::audit::read_actions;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{RecordKey, Verifier};
@@ -34,7 +34,7 @@ use self::ledger::Stored;
 use self::moment::{AuditEntry, Closing, Follower, Moment};
 use self::places::{POLICIES, Topology, ZONE, hostname};
 use self::records::Records;
-use self::steps::{Act, NAMES};
+use self::steps::{Action, NAMES};
 use super::certificates::CLUSTER;
 use super::host::Crash;
 use super::input::Config;
@@ -45,16 +45,16 @@ use super::system::System;
 /// Pause before a supervisor restarts a process that ended itself.
 const RESTART_MS: u64 = 500;
 
-/// The authority's keys and folder, and the machines' places, before any process runs.
+/// The authority's keys and directory, and the machines' places, before any process runs.
 pub struct Prepared {
-    folder: TempDir,
+    directory: TempDir,
     places: Arc<Topology>,
     authority: Authority,
 }
 
 /// The authority, the edge nodes, and their callers.
 pub struct Services {
-    _folder: TempDir,
+    _directory: TempDir,
     places: Arc<Topology>,
     authority: Authority,
     edges: Vec<Edge>,
@@ -72,27 +72,27 @@ pub fn prepare(system: &System, config: &Config) -> anyhow::Result<Option<Prepar
     if config.edges == 0 {
         return Ok(None);
     }
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let places = Arc::new(Topology::new(config.edges, &CLUSTER.parse()?)?);
-    let authority = Authority::new(system, config, folder.path(), &places.inventory)?;
-    Ok(Some(Prepared { folder, places, authority }))
+    let authority = Authority::new(system, config, directory.path(), &places.inventory)?;
+    Ok(Some(Prepared { directory, places, authority }))
 }
 
 impl Services {
     /// Creates the hosts' files and the callers; no service runs yet.
     ///
     /// # Errors
-    /// If a certificate or a folder cannot be made.
+    /// If a certificate or a directory cannot be made.
     pub fn new(system: &System, config: &Config, prepared: Prepared) -> anyhow::Result<Self> {
-        let Prepared { folder, places, authority } = prepared;
+        let Prepared { directory, places, authority } = prepared;
         let hosts = config.authority() + 1..;
         let machines = hosts.zip(places.machines.iter().cloned());
-        let edges = machines.map(|machine| Edge::new(system, config, machine, folder.path()));
+        let edges = machines.map(|machine| Edge::new(system, config, machine, directory.path()));
         let edges = edges.collect::<anyhow::Result<_>>()?;
         let address = authority_address(config.authority());
         let callers = Callers::new(system, config, &address, places.clone())?;
         let records = Records::new(Verifier::new(CLUSTER.parse()?, authority.record_key));
-        Ok(Self { _folder: folder, places, authority, edges, callers, records, generations: BTreeMap::new() })
+        Ok(Self { _directory: directory, places, authority, edges, callers, records, generations: BTreeMap::new() })
     }
 
     // === Life ===
@@ -151,7 +151,7 @@ impl Services {
     }
 
     /// Crashes processes that ended themselves, so that they start again; returns each host with the reason. `exits`
-    /// are the processes that ended with an exit code.
+    /// are the processes that exited.
     pub fn ended(&mut self, system: &mut System, exits: Vec<(HostId, i32)>) -> Vec<(HostId, String)> {
         let mut ended: Vec<(HostId, String)> =
             exits.into_iter().map(|(host, code)| (host, format!("exit code {code}"))).collect();
@@ -176,24 +176,24 @@ impl Services {
 
     /// Sends a request or causes a fault; returns whether that changed anything. Cutting off a host is left to the
     /// network.
-    pub fn act(&mut self, system: &mut System, act: &Act) -> bool {
-        match *act {
-            Act::Upload { name, policy } => self.callers.upload(system, name, policy, None),
-            Act::Replace { name, policy } => {
+    pub fn act(&mut self, system: &mut System, action: &Action) -> bool {
+        match *action {
+            Action::Upload { name, policy } => self.callers.upload(system, name, policy, None),
+            Action::Replace { name, policy } => {
                 let replaced = self.callers.ledger().newest(name).map(|stored| stored.id.clone());
                 self.callers.upload(system, name, policy, replaced);
             }
-            Act::Sign { edge, name } => self.callers.sign(system, &self.edges[edge], name),
-            Act::Ask { from, of, name } => self.callers.ask(system, &self.edges[from], &self.edges[of], name, false),
-            Act::Rotate => self.callers.rotate(system, Vec::new()),
-            Act::Revoke { edge } => self.callers.rotate(system, vec![self.edges[edge].machine.to_string()]),
-            Act::Exclude { edge } => self.callers.exclude(system, self.edges[edge].machine.to_string()),
-            Act::PutBack { of_machine, pick } => match self.records.replaced(of_machine, pick) {
+            Action::Sign { edge, name } => self.callers.sign(system, &self.edges[edge], name),
+            Action::Ask { from, of, name } => self.callers.ask(system, &self.edges[from], &self.edges[of], name, false),
+            Action::Rotate => self.callers.rotate(system, Vec::new()),
+            Action::Revoke { edge } => self.callers.rotate(system, vec![self.edges[edge].machine.to_string()]),
+            Action::Exclude { edge } => self.callers.exclude(system, self.edges[edge].machine.to_string()),
+            Action::PutBack { of_machine, pick } => match self.records.replaced(of_machine, pick) {
                 Some((key, old)) if !self.callers.is_attacked() => self.callers.put_back(system, key, old),
                 _ => return false,
             },
-            Act::EndAt { ref point } => return system.hosts.end_at(self.authority.process.host, point),
-            Act::CutOff { .. } => return false,
+            Action::EndAt { ref point } => return system.hosts.end_at(self.authority.process.host, point),
+            Action::CutOff { .. } => return false,
         }
         true
     }
@@ -220,8 +220,8 @@ impl Services {
             });
         }
         let authority = self.authority.process.running().map(|app| {
-            let directory = app.publisher.directory().read();
-            let generations = directory.systems().values().map(|system| (system.generation.get(), system.state));
+            let record_index = app.publisher.record_index().read();
+            let generations = record_index.systems().values().map(|system| (system.generation.get(), system.state));
             let (name, life) = (self.authority.process.name.clone(), self.authority.process.lives);
             Follower { name, life, generations: generations.collect(), opened: Vec::new() }
         });
@@ -235,9 +235,9 @@ impl Services {
 
     fn look_at(&self, edge: &Edge) -> Option<Follower> {
         let running = edge.process.running()?;
-        let states = running.directory.states().into_iter();
+        let states = running.record_index.states().into_iter();
         let opened = running.keyring.opened().into_iter().filter_map(|policy| {
-            let view = running.directory.policy(&policy)?;
+            let view = running.record_index.policy(&policy)?;
             Some((view.record.canonical.clone(), self.places.satisfies(edge.machine.as_str(), &view.policy)))
         });
         Some(Follower {
@@ -302,9 +302,9 @@ impl Services {
     /// # Errors
     /// If the audit log is inconsistent.
     pub fn close(&self, random: &mut Random) -> anyhow::Result<Closing> {
-        let mut acts = Vec::new();
-        read_acts(&self.authority.audit_file(), |line| {
-            acts.push(AuditEntry { act: line.act, subject: line.subject, details: line.details });
+        let mut actions = Vec::new();
+        read_actions(&self.authority.audit_file(), |line| {
+            actions.push(AuditEntry { action: line.action, subject: line.subject, details: line.details });
         })?;
         let keys = |edge: &Edge| edge.process.running().map(|running| running.keys.newest());
         let machines = self.edges.iter().filter_map(|edge| Some((edge.machine.as_str(), keys(edge)?)));
@@ -313,7 +313,7 @@ impl Services {
         Ok(Closing {
             signed: ledger.signed.clone(),
             attacks: attack::attack(&self.records, &self.places, &machines, random),
-            acts,
+            actions,
             lines: moment::lines(&self.records),
             lost: ledger.stored.iter().filter_map(|stored| self.lost(stored)).collect(),
         })

@@ -17,7 +17,7 @@ pub fn shrink(input: Input, failure: Failure, options: Options<'_>) -> anyhow::R
     let mut best = (input, failure);
     // Most failures need few requests, or none.
     let mut asked = best.0.clone();
-    asked.steps.retain(|step| step.act.is_fault());
+    asked.steps.retain(|step| step.action.is_fault());
     let mut parts = 2;
     let mut candidates = vec![asked];
     while uptime_s()? < end {

@@ -16,8 +16,8 @@ struct Tape {
 pub struct Trace(Arc<Mutex<Tape>>);
 
 impl Trace {
-    fn with<T>(&self, act: impl FnOnce(&mut Tape) -> T) -> T {
-        act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, action: impl FnOnce(&mut Tape) -> T) -> T {
+        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Sets the simulated time.

@@ -1,4 +1,4 @@
-//! Cities with a data centre: the built-in table, or a file of the same form.
+//! Cities with a data center: the built-in table, or a file of the same form.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,10 @@ use super::{countries, table};
 /// Longest round trip that a file may state, in ms.
 const ROUND_TRIP_MS_MAX: f64 = 10_000.0;
 
-/// A city with a data centre.
+/// A city with a data center.
 #[derive(Debug, Clone)]
 pub struct City {
-    /// Its data centre: the airport's code of IATA in lower case.
+    /// Its data center: the airport's code of IATA in lower case.
     pub id: DataCenterId,
     /// Its name.
     pub name: String,
@@ -58,12 +58,12 @@ pub fn read(text: &str, source: &str) -> anyhow::Result<Vec<City>> {
         Ok(())
     })?;
     if cities.is_empty() {
-        bail!("{source}: there is no data centre in it");
+        bail!("{source}: there is no data center in it");
     }
     Ok(cities)
 }
 
-/// Reads round trips, the same in both directions: the columns `from`, `to` and `min_ms`. Pairs with data centres that
+/// Reads round trips, the same in both directions: the columns `from`, `to` and `min_ms`. Pairs with data centers that
 /// are not `known` are left out.
 ///
 /// # Errors

@@ -15,11 +15,11 @@ use super::progress::Progress;
 use super::{Chart, Line, Report, Table};
 
 /// Location of the voters, and the hubs: cities with large exchanges, spread over the world, with relays that data
-/// centres follow.
+/// centers follow.
 const CORE: &str = "iad";
 const HUBS: [&str; 10] = ["iad", "sfo", "gru", "lhr", "fra", "jnb", "bom", "sin", "nrt", "syd"];
 const VOTERS: usize = 3;
-/// Relays of each hub and of each data centre.
+/// Relays of each hub and of each data center.
 const RELAYS: usize = 2;
 /// Processors of a relay.
 const PROCESSORS: f64 = 2.0;
@@ -41,9 +41,9 @@ pub struct Args {
         value_parser = clap::value_parser!(u32).range(1..=1_000_000)
     )]
     machines: Vec<u32>,
-    /// Data centres.
+    /// Data centers.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(1..=2_000))]
-    data_centres: u16,
+    data_centers: u16,
     /// Changes a second; several numbers are possible.
     #[arg(
         long,
@@ -82,8 +82,8 @@ fn weigh() -> anyhow::Result<(f64, f64)> {
     Ok((empty, frame(vec![entry]) - empty))
 }
 
-/// Voters, then the hubs' relays, then two relays in each data centre; data centres are assigned to the cities in turn.
-fn world(cities: &[City], data_centres: usize, machines: usize) -> Vec<Node> {
+/// Voters, then the hubs' relays, then two relays in each data center; data centers are assigned to the cities in turn.
+fn world(cities: &[City], data_centers: usize, machines: usize) -> Vec<Node> {
     let city = |id: &str| cities.iter().find(|city| city.id.as_str() == id).expect("a test looks for each hub");
     let way_s = |a: &City, b: &City| a.round_trip_ms(b) / 2e3;
     let core = city(CORE);
@@ -94,7 +94,7 @@ fn world(cities: &[City], data_centres: usize, machines: usize) -> Vec<Node> {
             nodes.push(Node { upstreams: voters.collect(), ..Node::default() });
         }
     }
-    for n in 0..data_centres {
+    for n in 0..data_centers {
         let here = &cities[n % cities.len()];
         let (hub, way) = HUBS
             .iter()
@@ -109,7 +109,7 @@ fn world(cities: &[City], data_centres: usize, machines: usize) -> Vec<Node> {
             let upstreams: Vec<Hop> = hubs.chain([(n % VOTERS, way_s(here, core))]).collect();
             // Machines are spread evenly over all relays.
             let place = n * RELAYS + relay;
-            let all = data_centres * RELAYS;
+            let all = data_centers * RELAYS;
             let own = machines / all + usize::from(place < machines % all);
             let other = (first + (relay + 1) % RELAYS, within);
             let next = std::iter::once(other).chain(upstreams.clone()).collect();
@@ -129,9 +129,9 @@ fn model(args: &Args, cities: usize, frame_bytes: f64, entry_bytes: f64) -> Vec<
     vec![
         format!(
             "{VOTERS} voters in Washington, {RELAYS} relays in each of {} hubs, {RELAYS} in each of {} data \
-             centres, and machines behind these. The data centres are in {} cities.",
+             centers, and machines behind these. The data centers are in {} cities.",
             HUBS.len(),
-            args.data_centres,
+            args.data_centers,
             cities
         ),
         "A frame takes half of the estimated round trip between two cities.".to_owned(),
@@ -173,7 +173,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
     let (frame_bytes, entry_bytes) = weigh()?;
     let costs = Costs { send_s: MEASURED.ship_s / PROCESSORS, receive_s: MEASURED.apply_s, frame_bytes, entry_bytes };
     let cities = cities::built_in();
-    let data_centres = usize::from(args.data_centres);
+    let data_centers = usize::from(args.data_centers);
     let (mut times, mut lines, mut loads) = (Vec::new(), Vec::new(), Vec::new());
     let mut answer = Vec::new();
     let mut progress = Progress::new("fan-out");
@@ -181,7 +181,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
     for &machines in &args.machines {
         for &rate in &args.changes {
             progress.show(times.len() as f64 / steps as f64);
-            let mut nodes = world(&cities, data_centres, machines as usize);
+            let mut nodes = world(&cities, data_centers, machines as usize);
             let changes = (f64::from(rate) * LENGTH_S) as u32;
             let late = send(&mut nodes, costs, &Run { rate: f64::from(rate), changes, lost: &[] });
             let typical = typical(&late);
@@ -214,7 +214,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
                 times,
             ),
             Table::new(&busiest, &["machines", "node", "downstreams", "sends a second", "receives a second"], loads),
-            lost(&cities, data_centres, largest, costs),
+            lost(&cities, data_centers, largest, costs),
         ],
         charts: vec![Chart::Lines {
             title: "Machines that have a change".to_owned(),
@@ -240,27 +240,27 @@ fn load(nodes: &[Node], machines: usize) -> Vec<Vec<String>> {
     let rows = [
         ["a voter".to_owned(), downstreams(kinds[0]), sent(kinds[0]), "-".to_owned()],
         ["a hub's relay".to_owned(), downstreams(kinds[1]), sent(kinds[1]), below(kinds[0])],
-        ["a data centre's relay".to_owned(), downstreams(kinds[2]), sent(kinds[2]), below(kinds[1])],
+        ["a data center's relay".to_owned(), downstreams(kinds[2]), sent(kinds[2]), below(kinds[1])],
         ["a machine".to_owned(), "-".to_owned(), "-".to_owned(), below(kinds[2])],
     ];
     rows.map(|cells| std::iter::once(count(machines)).chain(cells).collect()).into()
 }
 
 /// Relays lose their power: delay of changes for the nodes behind them.
-fn lost(cities: &[City], data_centres: usize, machines: usize, costs: Costs) -> Table {
+fn lost(cities: &[City], data_centers: usize, machines: usize, costs: Costs) -> Table {
     let first = VOTERS + HUBS.len() * RELAYS;
     let hub = VOTERS + RELAYS * HUBS.iter().position(|hub| *hub == "fra").unwrap_or(0);
-    let all = first + data_centres * RELAYS;
+    let all = first + data_centers * RELAYS;
     let cases: [(&str, Vec<usize>); 5] = [
         ("none", Vec::new()),
-        ("one of a data centre", vec![first]),
-        ("both of a data centre", vec![first, first + 1]),
+        ("one of a data center", vec![first]),
+        ("both of a data center", vec![first, first + 1]),
         ("both of the hub in Frankfurt", vec![hub, hub + 1]),
-        ("each tenth of all data centres' relays", (first..all).step_by(10).collect()),
+        ("each tenth of all data centers' relays", (first..all).step_by(10).collect()),
     ];
     let row = |(what, lost): (&str, Vec<usize>)| {
         let late =
-            send(&mut world(cities, data_centres, machines), costs, &Run { rate: 20.0, changes: 100, lost: &lost });
+            send(&mut world(cities, data_centers, machines), costs, &Run { rate: 20.0, changes: 100, lost: &lost });
         let slow =
             |times: &Times| (0..=1_000).filter(|n| times.at(1.0 - f64::from(*n) / 1e3) > 1.0).count() as f64 / 10.0;
         let most = late.iter().map(slow).fold(0.0, f64::max);

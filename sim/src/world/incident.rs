@@ -1,4 +1,4 @@
-//! Two published incidents of a system that signs for other data centres, computed again to see which changes help.
+//! Two published incidents of a system that signs for other data centers, computed again to see which changes help.
 //!
 //! Source: "Geo Key Manager: Setting up a service for scale", Cloudflare, 2021.
 

@@ -1,6 +1,6 @@
-//! A map of the world as SVG: the data centres that hold a key, and those that sign for the others.
+//! A map of the world as SVG: the data centers that hold a key, and those that sign for the others.
 //!
-//! Colours: each of the busiest holders has its own colour, and so have the data centres that it signs for. The outline
+//! Colours: each of the busiest holders has its own colour, and so have the data centers that it signs for. The outline
 //! of the land is made from Natural Earth's smallest map, which is in the public domain.
 
 use std::collections::{BTreeMap, HashMap};
@@ -35,7 +35,7 @@ fn position(place: Coordinates) -> (f64, f64) {
     (east * SCALE.0, (CORNER.1 - place.latitude) * SCALE.1)
 }
 
-/// Draws the data centres and their signers. `asked` has the holders that sign for others, the busiest first.
+/// Draws the data centers and their signers. `asked` has the holders that sign for others, the busiest first.
 pub fn map(
     network: &Network,
     services: &BTreeMap<&DataCenterId, Service<'_>>,

@@ -1,4 +1,4 @@
-//! Network: the data centres of an experiment, their machines' attributes, the round trips between them, and the people
+//! Network: the data centers of an experiment, their machines' attributes, the round trips between them, and the people
 //! who use each.
 //!
 //! Every source is converted into an inventory of the authority, which the authority's own crate reads and checks.
@@ -21,7 +21,7 @@ use super::{countries, table};
 /// The network of the experiment: the built-in cities, unless a file is given.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct NetworkArgs {
-    /// Data centres: CSV with the columns iata, city, country, lat, lon; each gets one machine.
+    /// Data centers: CSV with the columns iata, city, country, lat, lon; each gets one machine.
     ///
     /// Other columns are not read. `country` is ISO 3166-1 (`DE`), `lat` and `lon` are degrees. The region follows
     /// from the country, and in North America from the longitude.
@@ -30,7 +30,7 @@ pub struct NetworkArgs {
     /// Round trips: CSV with the columns from, to (as in `iata`), min_ms; missing pairs are estimated by distance.
     #[arg(long, value_name = "FILE")]
     rtt: Option<PathBuf>,
-    /// Data centres and machines: the inventory of an authority.
+    /// Data centers and machines: the inventory of an authority.
     #[arg(long, value_name = "FILE", conflicts_with = "sites")]
     inventory: Option<PathBuf>,
     /// The schema of that inventory, if the authority has one.
@@ -41,7 +41,7 @@ pub struct NetworkArgs {
 /// The network of an experiment.
 #[derive(Debug)]
 pub struct Network {
-    /// Data centres and machines.
+    /// Data centers and machines.
     pub inventory: Inventory,
     /// Machines grouped by attributes, for the compilation of policies.
     pub fleet: Fleet,
@@ -49,7 +49,7 @@ pub struct Network {
     pub cluster: ClusterId,
     /// Round trips from a file.
     pub measured: RoundTrips,
-    /// Data centres that have a machine.
+    /// Data centers that have a machine.
     pub data_centers: BTreeSet<DataCenterId>,
     /// Sources of the network, one sentence each.
     pub inputs: Vec<String>,
@@ -58,7 +58,7 @@ pub struct Network {
 }
 
 impl NetworkArgs {
-    /// Does a file list the data centres?
+    /// Does a file list the data centers?
     pub fn has_file(&self) -> bool {
         self.inventory.is_some() || self.sites.is_some()
     }
@@ -99,10 +99,10 @@ impl Network {
         Self::of_cities(&cities::built_in(), "the built-in table")
     }
 
-    /// One data centre in each of these cities.
+    /// One data center in each of these cities.
     ///
     /// # Errors
-    /// More data centres than an inventory may have.
+    /// More data centers than an inventory may have.
     pub fn of_cities(cities: &[City], source: &str) -> anyhow::Result<Self> {
         let mut inventory = String::new();
         for City { id, country, region, place, .. } in cities {
@@ -138,9 +138,9 @@ impl Network {
         let covered: u64 = in_country.keys().map(|country| countries::users(country)).sum();
         let all = countries::users_of_the_world();
         let inputs = vec![
-            format!("{} data centres in {} countries, from {source}.", data_centers.len(), in_country.len()),
+            format!("{} data centers in {} countries, from {source}.", data_centers.len(), in_country.len()),
             format!(
-                "Internet users of a country, rounded, of about 2024, are divided evenly among its data centres. {} % of \
+                "Internet users of a country, rounded, of about 2024, are divided evenly among its data centers. {} % of \
                  {:.1} billion live in a country that has one; the others are not counted.",
                 covered * 100 / all,
                 all as f64 / 1e6
@@ -163,24 +163,24 @@ impl Network {
         });
     }
 
-    /// Name and id of a data centre, for readers.
+    /// Name and id of a data center, for readers.
     pub fn name(&self, id: &DataCenterId) -> String {
         self.names.get(id).map_or_else(|| id.to_string(), |name| format!("{name} ({id})"))
     }
 
-    /// The country of a data centre.
+    /// The country of a data center.
     pub fn country(&self, id: &DataCenterId) -> &str {
         self.inventory.data_centers.get(id).map_or("", |center| &center.country)
     }
 
-    /// Round trip between two data centres in ms, as the authority computes it; none if it is unknown.
+    /// Round trip between two data centers in ms, as the authority computes it; none if it is unknown.
     pub fn round_trip_ms(&self, from: &DataCenterId, to: &DataCenterId) -> Option<f64> {
         let place = |id| self.inventory.data_centers.get(id)?.place;
         let measured = self.measured.get(from).and_then(|row| row.get(to));
         measured.copied().or_else(|| Some(round_trip_ms(place(from)?.kilometres_to(place(to)?))))
     }
 
-    /// People who reach the Internet's sites by this data centre, in thousands.
+    /// People who reach the Internet's sites by this data center, in thousands.
     pub fn users(&self, id: &DataCenterId) -> u64 {
         self.users.get(id).copied().unwrap_or(0)
     }
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_divided_among_the_data_centres_of_their_country() {
+    fn users_are_divided_among_the_data_centers_of_their_country() {
         let network = Network::built_in().unwrap();
         let of = |country: &str| {
             let ids = network.data_centers.iter().filter(|id| network.country(id) == country);
@@ -206,9 +206,9 @@ mod tests {
 
     #[test]
     fn files_replace_the_table() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             fs::write(&path, text).unwrap();
             Some(path)
         };
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(args.network().unwrap().data_centers.len(), 1);
         let refused = NetworkArgs { inventory, ..NetworkArgs::default() }.network().unwrap_err();
         assert!(
-            format!("{refused:#}").contains("data centre `ams`: attributes: `colour` is not in the schema"),
+            format!("{refused:#}").contains("data center `ams`: attributes: `colour` is not in the schema"),
             "{refused:#}"
         );
     }

@@ -1,14 +1,14 @@
 //! Connections and descriptors for signatures between machines, with direct connections and with pods.
 //!
-//! Pods, owners and each node's machines in a data centre are chosen by the edge node's own code.
+//! Pods, owners and each node's machines in a data center are chosen by the edge node's own code.
 
 use std::collections::BTreeSet;
 
 use cinnabar_authority_api::DataCenterId;
-use cinnabar_edge::directory::{Holder, Holders};
 use cinnabar_edge::limits::{
     NEAR_DATA_CENTERS, OWNERS_PER_DATA_CENTER, POD_MACHINES_MAX, TARGET_IDLE, TARGETS_MAX, TARGETS_PER_DATA_CENTER,
 };
+use cinnabar_edge::record_index::{Holder, Holders};
 use cinnabar_edge::router::pod::{NameHash, Pod};
 
 use super::figures::{count, number};
@@ -18,9 +18,9 @@ use super::{Report, Table, cities};
 /// Size of the network, and of a pod.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Data centres, unless a file lists them.
+    /// Data centers, unless a file lists them.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=500))]
-    data_centres: u16,
+    data_centers: u16,
     /// Machines in each of them.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=100))]
     machines_each: u16,
@@ -34,7 +34,7 @@ pub struct Args {
     network: NetworkArgs,
 }
 
-/// All machines, and the round trips between their data centres in ms, both in the order of the names.
+/// All machines, and the round trips between their data centers in ms, both in the order of the names.
 struct Fleet {
     peers: Holders,
     round_trips: Vec<Vec<f64>>,
@@ -43,9 +43,9 @@ struct Fleet {
 /// Connections of one machine.
 #[derive(Debug, Clone, Copy, Default)]
 struct Connections {
-    /// Opened to machines of its data centre.
+    /// Opened to machines of its data center.
     local: usize,
-    /// Opened to other data centres.
+    /// Opened to other data centers.
     remote: usize,
     accepted: usize,
 }
@@ -70,13 +70,13 @@ impl Fleet {
             let round_trips = names().map(row).collect();
             return Ok(Self { peers, round_trips });
         }
-        for n in 0..args.data_centres {
+        for n in 0..args.data_centers {
             for m in 0..args.machines_each {
                 add(format!("dc{n:03}").parse()?, format!("dc{n:03}-{m:02}").parse()?);
             }
         }
         let cities = cities::built_in();
-        let places = || cities.iter().cycle().take(args.data_centres.into());
+        let places = || cities.iter().cycle().take(args.data_centers.into());
         Ok(Self {
             peers,
             round_trips: places().map(|from| places().map(|to| from.round_trip_ms(to)).collect()).collect(),
@@ -87,11 +87,11 @@ impl Fleet {
         self.peers.data_centers.values().flatten()
     }
 
-    /// The connections of every machine, if it uses this many of the nearest data centres, including its own.
+    /// The connections of every machine, if it uses this many of the nearest data centers, including its own.
     fn connections(&self, pod_size: usize, used: usize) -> Vec<Connections> {
         let hashes: Vec<NameHash> = self.machines().map(|holder| NameHash::of(holder.machine.as_str())).collect();
         let mut all = vec![Connections::default(); hashes.len()];
-        // Each data centre with its machines, and their positions among all machines.
+        // Each data center with its machines, and their positions among all machines.
         let mut centers: Vec<(&DataCenterId, &Vec<Holder>, std::ops::Range<usize>)> = Vec::new();
         for (name, machines) in &self.peers.data_centers {
             let first = centers.last().map_or(0, |(.., positions)| positions.end);
@@ -121,7 +121,7 @@ impl Fleet {
     }
 }
 
-/// The machines of a data centre to which the machine `me` connects.
+/// The machines of a data center to which the machine `me` connects.
 fn drawn(hashes: &[NameHash], me: usize, machines: std::ops::Range<usize>) -> impl Iterator<Item = usize> {
     let others = machines.filter(|other| *other != me);
     let mut drawn: Vec<(u64, usize)> = others.map(|other| (hashes[me].draw(hashes[other]), other)).collect();
@@ -135,7 +135,7 @@ fn drawn(hashes: &[NameHash], me: usize, machines: std::ops::Range<usize>) -> im
 /// An error in a file of the network.
 pub fn run(args: &Args) -> anyhow::Result<Report> {
     let fleet = Fleet::of(args)?;
-    let (machines, data_centres) = (fleet.machines().count(), fleet.peers.data_centers.len());
+    let (machines, data_centers) = (fleet.machines().count(), fleet.peers.data_centers.len());
     let (mut rows, mut each, mut answer) = (Vec::new(), Vec::new(), Vec::new());
     for (what, used) in [("the nearest", NEAR_DATA_CENTERS), ("all", usize::MAX)] {
         for pod_size in [1, usize::from(args.pod_size)] {
@@ -146,8 +146,8 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
             let most = count(all.iter().map(Connections::descriptors).max().unwrap_or(0));
             if used == usize::MAX {
                 answer.push(format!(
-                    "With pod_size = {pod_size} and all data centres in use, there are {} connections between data \
-                     centres, and a machine has {mean} descriptors for signatures.",
+                    "With pod_size = {pod_size} and all data centers in use, there are {} connections between data \
+                     centers, and a machine has {mean} descriptors for signatures.",
                     count(remote)
                 ));
                 each.extend(fleet.machines().zip(&all).filter(|_| args.every_machine).map(|(holder, one)| {
@@ -158,19 +158,19 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
             rows.push(vec![what.to_owned(), count(pod_size), count(remote), count(local), mean, most]);
         }
     }
-    let columns = ["data centres in use", "pod_size", "between them", "within them", "descriptors: mean", "most"];
+    let columns = ["data centers in use", "pod_size", "between them", "within them", "descriptors: mean", "most"];
     let mut tables = vec![Table::new("Connections in all, and descriptors of a machine", &columns, rows)];
     if args.every_machine {
         let columns = ["machine", "pod_size", "opened: local", "remote", "accepted", "descriptors"];
-        tables.push(Table::new("Connections of each machine, with all data centres in use", &columns, each));
+        tables.push(Table::new("Connections of each machine, with all data centers in use", &columns, each));
     }
     Ok(Report {
         title: "Connections for signatures, with and without pods".to_owned(),
         model: vec![
-            format!("{} machines in {} data centres.", count(machines), count(data_centres)),
+            format!("{} machines in {} data centers.", count(machines), count(data_centers)),
             format!(
                 "A machine connects to {TARGETS_PER_DATA_CENTER} machines in each of the {NEAR_DATA_CENTERS} nearest \
-                 data centres, and in each that it used in the last {} minutes. In a pod only {OWNERS_PER_DATA_CENTER} \
+                 data centers, and in each that it used in the last {} minutes. In a pod only {OWNERS_PER_DATA_CENTER} \
                  owners do, and every member connects to every other.",
                 TARGET_IDLE.as_secs() / 60
             ),
@@ -181,7 +181,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
             "Nothing fails, and no machine is so busy that it opens a second connection or bypasses an owner."
                 .to_owned(),
             format!(
-                "A real node keeps connections to a data centre that was near until it is no longer among the {} \
+                "A real node keeps connections to a data center that was near until it is no longer among the {} \
                  nearest. It connects to at most {} machines.",
                 2 * NEAR_DATA_CENTERS,
                 count(TARGETS_MAX)
@@ -196,9 +196,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_opens_four_connections_to_a_data_centre_and_each_machine_without_one_two() {
+    fn a_pod_opens_four_connections_to_a_data_center_and_each_machine_without_one_two() {
         let args = Args {
-            data_centres: 20,
+            data_centers: 20,
             machines_each: 40,
             pod_size: 32,
             every_machine: false,
@@ -206,7 +206,7 @@ mod tests {
         };
         let fleet = Fleet::of(&args).unwrap();
         let remote = |size, used| fleet.connections(size, used).iter().map(|one| one.remote).sum::<usize>();
-        // Two pods in each data centre.
+        // Two pods in each data center.
         assert_eq!([remote(1, usize::MAX), remote(32, usize::MAX)], [800 * 19 * 2, 40 * 19 * 4]);
         assert_eq!([remote(1, 16), remote(32, 16)], [800 * 15 * 2, 40 * 15 * 4]);
     }

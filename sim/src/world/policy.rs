@@ -26,7 +26,7 @@ pub struct Args {
     policy: String,
     #[command(flatten)]
     network: NetworkArgs,
-    /// Lists the signer of every data centre, not only of the slowest ones.
+    /// Lists the signer of every data center, not only of the slowest ones.
     #[arg(long)]
     every_city: bool,
     /// Also writes the map as an SVG file.
@@ -51,7 +51,7 @@ pub struct Study<'a> {
     decision: Decision,
     all: BTreeSet<&'a DataCenterId>,
     holders: BTreeSet<&'a DataCenterId>,
-    /// The signer of each data centre.
+    /// The signer of each data center.
     pub services: BTreeMap<&'a DataCenterId, Service<'a>>,
 }
 
@@ -114,7 +114,7 @@ pub fn compare(args: &CompareArgs) -> anyhow::Result<Report> {
 fn model(network: &Network) -> Vec<String> {
     let mut model = network.inputs.clone();
     model.push(
-        "Holders and signers are computed by the authority's own code. A visitor reaches the nearest data centre. \
+        "Holders and signers are computed by the authority's own code. A visitor reaches the nearest data center. \
          Where that one does not hold the key, each new connection waits for one round trip to the nearest that does."
             .to_owned(),
     );
@@ -123,8 +123,8 @@ fn model(network: &Network) -> Vec<String> {
 
 fn limits() -> Vec<String> {
     [
-        "How long a signature takes, and the load of the data centres that sign for others: add 1 to 20 ms.",
-        "How far a visitor is from the nearest data centre. That part of the wait is the same under every policy.",
+        "How long a signature takes, and the load of the data centers that sign for others: add 1 to 20 ms.",
+        "How far a visitor is from the nearest data center. That part of the wait is the same under every policy.",
         "Cables and peering: between cities in the middle of a continent or of an ocean the estimate can be half off.",
     ]
     .map(str::to_owned)
@@ -179,14 +179,14 @@ impl<'a> Study<'a> {
         let countries = preview.holders.countries.len();
         let countries = if countries == 1 { "1 country".to_owned() } else { format!("{countries} countries") };
         let survives = match (preview.survives.any_one_data_center, preview.survives.any_one_country) {
-            (true, true) => "The key is still held after the loss of any one data centre, and of any one country.",
+            (true, true) => "The key is still held after the loss of any one data center, and of any one country.",
             (true, false) => {
-                "The key is still held after the loss of any one data centre, but not of its only country."
+                "The key is still held after the loss of any one data center, but not of its only country."
             }
-            (false, _) => "The key is lost to visitors when its only data centre fails.",
+            (false, _) => "The key is lost to visitors when its only data center fails.",
         };
         let mut answer = vec![
-            format!("{} of {} data centres hold the key, in {countries}.", preview.holders.count, preview.holders.of),
+            format!("{} of {} data centers hold the key, in {countries}.", preview.holders.count, preview.holders.of),
             format!(
                 "Added wait of a new connection: {} ms for half of all users, at most {} ms for 95 % of them and {} ms for \
                  99 %. A resumed connection waits for nothing.",
@@ -201,7 +201,7 @@ impl<'a> Study<'a> {
         answer
     }
 
-    /// Region, data centres, holders, users, and the wait: the whole world last.
+    /// Region, data centers, holders, users, and the wait: the whole world last.
     fn regions(&self) -> Table {
         let row = |name: &str, centers: &BTreeSet<&DataCenterId>| {
             let waits = self.waits_of(&self.services, |id| centers.contains(id));
@@ -222,12 +222,12 @@ impl<'a> Study<'a> {
         rows.push(row("world", &self.all));
         Table {
             title: "Added wait of a new connection, by region".to_owned(),
-            columns: texts(["region", "data centres", "hold the key", "users (M)", "p50 ms", "p95 ms", "p99 ms"]),
+            columns: texts(["region", "data centers", "hold the key", "users (M)", "p50 ms", "p95 ms", "p99 ms"]),
             rows,
         }
     }
 
-    /// The network without some data centres; their visitors use others.
+    /// The network without some data centers; their visitors use others.
     fn without(&self, what: String, is_lost: impl Fn(&DataCenterId) -> bool) -> Loss {
         let left = |ids: &BTreeSet<&'a DataCenterId>| ids.iter().copied().filter(|id| !is_lost(id)).collect();
         let (all, holders): (BTreeSet<_>, BTreeSet<_>) = (left(&self.all), left(&self.holders));
@@ -259,13 +259,13 @@ impl<'a> Study<'a> {
             vec![loss.what, loss.holders.to_string(), ms(waits, 50), ms(waits, 95), ms(waits, 99)]
         });
         Table {
-            title: "When something fails: the data centre and the country whose loss is felt most".to_owned(),
+            title: "When something fails: the data center and the country whose loss is felt most".to_owned(),
             columns: texts(["lost", "still hold the key", "p50 ms", "p95 ms", "p99 ms"]),
             rows: rows.collect(),
         }
     }
 
-    /// Holders by the number of data centres that they sign for, the largest first.
+    /// Holders by the number of data centers that they sign for, the largest first.
     pub fn asked(&self) -> Vec<(&'a DataCenterId, usize)> {
         let mut asked: BTreeMap<&DataCenterId, usize> = BTreeMap::new();
         for (id, service) in self.services.iter().filter(|(id, service)| **id != service.by) {
@@ -285,7 +285,7 @@ impl<'a> Study<'a> {
         });
         Table {
             title: "Who signs for others".to_owned(),
-            columns: texts(["data centre", "asked by data centres", "users behind them (M)"]),
+            columns: texts(["data center", "asked by data centers", "users behind them (M)"]),
             rows: rows.collect(),
         }
     }
@@ -294,11 +294,11 @@ impl<'a> Study<'a> {
         let mut slowest: Vec<_> = self.services.iter().filter(|(_, service)| service.ms > 0.0).collect();
         slowest.sort_by(|(_, one), (_, other)| other.ms.total_cmp(&one.ms));
         slowest.truncate(ROWS_SHOWN);
-        self.cities("Data centres with the longest added wait", slowest)
+        self.cities("Data centers with the longest added wait", slowest)
     }
 
     fn every_city(&self) -> Table {
-        self.cities("Who signs for each data centre", self.services.iter().collect())
+        self.cities("Who signs for each data center", self.services.iter().collect())
     }
 
     fn cities(&self, title: &str, services: Vec<(&&DataCenterId, &Service<'_>)>) -> Table {
@@ -306,11 +306,11 @@ impl<'a> Study<'a> {
             let (name, country) = (self.network.name(id), self.network.country(id).to_owned());
             vec![name, country, self.network.name(service.by), format!("{:.1}", service.ms)]
         });
-        let columns = texts(["data centre", "country", "signed in", "added ms"]);
+        let columns = texts(["data center", "country", "signed in", "added ms"]);
         Table { title: title.to_owned(), columns, rows: rows.collect() }
     }
 
-    /// A map of the data centres, with the signer of each.
+    /// A map of the data centers, with the signer of each.
     pub fn map(&self) -> String {
         map::map(self.network, &self.services, &self.asked())
     }
@@ -340,7 +340,7 @@ fn side_by_side(studies: [&Study<'_>; 2]) -> Table {
     let holders = |study: &Study<'_>| study.holders.len().to_string();
     let countries = |study: &Study<'_>| study.decision.preview.holders.countries.len().to_string();
     let mut rows =
-        vec![row("data centres that hold the key".to_owned(), &holders), row("their countries".to_owned(), &countries)];
+        vec![row("data centers that hold the key".to_owned(), &holders), row("their countries".to_owned(), &countries)];
     for share in [50, 95, 99] {
         rows.push(row(format!("world: added wait, p{share} ms"), &|study| ms(Some(&study.waits()), share)));
     }
@@ -352,7 +352,7 @@ fn side_by_side(studies: [&Study<'_>; 2]) -> Table {
         rows.push(row(format!("{region}: added wait, p95 ms"), &wait));
     }
     let worst = studies.map(Study::worst);
-    for (n, what) in ["worst data centre", "worst country"].into_iter().enumerate() {
+    for (n, what) in ["worst data center", "worst country"].into_iter().enumerate() {
         let cell = |losses: &[Option<Loss>; 2]| {
             let loss = losses[n].as_ref();
             loss.map_or_else(|| "-".to_owned(), |loss| format!("{} ({})", ms(loss.waits.as_ref(), 95), loss.what))
@@ -367,7 +367,7 @@ fn side_by_side(studies: [&Study<'_>; 2]) -> Table {
     }
 }
 
-/// Data centres that hold the key under one of two policies only.
+/// Data centers that hold the key under one of two policies only.
 fn differences(studies: [&Study<'_>; 2]) -> Table {
     let [one, other] = studies;
     let only = |holds: &Study<'_>, lacks: &Study<'_>| {
@@ -376,7 +376,7 @@ fn differences(studies: [&Study<'_>; 2]) -> Table {
     };
     Table {
         title: "Hold the key under one policy only".to_owned(),
-        columns: texts(["policy", "data centres", "which"]),
+        columns: texts(["policy", "data centers", "which"]),
         rows: vec![only(one, other), only(other, one)],
     }
 }
@@ -393,12 +393,12 @@ mod tests {
     fn the_example_policy_has_its_known_holders_and_waits() {
         let network = Network::built_in().unwrap();
         let study = Study::new(&network, EXAMPLE).unwrap();
-        assert_eq!(study.answer()[0], "32 of 173 data centres hold the key, in 26 countries.");
+        assert_eq!(study.answer()[0], "32 of 173 data centers hold the key, in 26 countries.");
         let waits = "115 ms for half of all users, at most 167 ms for 95 % of them and 190 ms for 99 %";
         assert!(study.answer()[1].contains(waits), "{}", study.answer()[1]);
     }
 
-    /// The authority weights data centres, this experiment people: with one person for each data centre, both must
+    /// The authority weights data centers, this experiment people: with one person for each data center, both must
     /// agree.
     #[test]
     fn waits_are_those_of_the_authoritys_preview() {
@@ -426,7 +426,7 @@ mod tests {
     fn a_policy_is_refused_as_the_authority_refuses_it() {
         let network = Network::built_in().unwrap();
         let refused = |text| Study::new(&network, text).err().unwrap().to_string();
-        assert!(refused("(country: US) and (region: EU)").contains("error[no-data-centre]"));
+        assert!(refused("(country: US) and (region: EU)").contains("error[no-data-center]"));
         assert!(refused("region: Europe").contains("error[unknown-value]"));
     }
 

@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 
 use cinnabar_authority::limits::ENDED_AT_ONCE;
 use cinnabar_edge::limits::{KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, REOPENED_AT_ONCE};
-use cinnabar_edge::reports::REPORT_EVERY;
+use cinnabar_edge::reports::REPORT_INTERVAL;
 
 use super::costs::MEASURED;
 use super::events::Chance;
@@ -56,11 +56,11 @@ impl Steps {
         let lost = if because_of_a_machine { 1.0 } else { 0.0 };
         Self {
             encrypt: policies * (MEASURED.open_s + MEASURED.encrypt_s) / processors,
-            issue: issue_s(machines, args.processors, seed) + REPORT_EVERY.as_secs_f64(),
+            issue: issue_s(machines, args.processors, seed) + REPORT_INTERVAL.as_secs_f64(),
             renew: lost * policies * MEASURED.encrypt_s / processors,
             wrap: lost * f64::from(args.keys) / MEASURED.writes_per_s,
             prove: policies * MEASURED.open_s / REOPENED_AT_ONCE as f64
-                + REPORT_EVERY.as_secs_f64()
+                + REPORT_INTERVAL.as_secs_f64()
                 + (policies / ENDED_AT_ONCE as f64).ceil() * MEASURED.put_s,
         }
     }
@@ -123,7 +123,7 @@ fn model(args: &Args, weights: &Weights) -> Vec<String> {
              They report every {}.",
             time(KEYS_SPREAD_PER_MACHINE.as_secs_f64()),
             time(KEYS_SPREAD_MAX.as_secs_f64()),
-            time(REPORT_EVERY.as_secs_f64())
+            time(REPORT_INTERVAL.as_secs_f64())
         ),
         format!(
             "Measured sizes for the policy `{POLICY}`: the record of a machine has {}, of an encrypted policy key {}, \

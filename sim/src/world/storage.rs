@@ -25,19 +25,19 @@ const COLUMNS: [(&str, &str); 7] = [
     ("space", "bytes on each machine"),
     ("latency", "wait of a machine that may use a key"),
     ("collusion", "machines that together open a key which none of them may open"),
-    ("changes", "keys to make, encrypt or wrap when a data centre joins"),
+    ("changes", "keys to make, encrypt or wrap when a data center joins"),
 ];
 
 /// Size of the network.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Data centres.
+    /// Data centers.
     #[arg(long, default_value_t = 500)]
-    data_centres: u32,
+    data_centers: u32,
     /// Machines in each.
     #[arg(long, default_value_t = 50)]
     machines: u32,
-    /// Data centres that a policy allows.
+    /// Data centers that a policy allows.
     #[arg(long, default_value_t = 200)]
     holders: u32,
     /// Different policies.
@@ -51,10 +51,10 @@ pub struct Args {
 /// Bytes on one machine for this number of customers' keys: the name of each way, and the sum.
 fn per_machine(args: &Args, weights: &Weights, keys: f64) -> [(&'static str, f64); 5] {
     let policies = f64::from(args.policies).min(keys);
-    let private_halves = policies * f64::from(args.holders) / f64::from(args.data_centres) * X25519_BYTES as f64;
+    let private_halves = policies * f64::from(args.holders) / f64::from(args.data_centers) * X25519_BYTES as f64;
     [
         ("one shared key", keys * weights.wrapped_key),
-        ("a key per data centre", keys * weights.wrapped_key * f64::from(args.holders)),
+        ("a key per data center", keys * weights.wrapped_key * f64::from(args.holders)),
         ("a key per policy", keys * weights.wrapped_key + private_halves),
         ("ABE for each key", keys * weights.encrypted_key),
         ("ABE with policy keys", keys * weights.wrapped_key + policies * weights.policy_key + weights.machine_key),
@@ -75,8 +75,8 @@ struct Solution {
     wait_s: f64,
     /// Machines that together can open a key which none of them may open.
     collude: Option<u8>,
-    /// Keys to make, encrypt or wrap when a data centre joins.
-    for_a_data_centre: f64,
+    /// Keys to make, encrypt or wrap when a data center joins.
+    for_a_data_center: f64,
 }
 
 impl Solution {
@@ -89,7 +89,7 @@ impl Solution {
             self.bytes <= 2.0 * least_bytes,
             self.wait_s < 1e-3,
             self.collude.is_none(),
-            self.for_a_data_centre <= machines,
+            self.for_a_data_center <= machines,
         ]
     }
 
@@ -100,7 +100,7 @@ impl Solution {
             bytes(self.bytes),
             time(self.wait_s),
             self.collude.map_or("none".to_owned(), |machines| machines.to_string()),
-            count(self.for_a_data_centre as usize),
+            count(self.for_a_data_center as usize),
         ];
         let ticked = |(tick, figure): (bool, String)| format!("{}{figure}", if tick { "✓ " } else { "" });
         let cells = self.ticks(args, least_bytes).into_iter().zip(figures).map(ticked);
@@ -112,9 +112,9 @@ impl Solution {
 fn solutions(args: &Args, weights: &Weights, core_s: f64) -> [Solution; 6] {
     let keys = 1e6;
     let (machines, holders) = (f64::from(args.machines), f64::from(args.holders));
-    let all = f64::from(args.data_centres) * machines;
-    let allowed = holders / f64::from(args.data_centres);
-    let [shared, per_data_centre, per_policy, _, abe] = per_machine(args, weights, keys).map(|(_, bytes)| bytes);
+    let all = f64::from(args.data_centers) * machines;
+    let allowed = holders / f64::from(args.data_centers);
+    let [shared, per_data_center, per_policy, _, abe] = per_machine(args, weights, keys).map(|(_, bytes)| bytes);
     let best = Solution {
         name: "ABE with policy keys",
         for_a_policy: 0.0,
@@ -122,14 +122,14 @@ fn solutions(args: &Args, weights: &Weights, core_s: f64) -> [Solution; 6] {
         bytes: abe,
         wait_s: 0.0,
         collude: None,
-        for_a_data_centre: machines,
+        for_a_data_center: machines,
     };
     [
         Solution {
             name: "keys only where allowed",
             alike: machines,
             bytes: shared * allowed,
-            for_a_data_centre: 0.0,
+            for_a_data_center: 0.0,
             ..best
         },
         Solution {
@@ -137,20 +137,20 @@ fn solutions(args: &Args, weights: &Weights, core_s: f64) -> [Solution; 6] {
             alike: CORE.1,
             bytes: 0.0,
             wait_s: core_s,
-            for_a_data_centre: 0.0,
+            for_a_data_center: 0.0,
             ..best
         },
         Solution {
-            name: "a key pair per data centre",
-            bytes: per_data_centre,
-            for_a_data_centre: keys * allowed,
+            name: "a key pair per data center",
+            bytes: per_data_center,
+            for_a_data_center: keys * allowed,
             ..best
         },
         Solution {
             name: "a key pair per policy",
             for_a_policy: holders * machines,
             bytes: per_policy,
-            for_a_data_centre: f64::from(args.policies) * allowed * machines,
+            for_a_data_center: f64::from(args.policies) * allowed * machines,
             ..best
         },
         Solution {
@@ -158,7 +158,7 @@ fn solutions(args: &Args, weights: &Weights, core_s: f64) -> [Solution; 6] {
             for_a_policy: all,
             bytes: keys * (f64::from(args.key_bytes) + BROADCAST_OVERHEAD_BYTES),
             collude: Some(2),
-            for_a_data_centre: keys + all + machines,
+            for_a_data_center: keys + all + machines,
             ..best
         },
         best,
@@ -176,9 +176,9 @@ fn to_core_s() -> f64 {
 fn model(args: &Args, weights: &Weights) -> Vec<String> {
     vec![
         format!(
-            "{} data centres with {} machines each; every machine has the whole store. A policy allows {} data \
-             centres; there are {} policies.",
-            count(args.data_centres as usize),
+            "{} data centers with {} machines each; every machine has the whole store. A policy allows {} data \
+             centers; there are {} policies.",
+            count(args.data_centers as usize),
             args.machines,
             args.holders,
             count(args.policies as usize)
@@ -216,7 +216,7 @@ fn limits() -> Vec<String> {
 /// A key that is empty or too long.
 pub fn run(args: &Args) -> anyhow::Result<Report> {
     let weights = Weights::weigh(args.key_bytes)?;
-    let machines = f64::from(args.data_centres) * f64::from(args.machines);
+    let machines = f64::from(args.data_centers) * f64::from(args.machines);
     let names = per_machine(args, &weights, 1.0).map(|(name, _)| name);
     let mut lines = Vec::from(names.map(Line::named));
     let (mut on_one, mut in_all) = (Vec::new(), Vec::new());
@@ -233,7 +233,7 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
         in_all.push(row(machines));
     }
     let columns: Vec<&str> = std::iter::once("customers' keys").chain(names).collect();
-    let [shared, per_data_centre, .., with_policy_keys] = per_machine(args, &weights, 1e6).map(|(_, bytes)| bytes);
+    let [shared, per_data_center, .., with_policy_keys] = per_machine(args, &weights, 1e6).map(|(_, bytes)| bytes);
     let solutions = solutions(args, &weights, to_core_s());
     let rows = solutions.iter().map(|solution| solution.row(args, shared)).collect();
     Ok(Report {
@@ -241,10 +241,10 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
         model: model(args, &weights),
         answer: vec![format!(
             "A million keys take {} on each machine with policy keys: {} more than with one key that all machines \
-             share. A key per data centre takes {}.",
+             share. A key per data center takes {}.",
             bytes(with_policy_keys),
             bytes(with_policy_keys - shared),
-            bytes(per_data_centre)
+            bytes(per_data_center)
         )],
         tables: vec![
             Table::new("Bytes on each machine", &columns, on_one),
@@ -273,14 +273,14 @@ pub fn run(args: &Args) -> anyhow::Result<Report> {
 mod tests {
     use super::*;
 
-    const ARGS: Args = Args { data_centres: 500, machines: 50, holders: 200, policies: 1_000, key_bytes: 1_000 };
+    const ARGS: Args = Args { data_centers: 500, machines: 50, holders: 200, policies: 1_000, key_bytes: 1_000 };
 
     #[test]
-    fn policy_keys_cost_little_more_than_a_shared_key_and_a_key_per_data_centre_two_hundred_times_as_much() {
+    fn policy_keys_cost_little_more_than_a_shared_key_and_a_key_per_data_center_two_hundred_times_as_much() {
         let weights = Weights::weigh(ARGS.key_bytes).unwrap();
-        let [shared, per_data_centre, _, each, abe] = per_machine(&ARGS, &weights, 1e6).map(|(_, bytes)| bytes);
+        let [shared, per_data_center, _, each, abe] = per_machine(&ARGS, &weights, 1e6).map(|(_, bytes)| bytes);
         assert!(abe / shared < 1.01, "{abe} to {shared}");
-        assert!(per_data_centre / shared == 200.0 && each / shared > 3.5, "{per_data_centre}, {each} to {shared}");
+        assert!(per_data_center / shared == 200.0 && each / shared > 3.5, "{per_data_center}, {each} to {shared}");
     }
 
     /// The authors' ticks, in the order of the columns: flexible policies, fault tolerant, efficient space, low

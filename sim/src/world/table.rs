@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 
-/// Largest size of a table: ten times the round trips between 340 data centres.
+/// Largest size of a table: ten times the round trips between 340 data centers.
 const TABLE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// One cell.

@@ -1,12 +1,12 @@
-//! Two days of probes from every machine, while data centres fail and are added: a fixed list of holders compared with
+//! Two days of probes from every machine, while data centers fail and are added: a fixed list of holders compared with
 //! live membership.
 //!
-//! The order in which data centres are asked, the number of attempts and the time until a failure is noticed are those
+//! The order in which data centers are asked, the number of attempts and the time until a failure is noticed are those
 //! of the edge node's code. Everything else is a model; its numbers are in the constants below, and printed above the
 //! answer.
 
 use cinnabar_authority_api::DataCenterId;
-use cinnabar_edge::limits::{PROBE_EVERY, PROBE_FAILURES, PROBE_TIMEOUT, ROUTE_ATTEMPTS_MAX};
+use cinnabar_edge::limits::{PROBE_FAILURES, PROBE_INTERVAL, PROBE_TIMEOUT, ROUTE_ATTEMPTS_MAX};
 use cinnabar_edge::router::candidates::{Ranked, rank};
 
 use super::events::Chance;
@@ -20,14 +20,14 @@ const SPAN: f64 = 48.0 * HOUR;
 /// Time between two points of the curve, in seconds.
 const STEP: f64 = HOUR / 2.0;
 const STEPS: usize = (SPAN / STEP) as usize;
-/// Machines of each data centre; each probes once a minute.
+/// Machines of each data center; each probes once a minute.
 const MACHINES: usize = 5;
-/// Share of the data centres that are added during the two days.
+/// Share of the data centers that are added during the two days.
 const ADDED: f64 = 0.2;
-/// Mean time between two failures of a data centre, and the mean length of one, in seconds.
-const FAILS_EVERY: f64 = 10.0 * 24.0 * HOUR;
+/// Mean time between two failures of a data center, and the mean length of one, in seconds.
+const FAILURE_INTERVAL: f64 = 10.0 * 24.0 * HOUR;
 const FAILS_FOR: f64 = 0.75 * HOUR;
-/// Requests to another data centre that get lost on their way.
+/// Requests to another data center that get lost on their way.
 const LOST: f64 = 0.001;
 
 /// The profiles of the published curve.
@@ -37,9 +37,9 @@ const PROFILES: [(&str, &str); 3] = [("US", "country: US"), ("EU", "region: EU")
 #[derive(Debug, Clone, Copy)]
 struct Strategy {
     name: &'static str,
-    /// Are data centres that were added after the key was stored among the holders?
+    /// Are data centers that were added after the key was stored among the holders?
     follows: bool,
-    /// Are data centres that do not answer skipped, and others tried after a failure?
+    /// Are data centers that do not answer skipped, and others tried after a failure?
     retries: bool,
 }
 
@@ -59,7 +59,7 @@ pub struct Args {
     network: NetworkArgs,
 }
 
-/// Times at which a data centre works, in seconds from the start.
+/// Times at which a data center works, in seconds from the start.
 #[derive(Debug, Default)]
 struct Uptime {
     since: f64,
@@ -71,7 +71,7 @@ impl Uptime {
         let since = if chance.happens(ADDED) { chance.share() * SPAN } else { 0.0 };
         let (mut failures, mut at) = (Vec::new(), since);
         loop {
-            let from = at + chance.until_next(1.0 / FAILS_EVERY);
+            let from = at + chance.until_next(1.0 / FAILURE_INTERVAL);
             if from >= SPAN {
                 return Self { since, failures };
             }
@@ -80,31 +80,31 @@ impl Uptime {
         }
     }
 
-    /// Does the data centre answer?
+    /// Does the data center answer?
     fn is_up(&self, at: f64) -> bool {
         self.since <= at && !self.failures.iter().any(|(from, to)| (*from..*to).contains(&at))
     }
 
     /// Do the others know that it does not answer?
     fn is_missed(&self, at: f64) -> bool {
-        let noticed = PROBE_EVERY.as_secs_f64() * f64::from(PROBE_FAILURES) + PROBE_TIMEOUT.as_secs_f64();
-        let back = PROBE_EVERY.as_secs_f64();
+        let noticed = PROBE_INTERVAL.as_secs_f64() * f64::from(PROBE_FAILURES) + PROBE_TIMEOUT.as_secs_f64();
+        let back = PROBE_INTERVAL.as_secs_f64();
         self.failures.iter().any(|(from, to)| (from + noticed..to + back).contains(&at))
     }
 
     /// Times at which the order in which others ask may change.
     fn changes(&self) -> impl Iterator<Item = f64> {
-        let noticed = PROBE_EVERY.as_secs_f64() * f64::from(PROBE_FAILURES) + PROBE_TIMEOUT.as_secs_f64();
-        let back = PROBE_EVERY.as_secs_f64();
+        let noticed = PROBE_INTERVAL.as_secs_f64() * f64::from(PROBE_FAILURES) + PROBE_TIMEOUT.as_secs_f64();
+        let back = PROBE_INTERVAL.as_secs_f64();
         let failures = self.failures.iter().flat_map(move |(from, to)| [from + noticed, to + back]);
         std::iter::once(self.since).chain(failures)
     }
 }
 
-/// The network, with the failures of its data centres.
+/// The network, with the failures of its data centers.
 struct World<'a> {
     ranked: Vec<Ranked>,
-    /// Round trips in microseconds, by the indices of both data centres.
+    /// Round trips in microseconds, by the indices of both data centers.
     distances: Vec<Vec<f64>>,
     lives: Vec<Uptime>,
     network: &'a Network,
@@ -130,7 +130,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Does each data centre satisfy a policy? By index.
+    /// Does each data center satisfy a policy? By index.
     fn satisfying(&self, policy: &str) -> anyhow::Result<Vec<bool>> {
         let Network { fleet, cluster, inventory, measured, data_centers, .. } = self.network;
         let compiled = fleet.compile(policy, cluster, inventory)?;
@@ -139,10 +139,10 @@ impl<'a> World<'a> {
     }
 }
 
-/// Holders of a key at one moment, and the data centres that the others ask.
+/// Holders of a key at one moment, and the data centers that the others ask.
 struct Routes {
     holds: Vec<bool>,
-    /// For each data centre, the first holders in its order.
+    /// For each data center, the first holders in its order.
     asked: Vec<Vec<usize>>,
 }
 
@@ -256,7 +256,7 @@ pub fn run(args: &Args, seed: u64) -> anyhow::Result<Report> {
     let tallies = probe(&world, &satisfying, &mut chance);
     let results: Vec<(&str, [Tally; WAYS.len()])> = names.into_iter().zip(tallies).collect();
     Ok(Report {
-        title: "Two days of probes from every machine, while data centres fail and are added".to_owned(),
+        title: "Two days of probes from every machine, while data centers fail and are added".to_owned(),
         model: model(&world),
         answer: results.iter().map(|(name, tallies)| answer(name, tallies)).collect(),
         tables: vec![table(&results)],
@@ -291,21 +291,21 @@ fn model(world: &World<'_>) -> Vec<String> {
     let mut model = world.network.inputs.clone();
     model.extend([
         format!(
-            "{added} of the data centres are added during the two days, at random times. {failures} times one fails: each every \
+            "{added} of the data centers are added during the two days, at random times. {failures} times one fails: each every \
              {:.0} days on average, for {:.0} minutes on average.",
-            FAILS_EVERY / 24.0 / HOUR,
+            FAILURE_INTERVAL / 24.0 / HOUR,
             FAILS_FOR / 60.0
         ),
         format!(
-            "{MACHINES} machines of each data centre that is up ask for a signature once a minute. One of {:.0} requests to \
-             another data centre gets lost.",
+            "{MACHINES} machines of each data center that is up ask for a signature once a minute. One of {:.0} requests to \
+             another data center gets lost.",
             1.0 / LOST
         ),
         "First generation: the holders are those of the start. A machine without the key asks the nearest of them, whether it \
          answers or not."
             .to_owned(),
         format!(
-            "Second generation: a data centre holds the key as soon as it is added. Order, {ROUTE_ATTEMPTS_MAX} attempts and the \
+            "Second generation: a data center holds the key as soon as it is added. Order, {ROUTE_ATTEMPTS_MAX} attempts and the \
              time until a failure is noticed are the edge node's own."
         ),
     ]);
@@ -314,7 +314,7 @@ fn model(world: &World<'_>) -> Vec<String> {
 
 fn limits() -> Vec<String> {
     [
-        "How often data centres really fail: the rates are assumptions, and the first generation's result follows them.",
+        "How often data centers really fail: the rates are assumptions, and the first generation's result follows them.",
         "Failures of whole countries or cables, overload, and faults of the software: the second generation's real figure is \
          lower than this one.",
         "The published system had no first generation for IN; it is computed here as if it had.",

@@ -1,4 +1,4 @@
-//! An authority over a running cluster: its folders, its configuration, its two processes.
+//! An authority over a running cluster: its directories, its configuration, its two processes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::cluster::{CLUSTER, Cluster, Credentials};
 use crate::deadline::eventually;
 use crate::http::{self, Answer};
 use crate::https::{exchange, trusting};
-use crate::ports::{Folder, free_address};
+use crate::ports::{Directory, free_address};
 use crate::process::{BINARY, Child, Failed, Program, built, run};
 
 /// The passphrase of every test's authority. Tests search for it everywhere that it must not be.
@@ -27,7 +27,7 @@ pub const READY_MAX: Duration = Duration::from_secs(120);
 /// Time limit of one command.
 pub const COMMAND_MAX: Duration = Duration::from_secs(60);
 
-/// Data centres and machines of the tests.
+/// Data centers and machines of the tests.
 pub const INVENTORY: &str = r#"
 [[data_center]]
 id = "fra"
@@ -63,7 +63,7 @@ id = "iad-1"
 data_center = "iad"
 "#;
 
-/// Environment variable that names the failpoint at which a process ends (`authority/custody/src/failpoint.rs`).
+/// Environment variable that names the failpoint at which a process ends (`authority/key-storage/src/failpoint.rs`).
 const ENDS: &str = "AUTHORITY_ENDS";
 
 /// The authority's two processes.
@@ -79,18 +79,18 @@ pub enum Part {
 pub struct Setup<'a> {
     /// Is the system a demonstration? Its passphrases then have the least Argon2 cost.
     pub demo: bool,
-    /// Data centres and machines.
+    /// Data centers and machines.
     pub inventory: &'a str,
     /// The attribute schema; the usual one if `None`.
     pub schema: Option<&'a str>,
 }
 
 /// An authority, running or not, and the cluster that it writes to.
-pub struct Rig {
+pub struct Fixture {
     /// The cluster with the store.
     pub cluster: Cluster,
-    /// The authority's folder.
-    pub folder: Folder,
+    /// The authority's directory.
+    pub directory: Directory,
     /// Address for machines and operators.
     pub listen: SocketAddr,
     /// An operator's certificate.
@@ -109,12 +109,12 @@ pub fn value(found: &Json) -> Option<Vec<u8>> {
     hex::decode(found["value_hex"].as_str()?).ok()
 }
 
-impl Rig {
+impl Fixture {
     /// Starts one voter and an authority over it, and waits until it is ready.
     pub fn running(seed: u64) -> Self {
-        let mut rig = Self::prepared(Cluster::running(1, seed));
-        rig.start();
-        rig
+        let mut fixture = Self::prepared(Cluster::running(1, seed));
+        fixture.start();
+        fixture
     }
 
     /// Creates the authority's keys and its configuration with the usual inventory; starts nothing.
@@ -124,10 +124,10 @@ impl Rig {
 
     /// Creates the authority's keys and its configuration; starts nothing.
     pub fn prepared_with(cluster: Cluster, setup: &Setup<'_>) -> Self {
-        let folder = cluster.folder().sibling();
-        let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
+        let directory = cluster.directory().sibling();
+        let write = |name: &str, text: &str| fs::write(directory.join(name), text).unwrap();
         write("passphrase", PASSPHRASE);
-        fs::set_permissions(folder.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(directory.join("passphrase"), fs::Permissions::from_mode(0o600)).unwrap();
         write("inventory.toml", setup.inventory);
         write("schema.toml", setup.schema.unwrap_or_default());
         let us = cluster.credentials("authority", "authority");
@@ -136,45 +136,46 @@ impl Rig {
         init.arg("init")
             .args(setup.demo.then_some("--demo"))
             .args(["--cluster", CLUSTER, "--dir"])
-            .arg(folder.join("data"))
+            .arg(directory.join("data"))
             .arg("--passphrase-file");
-        run(init.arg(folder.join("passphrase")).arg("--ca").arg(ca), COMMAND_MAX).unwrap();
+        run(init.arg(directory.join("passphrase")).arg("--ca").arg(ca), COMMAND_MAX).unwrap();
         let [listen, customers, admin] = [free_address(), free_address(), free_address()];
         let web = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         write("web.pem", &web.cert.pem());
         write("web.key", &web.signing_key.serialize_pem());
         let voters: Vec<String> = cluster.voter_addresses().iter().map(|at| format!("{:?}", at.to_string())).collect();
         let shown = |path: &Path| format!("{:?}", path.display().to_string());
-        let schema = setup.schema.map(|_| format!("schema = {}\n", shown(&folder.join("schema.toml"))));
+        let schema = setup.schema.map(|_| format!("schema = {}\n", shown(&directory.join("schema.toml"))));
         write(
             "authority.toml",
             &format!(
                 "cluster = \"{CLUSTER}\"\ndata_dir = {}\nvoters = [{}]\nlisten = \"{listen}\"\nadmin_listen = \"{admin}\"\n\
                  canaries = false\ninventory = {}\n{}[issuer]\nsocket = {}\n[tls]\nca = {}\ncert = {}\nkey = {}\n\
                  [customers]\nlisten = \"{customers}\"\ncert = {}\nkey = {}\n",
-                shown(&folder.join("data/serve")),
+                shown(&directory.join("data/serve")),
                 voters.join(", "),
-                shown(&folder.join("inventory.toml")),
+                shown(&directory.join("inventory.toml")),
                 schema.unwrap_or_default(),
-                shown(&folder.join("issuer.sock")),
+                shown(&directory.join("issuer.sock")),
                 shown(&us.ca),
                 shown(&us.cert),
                 shown(&us.key),
-                shown(&folder.join("web.pem")),
-                shown(&folder.join("web.key")),
+                shown(&directory.join("web.pem")),
+                shown(&directory.join("web.key")),
             ),
         );
-        let (data, socket) = (shown(&folder.join("data/issuer")), shown(&folder.join("issuer.sock")));
+        let (data, socket) = (shown(&directory.join("data/issuer")), shown(&directory.join("issuer.sock")));
         write("issuer.toml", &format!("data_dir = {data}\nsocket = {socket}\n"));
         let program = |name: &str| {
-            let config = folder.join(format!("{name}.toml"));
+            let config = directory.join(format!("{name}.toml"));
             let command = [built(&format!("cinnabar-{name}")), "serve".into(), "--config".into(), config];
-            let command = command.into_iter().chain(["--passphrase-file".into(), folder.join("passphrase")]).collect();
-            Program { name: name.to_owned(), command, env: Vec::new(), log: folder.join(format!("{name}.log")) }
+            let command =
+                command.into_iter().chain(["--passphrase-file".into(), directory.join("passphrase")]).collect();
+            Program { name: name.to_owned(), command, env: Vec::new(), log: directory.join(format!("{name}.log")) }
         };
         let (program, issuer) = (program("authority"), program("issuer"));
         let operator = cluster.credentials("operator", "carol");
-        Self { cluster, folder, listen, operator, customers, admin, program, child: None, issuer, issuing: None }
+        Self { cluster, directory, listen, operator, customers, admin, program, child: None, issuer, issuing: None }
     }
 
     /// Creates an authority for prepared nodes, and starts all of them. The nodes renew their certificates at the
@@ -185,28 +186,28 @@ impl Rig {
 
     /// The same, with a change of the authority before its start.
     pub fn renewing_with(cluster: Cluster, setup: &Setup<'_>, change: impl FnOnce(&mut Self)) -> Self {
-        let mut rig = Self::prepared_with(cluster, setup);
-        change(&mut rig);
-        let own_ca = |rig: &Self, name: &str| {
-            let own = rig.folder.join(format!("{name}-ca.pem"));
-            fs::copy(&rig.operator.ca, &own).unwrap();
+        let mut fixture = Self::prepared_with(cluster, setup);
+        change(&mut fixture);
+        let own_ca = |fixture: &Self, name: &str| {
+            let own = fixture.directory.join(format!("{name}-ca.pem"));
+            fs::copy(&fixture.operator.ca, &own).unwrap();
             own
         };
-        for name in rig.cluster.names() {
-            let (own, authority) = (own_ca(&rig, &name).display().to_string(), rig.listen.to_string());
-            rig.cluster.set_env(&name, "CINNABAR_RENEW_FROM", &authority);
-            rig.cluster.set_env(&name, "CINNABAR_TLS__CA", &own);
+        for name in fixture.cluster.names() {
+            let (own, authority) = (own_ca(&fixture, &name).display().to_string(), fixture.listen.to_string());
+            fixture.cluster.set_env(&name, "CINNABAR_RENEW_FROM", &authority);
+            fixture.cluster.set_env(&name, "CINNABAR_TLS__CA", &own);
         }
-        let own = own_ca(&rig, "authority").display().to_string();
-        rig.set_env("CINNABAR_TLS__CA", &own);
-        rig.operator.ca = own_ca(&rig, "operator");
-        rig.cluster.start_all();
-        rig.cluster.init();
-        rig.start();
-        rig
+        let own = own_ca(&fixture, "authority").display().to_string();
+        fixture.set_env("CINNABAR_TLS__CA", &own);
+        fixture.operator.ca = own_ca(&fixture, "operator");
+        fixture.cluster.start_all();
+        fixture.cluster.init();
+        fixture.start();
+        fixture
     }
 
-    /// The command that fills the store from an inventory in this folder while the authority is down
+    /// The command that fills the store from an inventory in this directory while the authority is down
     /// (`tools/fixtures/src/bulk.rs`).
     pub fn bulk(&self, inventory: &str) -> Command {
         let voters: Vec<String> = self.cluster.voter_addresses().iter().map(ToString::to_string).collect();
@@ -214,9 +215,9 @@ impl Rig {
         assert!(tls.with_file_name("ca.pem").exists(), "the CA is next to the certificate");
         let mut bulk = Command::new(built("cinnabar-fixtures"));
         bulk.args(["bulk", "--dir"])
-            .arg(self.folder.join("data/serve"))
+            .arg(self.directory.join("data/serve"))
             .args(["--passphrase-file", &self.passphrase()]);
-        bulk.arg("--inventory").arg(self.folder.join(inventory)).arg("--tls").arg(tls);
+        bulk.arg("--inventory").arg(self.directory.join(inventory)).arg("--tls").arg(tls);
         bulk.args(["--voters", &voters.join(",")]);
         bulk
     }
@@ -254,7 +255,7 @@ impl Rig {
     /// Starts the issuer, and waits until it answers.
     pub fn launch_issuer(&mut self) {
         self.issuing = Some(self.issuer.start());
-        let socket = self.folder.join("issuer.sock");
+        let socket = self.directory.join("issuer.sock");
         eventually(READY_MAX, "the issuer answers", || UnixStream::connect(&socket).ok());
     }
 
@@ -293,7 +294,7 @@ impl Rig {
     /// Keeps canaries from the next start on, as the authority does by default. Without this call it keeps none,
     /// because many tests count records, policies and signatures.
     pub fn keep_canaries(&mut self) {
-        let path = self.folder.join("authority.toml");
+        let path = self.directory.join("authority.toml");
         fs::write(&path, fs::read_to_string(&path).unwrap().replace("canaries = false\n", "")).unwrap();
     }
 
@@ -324,7 +325,7 @@ impl Rig {
         if issuers == Some(0) { code } else { issuers }
     }
 
-    /// Pauses the authority until [`Rig::resume`].
+    /// Pauses the authority until [`Fixture::resume`].
     pub fn pause(&mut self) {
         self.child.as_mut().expect("the authority runs").pause();
     }
@@ -356,11 +357,11 @@ impl Rig {
         http::get(self.admin, path).unwrap()
     }
 
-    /// Runs one of its commands on its folder; returns the JSON output.
+    /// Runs one of its commands on its directory; returns the JSON output.
     pub fn command(&self, args: &[&str]) -> Result<Json, Failed> {
         let of_authority = ["status", "audit-verify"].contains(&args[0]);
         let mut command = Command::new(built(if of_authority { "cinnabar-authority" } else { "cinnabar-issuer" }));
-        command.args(args).arg("--dir").arg(self.folder.join("data")).args(["-o", "json"]);
+        command.args(args).arg("--dir").arg(self.directory.join("data")).args(["-o", "json"]);
         Ok(serde_json::from_str(&run(&mut command, COMMAND_MAX)?).unwrap())
     }
 
@@ -389,7 +390,7 @@ impl Rig {
     pub fn customer(&self, args: &[&str], token: &Path) -> Command {
         let mut command = Command::new(BINARY);
         command.args(args).args(["--url", &format!("https://{}", self.customers), "--ca"]);
-        command.arg(self.folder.join("web.pem")).arg("--token-file").arg(token);
+        command.arg(self.directory.join("web.pem")).arg("--token-file").arg(token);
         command
     }
 
@@ -408,8 +409,8 @@ impl Rig {
         self.post_json(Request::post(format!("https://{}{path}", self.customers)), body)
     }
 
-    /// Posts JSON to the facade for existing tools, with a customer's token.
-    pub fn facade(&self, path: &str, token: &str, body: &Json) -> Result<Json, Failed> {
+    /// Posts JSON to the Cloudflare-compatible API, with a customer's token.
+    pub fn cloudflare(&self, path: &str, token: &str, body: &Json) -> Result<Json, Failed> {
         let request = Request::post(format!("https://{}/client/v4/{path}", self.customers));
         self.post_json(request.header("authorization", format!("Bearer {}", token.trim())), body)
     }
@@ -417,8 +418,8 @@ impl Rig {
     /// The JSON of a successful response; the error has the status and the body of any other.
     fn post_json(&self, request: Builder, body: &Json) -> Result<Json, Failed> {
         let request = request.header("content-type", "application/json").body(body.to_string()).unwrap();
-        let failed = |told| Failed { code: None, told };
-        let response = trusting(&self.folder.join("web.pem")).and_then(|config| exchange(&config, request));
+        let failed = |output| Failed { code: None, stderr: output };
+        let response = trusting(&self.directory.join("web.pem")).and_then(|config| exchange(&config, request));
         let response = response.map_err(|error| failed(error.to_string()))?;
         if !response.status().is_success() {
             return Err(failed(format!("{}: {}", response.status(), response.body())));
@@ -433,6 +434,6 @@ impl Rig {
 
     /// Path of the passphrase file.
     pub fn passphrase(&self) -> String {
-        self.folder.join("passphrase").display().to_string()
+        self.directory.join("passphrase").display().to_string()
     }
 }

@@ -1,7 +1,7 @@
-//! The only file of the kit's library that uses the store's client: it turns questions into [`Outcome`]s.
+//! The only file of the harness's library that uses the store's client: it turns questions into [`Outcome`]s.
 //!
 //! Invariant: if it is not certain whether a write took effect, the outcome is [`Outcome::Unknown`]. That is the case
-//! for every error after the first byte was sent: a refusal may answer a second attempt whose first attempt took
+//! for every error after the first byte was sent: a rejection may answer a second attempt whose first attempt took
 //! effect.
 
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ use super::load::LocalCopy;
 use super::streams::{Event, Tail, TailItem, Watch, WatchItem};
 
 /// Time between two status requests to a node that catches up.
-const REACH_EVERY: Duration = Duration::from_millis(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause before a stream is opened again.
 const REOPEN: Duration = Duration::from_millis(100);
 
@@ -101,7 +101,7 @@ impl Cluster {
                 }
                 last = Some((status.applied_index, status.health));
             }
-            sleep(REACH_EVERY).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         panic!("{name} is not at entry {index}, but at {last:?}");
     }

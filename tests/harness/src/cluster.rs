@@ -23,7 +23,7 @@ use super::deadline::{eventually, poll};
 use super::http::{self, Answer};
 use super::load::LocalCopy;
 use super::netns::Net;
-use super::ports::{Folder, free_address};
+use super::ports::{Directory, free_address};
 use super::process::{BINARY, Child, Failed, Program, run};
 use super::proxy::{Flow, Link, Mesh};
 use super::socket_owner::Owners;
@@ -80,7 +80,7 @@ pub struct Node {
     pub socket: PathBuf,
     /// Its RESP socket.
     pub resp_socket: PathBuf,
-    /// Its data folder.
+    /// Its data directory.
     pub data: PathBuf,
     voter: bool,
     copy: LocalCopy,
@@ -90,14 +90,14 @@ pub struct Node {
     child: Option<Child>,
 }
 
-/// A cluster. When it is dropped, its processes end, then its network and its folder are removed.
+/// A cluster. When it is dropped, its processes end, then its network and its directory are removed.
 pub struct Cluster {
     nodes: BTreeMap<String, Node>,
     /// The network.
     pub wiring: Wiring,
     owners: Owners,
     operator: Credentials,
-    folder: Folder,
+    directory: Directory,
 }
 
 // === building ===
@@ -106,23 +106,23 @@ impl Cluster {
     /// Prepares this many voters on loopback, behind proxies whose jitter depends on the seed. Starts nothing.
     pub fn new(voters: usize, seed: u64) -> Self {
         let owners = Owners::new();
-        Self::wired(voters, Wiring::Mesh(Mesh::new(owners.clone(), seed)), owners, Folder::new())
+        Self::wired(voters, Wiring::Mesh(Mesh::new(owners.clone(), seed)), owners, Directory::new())
     }
 
     /// Prepares this many voters, each in its own namespace. Starts nothing.
     pub fn in_namespaces(voters: usize, mut net: Net) -> Self {
         net.join(TEST);
-        Self::wired(voters, Wiring::Net(net), Owners::new(), Folder::new())
+        Self::wired(voters, Wiring::Net(net), Owners::new(), Directory::new())
     }
 
-    /// Prepares this many voters on loopback without proxies, in a folder. Starts nothing.
-    pub fn prepared(voters: usize, folder: Folder) -> Self {
-        Self::wired(voters, Wiring::Direct, Owners::new(), folder)
+    /// Prepares this many voters on loopback without proxies, in a directory. Starts nothing.
+    pub fn prepared(voters: usize, directory: Directory) -> Self {
+        Self::wired(voters, Wiring::Direct, Owners::new(), directory)
     }
 
-    /// Prepares, starts and initialises this many voters on loopback without proxies, in a folder, for measurements.
-    pub fn measured(voters: usize, folder: Folder) -> Self {
-        let mut cluster = Self::prepared(voters, folder);
+    /// Prepares, starts and initialises this many voters on loopback without proxies, in a directory, for measurements.
+    pub fn measured(voters: usize, directory: Directory) -> Self {
+        let mut cluster = Self::prepared(voters, directory);
         cluster.start_all();
         cluster.init();
         cluster
@@ -136,11 +136,11 @@ impl Cluster {
         cluster
     }
 
-    fn wired(voters: usize, wiring: Wiring, owners: Owners, folder: Folder) -> Self {
-        must(Command::new(BINARY).args(["pki", "init", "--cluster", CLUSTER, "--out"]).arg(folder.join("ca")));
-        fs::create_dir(folder.join("certs")).unwrap();
-        let operator = issue(&folder, "operator", "operator", None);
-        let mut cluster = Self { nodes: BTreeMap::new(), wiring, owners, operator, folder };
+    fn wired(voters: usize, wiring: Wiring, owners: Owners, directory: Directory) -> Self {
+        must(Command::new(BINARY).args(["pki", "init", "--cluster", CLUSTER, "--out"]).arg(directory.join("ca")));
+        fs::create_dir(directory.join("certs")).unwrap();
+        let operator = issue(&directory, "operator", "operator", None);
+        let mut cluster = Self { nodes: BTreeMap::new(), wiring, owners, operator, directory };
         for number in 1..=voters {
             cluster.prepare(&format!("voter{number}"), None);
         }
@@ -153,7 +153,7 @@ impl Cluster {
         self.start(name);
     }
 
-    /// Starts a voter whose folder is restored from a backup. It is a separate cluster.
+    /// Starts a voter whose directory is restored from a backup. It is a separate cluster.
     pub fn add_restored(&mut self, name: &str, backup: &Path) {
         self.prepare(name, None);
         let config = self.node(name).data.with_file_name("node.toml");
@@ -161,14 +161,14 @@ impl Cluster {
         self.start(name);
     }
 
-    /// The cluster's folder.
-    pub fn folder(&self) -> &Folder {
-        &self.folder
+    /// The cluster's directory.
+    pub fn directory(&self) -> &Directory {
+        &self.directory
     }
 
-    /// A path in the cluster's folder.
+    /// A path in the cluster's directory.
     pub fn place(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.directory.join(name)
     }
 
     /// Starts a replica that follows these nodes and prefers the first one.
@@ -195,7 +195,7 @@ impl Cluster {
                 (listen, listen, SocketAddr::from((Ipv4Addr::LOCALHOST, ADMIN_PORT)))
             }
         };
-        let place = self.folder.join(name);
+        let place = self.directory.join(name);
         fs::create_dir(&place).unwrap();
         let config = place.join("node.toml");
         let (socket, number) = (place.join("kv.sock"), u32::try_from(self.nodes.len()).expect("there are few nodes"));
@@ -211,7 +211,7 @@ impl Cluster {
             child: None,
         };
         let upstreams = upstreams.map(|names| names.iter().map(|name| self.node(name).advertise).collect());
-        let credentials = issue(&self.folder, role, name, Some(listen.ip()));
+        let credentials = issue(&self.directory, role, name, Some(listen.ip()));
         fs::write(config, file(name, listen, &node, &credentials, upstreams)).unwrap();
         self.nodes.insert(name.to_owned(), node);
     }
@@ -243,7 +243,7 @@ impl Cluster {
 
     /// A client's certificate, of the role `authority`, `operator` or `edge`.
     pub fn credentials(&self, role: &str, name: &str) -> Credentials {
-        issue(&self.folder, role, name, None)
+        issue(&self.directory, role, name, None)
     }
 }
 
@@ -482,10 +482,10 @@ impl Cluster {
 
     /// Runs a function on a thread in the clients' place: its connections go through the network under test. That
     /// includes a runtime that the function builds, but not one that was built before.
-    pub fn as_client<T: Send + 'static>(&self, act: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    pub fn as_client<T: Send + 'static>(&self, action: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         match &self.wiring {
-            Wiring::Direct | Wiring::Mesh(_) => thread::spawn(act),
-            Wiring::Net(net) => net.spawn(TEST, act),
+            Wiring::Direct | Wiring::Mesh(_) => thread::spawn(action),
+            Wiring::Net(net) => net.spawn(TEST, action),
         }
     }
 }
@@ -553,15 +553,15 @@ fn leader_in(status: &Json) -> Option<(u64, String)> {
 
 fn json(command: &mut Command, bound: Duration) -> Result<Json, Failed> {
     let out = run(command, bound)?;
-    serde_json::from_str(&out).map_err(|error| Failed { code: Some(0), told: format!("{error} in {out:?}") })
+    serde_json::from_str(&out).map_err(|error| Failed { code: Some(0), stderr: format!("{error} in {out:?}") })
 }
 
 fn must(command: &mut Command) {
     run(command, COMMAND_MAX).unwrap_or_else(|failed| panic!("{command:?}: {failed:?}"));
 }
 
-fn issue(folder: &Folder, role: &str, name: &str, address: Option<IpAddr>) -> Credentials {
-    let (ca, to) = (folder.join("ca"), folder.join("certs").join(format!("{role}-{name}")));
+fn issue(directory: &Directory, role: &str, name: &str, address: Option<IpAddr>) -> Credentials {
+    let (ca, to) = (directory.join("ca"), directory.join("certs").join(format!("{role}-{name}")));
     let mut command = Command::new(BINARY);
     command.args(["pki", "issue", "--role", role, "--name", name, "--ca"]).arg(&ca).arg("--out").arg(&to);
     if let Some(address) = address {
@@ -581,7 +581,7 @@ fn file(
     credentials: &Credentials,
     upstreams: Option<Vec<SocketAddr>>,
 ) -> String {
-    let path = |path: &Path| Toml::from(path.to_str().expect("a folder for temporary files has a plain name"));
+    let path = |path: &Path| Toml::from(path.to_str().expect("a directory for temporary files has a plain name"));
     let mut table = Table::new();
     table.insert("cluster".to_owned(), CLUSTER.into());
     table.insert("name".to_owned(), name.into());

@@ -15,7 +15,7 @@ const MOUNT_MAX: Duration = Duration::from_secs(10);
 pub struct Disk(PathBuf);
 
 impl Disk {
-    /// Mounts a file system at a folder, which is created.
+    /// Mounts a file system at a directory, which is created.
     ///
     /// # Errors
     /// The reason why nothing can be mounted here.
@@ -27,7 +27,7 @@ impl Disk {
         fs::create_dir(at).unwrap();
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &format!("size={size},mode=0700"), "cinnabar-test"]).arg(at);
-        run(&mut command, MOUNT_MAX).map(|_| Self(at.to_owned())).map_err(|failed| failed.told)
+        run(&mut command, MOUNT_MAX).map(|_| Self(at.to_owned())).map_err(|failed| failed.stderr)
     }
 
     /// Changes its size.
@@ -54,7 +54,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // The processes may still run; the files left are in a folder that is removed with the test.
+        // The processes may still run; the files left are in a directory that is removed with the test.
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.0), MOUNT_MAX);
     }
 }

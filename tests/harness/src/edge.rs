@@ -1,4 +1,4 @@
-//! Data centres over a running authority: enrolled edge nodes with sealed keys, each with a terminator.
+//! Data centers over a running authority: enrolled edge nodes with sealed keys, each with a terminator.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ use cinnabar_runtime::Env;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256};
 use serde_json::Value as Json;
 
-use crate::authority::{Rig, Setup, value};
+use crate::authority::{Fixture, Setup, value};
 use crate::cluster::{CLUSTER, Cluster};
 use crate::deadline::eventually;
 use crate::http::{self, Answer};
@@ -27,14 +27,14 @@ use crate::visitor::Visitor;
 pub const READY_MAX: Duration = Duration::from_secs(60);
 /// Time limit of one command.
 const COMMAND_MAX: Duration = Duration::from_secs(60);
-/// Read cache of a node; it is small because all data centres are on one machine.
+/// Read cache of a node; it is small because all data centers are on one machine.
 const CACHE: &str = "64MiB";
 /// Validity of a certificate unless a test sets another one.
 const LONG: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The zone of every certificate here.
 pub const ZONE: &str = "shop";
 /// Lines for `[router]` with which a busy machine fails no handshake. By default, a key's only holder has one second.
-pub const PATIENT: &str = "attempt = \"4s\"\ndeadline = \"9s\"\n";
+pub const LONG_TIMEOUTS: &str = "attempt = \"4s\"\ndeadline = \"9s\"\n";
 
 /// Labels in addition to the usual ones.
 const SCHEMA: &str = r#"
@@ -49,7 +49,7 @@ values = ["top_secret", "none"]
 default = "none"
 "#;
 
-/// A data centre of the tests: name, country, further attributes, and its position on a line, in milliseconds.
+/// A data center of the tests: name, country, further attributes, and its position on a line, in milliseconds.
 type Site = (&'static str, &'static str, &'static str, u32);
 
 const SITES: [Site; 6] = [
@@ -61,11 +61,11 @@ const SITES: [Site; 6] = [
     ("nrt", "JP", "region = [\"APAC\"], organization = \"weapons\", clearance = \"top_secret\"", 150),
 ];
 
-/// One data centre: an edge node and a terminator.
+/// One data center: an edge node and a terminator.
 pub struct Edge {
-    /// Name of the data centre, whose machine has this name with `-1`; or the name of a further machine, as `fra-2`.
+    /// Name of the data center, whose machine has this name with `-1`; or the name of a further machine, as `fra-2`.
     pub id: &'static str,
-    /// Its folder, with everything except the sealing key.
+    /// Its directory, with everything except the sealing key.
     pub dir: PathBuf,
     /// Address for visitors.
     pub visitors: SocketAddr,
@@ -79,11 +79,11 @@ pub struct Edge {
     children: [Option<Child>; 2],
 }
 
-/// An authority, its voters, and data centres.
-pub struct EdgeRig {
+/// An authority, its voters, and data centers.
+pub struct EdgeFixture {
     /// Authority and voters.
-    pub rig: Rig,
-    /// The data centres.
+    pub core: Fixture,
+    /// The data centers.
     pub edges: Vec<Edge>,
     /// The customer's token.
     pub token: PathBuf,
@@ -113,62 +113,67 @@ fn issuer() -> CertifiedIssuer<'static, KeyPair> {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Writes `door.pem` and `door.key`, which all Keyless doors show to their clients.
-fn write_door_certificate(folder: &Path) {
-    let door = rcgen::generate_simple_self_signed(["localhost", "127.0.0.1"].map(str::to_owned)).unwrap();
-    fs::write(folder.join("door.pem"), door.cert.pem()).unwrap();
-    let key = door.signing_key.serialize_pem();
-    cinnabar_runtime::file::write_synced(&folder.join("door.key"), key.as_bytes(), 0o600, true).unwrap();
+/// Writes `keyless.pem` and `keyless.key`, which all Keyless listeners show to their clients.
+fn write_listener_certificate(directory: &Path) {
+    let listener = rcgen::generate_simple_self_signed(["localhost", "127.0.0.1"].map(str::to_owned)).unwrap();
+    fs::write(directory.join("keyless.pem"), listener.cert.pem()).unwrap();
+    let key = listener.signing_key.serialize_pem();
+    cinnabar_runtime::file::write_synced(&directory.join("keyless.key"), key.as_bytes(), 0o600, true).unwrap();
 }
 
 // === building ===
 
-impl EdgeRig {
-    /// Starts one voter, an authority and these data centres of the tests with the timeouts of [`PATIENT`], and waits
-    /// until every machine has reported.
+impl EdgeFixture {
+    /// Starts one voter, an authority and these data centers of the tests with the timeouts of [`LONG_TIMEOUTS`], and
+    /// waits until every machine has reported.
     pub fn running(seed: u64, sites: &[&str]) -> Self {
-        Self::tested(Cluster::running(1, seed), sites, PATIENT)
+        Self::tested(Cluster::running(1, seed), sites, LONG_TIMEOUTS)
     }
 
     /// The same over running voters, with these lines for `[router]`.
     pub fn tested(cluster: Cluster, sites: &[&str], router: &str) -> Self {
         let setup = Setup { demo: true, inventory: &inventory(), schema: Some(SCHEMA) };
-        let mut rig = Rig::prepared_with(cluster, &setup);
-        rig.start();
+        let mut fixture = Fixture::prepared_with(cluster, &setup);
+        fixture.start();
         let wanted = SITES.iter().map(|site| site.0).filter(|id| sites.contains(id));
         let round_trip_us: fn(&str, &str) -> u32 = |one, other| {
             let at = |id: &str| SITES.iter().find(|site| site.0 == id).map_or(0, |site| site.3);
             1000 + at(one).abs_diff(at(other)) * 1000
         };
-        Self::routed(rig, &wanted.collect::<Vec<_>>(), round_trip_us, router)
+        Self::routed(fixture, &wanted.collect::<Vec<_>>(), round_trip_us, router)
     }
 
-    /// Starts data centres of the inventory over a running authority, and waits until every machine is ready, has
+    /// Starts data centers of the inventory over a running authority, and waits until every machine is ready, has
     /// reported and has its attribute key. `round_trip_us` returns the simulated round trip between two of them.
-    pub fn over(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> Self {
-        Self::routed(rig, sites, round_trip_us, PATIENT)
+    pub fn over(fixture: Fixture, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> Self {
+        Self::routed(fixture, sites, round_trip_us, LONG_TIMEOUTS)
     }
 
-    /// The same with these lines for `[router]`, in place of [`PATIENT`], in every node's configuration.
-    pub fn routed(rig: Rig, sites: &[&'static str], round_trip_us: fn(&str, &str) -> u32, router: &str) -> Self {
+    /// The same with these lines for `[router]`, in place of [`LONG_TIMEOUTS`], in every node's configuration.
+    pub fn routed(
+        fixture: Fixture,
+        sites: &[&'static str],
+        round_trip_us: fn(&str, &str) -> u32,
+        router: &str,
+    ) -> Self {
         // For as long as somebody may want to try something in the demonstration.
-        rig.command(&["unseal", "--for", "1h", "--passphrase-file", &rig.passphrase()]).unwrap();
-        let token = rig.folder.join("token");
-        cinnabar_runtime::file::write_synced(&token, rig.zone(ZONE, "shop.example", &[]).as_bytes(), 0o600, true)
+        fixture.command(&["unseal", "--for", "1h", "--passphrase-file", &fixture.passphrase()]).unwrap();
+        let token = fixture.directory.join("token");
+        cinnabar_runtime::file::write_synced(&token, fixture.zone(ZONE, "shop.example", &[]).as_bytes(), 0o600, true)
             .unwrap();
         let ca = issuer();
-        fs::write(rig.folder.join("shop-ca.pem"), ca.pem()).unwrap();
-        write_door_certificate(rig.folder.path());
-        let edges = sites.iter().map(|&id| Edge::new(&rig, id)).collect();
-        let mut all = Self { rig, edges, token, round_trip_us, router: router.to_owned(), ca };
+        fs::write(fixture.directory.join("shop-ca.pem"), ca.pem()).unwrap();
+        write_listener_certificate(fixture.directory.path());
+        let edges = sites.iter().map(|&id| Edge::new(&fixture, id)).collect();
+        let mut all = Self { core: fixture, edges, token, round_trip_us, router: router.to_owned(), ca };
         all.enrol();
         (0..all.edges.len()).for_each(|n| all.edges[n].launch());
         all.edges.iter().for_each(Edge::await_ready);
         eventually(READY_MAX, "every machine has reported", || {
-            let listed = all.rig.operate(&["machine", "list"]).ok()?;
+            let listed = all.core.operate(&["machine", "list"]).ok()?;
             let machines = listed["machines"].as_array()?;
-            let told = |machine: &&Json| machine["address"].as_str().is_some_and(|at| !at.is_empty());
-            (machines.iter().filter(told).count() == all.edges.len()).then_some(())
+            let reported = |machine: &&Json| machine["address"].as_str().is_some_and(|at| !at.is_empty());
+            (machines.iter().filter(reported).count() == all.edges.len()).then_some(())
         });
         // A machine without its attribute key does not count as a holder yet, so the first upload would be refused.
         for edge in &all.edges {
@@ -180,7 +185,7 @@ impl EdgeRig {
     }
 
     fn enrol(&self) {
-        let cluster = &self.rig.cluster;
+        let cluster = &self.core.cluster;
         let relays = cluster.names_of(false).into_iter().map(|name| cluster.node(&name).advertise);
         let upstreams: Vec<SocketAddr> = relays.chain(cluster.voter_addresses()).collect();
         let upstreams = &upstreams;
@@ -191,10 +196,10 @@ impl EdgeRig {
         });
     }
 
-    /// Adds a data centre whose node follows these nodes. The node is not started: its folder contains the files from
-    /// enrolment.
+    /// Adds a data center whose node follows these nodes. The node is not started: its directory contains the files
+    /// from enrolment.
     pub fn join(&mut self, id: &'static str, upstreams: &[SocketAddr]) {
-        let edge = Edge::new(&self.rig, id);
+        let edge = Edge::new(&self.core, id);
         self.enrol_one(&edge, upstreams);
         self.edges.push(edge);
     }
@@ -213,19 +218,19 @@ impl EdgeRig {
         self.enrol_machine(edge, &[]);
     }
 
-    /// Enrols a data centre's machine again, over its existing files.
+    /// Enrols a data center's machine again, over its existing files.
     pub fn enrol_again(&self, id: &str) {
         self.enrol_machine(self.edge(id), &["--again"]);
     }
 
     fn enrol_machine(&self, edge: &Edge, more: &[&str]) {
-        let granted = self.rig.operate(&["machine", "token", &edge.machine()]).unwrap();
+        let granted = self.core.operate(&["machine", "token", &edge.machine()]).unwrap();
         let token = granted["token"].as_str().unwrap();
         cinnabar_runtime::file::write_synced(&edge.dir.join("token"), token.as_bytes(), 0o600, true).unwrap();
         self.use_token(edge, more).unwrap();
     }
 
-    /// Enrols a data centre's machine with the token of its last enrolment.
+    /// Enrols a data center's machine with the token of its last enrolment.
     ///
     /// # Errors
     /// The command's error output.
@@ -238,12 +243,12 @@ impl EdgeRig {
             .arg(edge.dir.join("edge.toml"))
             .arg("--token-file")
             .arg(edge.dir.join("token"));
-        enrol.args(["--authority", &format!("https://{}", self.rig.customers), "--ca"]);
-        run(enrol.arg(self.rig.folder.join("web.pem")), COMMAND_MAX)
+        enrol.args(["--authority", &format!("https://{}", self.core.customers), "--ca"]);
+        run(enrol.arg(self.core.directory.join("web.pem")), COMMAND_MAX)
     }
 
     fn config(&self, edge: &Edge, upstreams: &[SocketAddr]) -> String {
-        let (dir, shared) = (edge.dir.display(), self.rig.folder.path().display());
+        let (dir, shared) = (edge.dir.display(), self.core.directory.path().display());
         let upstreams: Vec<String> = upstreams.iter().map(|at| format!("\"{at}\"")).collect();
         let upstreams = upstreams.join(", ");
         format!(
@@ -251,18 +256,19 @@ impl EdgeRig {
              admin_listen = \"{}\"\nupstreams = [{upstreams}]\ncache_bytes = \"{CACHE}\"\n\
              tls = {{ ca = \"{dir}/ca.pem\", cert = \"{dir}/machine.pem\", key = \"{dir}/machine.key\" }}\n\
              [signer]\nlisten = \"{}\"\n[local]\nsocket = \"{dir}/sign.sock\"\n[authority]\naddress = \"{}\"\n\
-             [keyless]\nsocket = \"{dir}/door.sock\"\ncert = \"{shared}/door.pem\"\nkey = \"{shared}/door.key\"\n\
+             [keyless]\nsocket = \"{dir}/keyless.sock\"\ncert = \"{shared}/keyless.pem\"\nkey = \
+             \"{shared}/keyless.key\"\n\
              [machine]\nsealing_key = \"{}\"\n[router]\ndistance = \"{dir}/distances.toml\"\n{}",
             edge.store,
             edge.admin,
             edge.signer,
-            self.rig.listen,
+            self.core.listen,
             self.sealing_key(edge.id).display(),
             self.router,
         )
     }
 
-    /// Simulated round trips between all data centres, as a table for the simulator.
+    /// Simulated round trips between all data centers, as a table for the simulator.
     pub fn round_trips(&self) -> String {
         let ids = || self.edges.iter().map(|edge| edge.id);
         let pairs = ids().flat_map(|from| ids().filter(move |to| from < *to).map(move |to| (from, to)));
@@ -278,29 +284,29 @@ impl EdgeRig {
         format!("[round_trip_us]\n{}[addresses]\n{}", trips.collect::<String>(), places.collect::<String>())
     }
 
-    /// Path of a machine's sealing key, which is not in the machine's folder.
+    /// Path of a machine's sealing key, which is not in the machine's directory.
     pub fn sealing_key(&self, id: &str) -> PathBuf {
-        self.rig.folder.join(format!("{id}.sealing"))
+        self.core.directory.join(format!("{id}.sealing"))
     }
 }
 
 // === asking ===
 
-impl EdgeRig {
-    /// A data centre.
+impl EdgeFixture {
+    /// A data center.
     pub fn edge(&self, id: &str) -> &Edge {
         self.edges.iter().find(|edge| edge.id == id).unwrap()
     }
 
-    /// A data centre, for stopping or starting it.
+    /// A data center, for stopping or starting it.
     pub fn edge_mut(&mut self, id: &str) -> &mut Edge {
         self.edges.iter_mut().find(|edge| edge.id == id).unwrap()
     }
 
     /// Runs a customer's command; returns the JSON output.
     pub fn customer(&self, args: &[&str]) -> Result<Json, Failed> {
-        let told = self.rig.ask_as_customer(&[args, &["-o", "json"]].concat(), &self.token)?;
-        Ok(serde_json::from_str(&told).unwrap())
+        let reported = self.core.ask_as_customer(&[args, &["-o", "json"]].concat(), &self.token)?;
+        Ok(serde_json::from_str(&reported).unwrap())
     }
 
     /// Creates a certificate for these names; returns the paths of certificate and key.
@@ -311,7 +317,7 @@ impl EdgeRig {
 
     /// Creates the next certificate for the same key; returns its path.
     pub fn renewed(&self, file: &str, names: &[&str]) -> String {
-        let key = fs::read_to_string(self.rig.folder.join(format!("{file}.key"))).unwrap();
+        let key = fs::read_to_string(self.core.directory.join(format!("{file}.key"))).unwrap();
         self.certificate_for(file, names, &KeyPair::from_pem(&key).unwrap()).0
     }
 
@@ -327,7 +333,7 @@ impl EdgeRig {
         let now = Duration::from_millis(Env::system().clock.unix_ms());
         params.not_after = rcgen::date_time_ymd(1970, 1, 1) + (now + valid);
         let write = |ending: &str, text: &str| {
-            let path = self.rig.folder.join(format!("{file}.{ending}"));
+            let path = self.core.directory.join(format!("{file}.{ending}"));
             fs::write(&path, text).unwrap();
             path.display().to_string()
         };
@@ -361,10 +367,10 @@ impl EdgeRig {
 
     /// Path of the CA of the customer's certificates.
     pub fn shop_ca(&self) -> PathBuf {
-        self.rig.folder.join("shop-ca.pem")
+        self.core.directory.join("shop-ca.pem")
     }
 
-    /// Waits until every running data centre serves a name.
+    /// Waits until every running data center serves a name.
     pub fn await_served(&self, host: &str) {
         for edge in self.edges.iter().filter(|edge| edge.runs()) {
             eventually(READY_MAX, &format!("{} serves {host}", edge.id), || {
@@ -374,20 +380,20 @@ impl EdgeRig {
     }
 }
 
-/// Data centres in a list of JSON.
+/// Data centers in a list of JSON.
 pub fn names(list: &Json) -> BTreeSet<String> {
     list.as_array().unwrap().iter().map(|name| name.as_str().unwrap().to_owned()).collect()
 }
 
-// === one data centre ===
+// === one data center ===
 
 impl Edge {
-    fn new(rig: &Rig, id: &'static str) -> Self {
-        let dir = rig.folder.join(id);
+    fn new(fixture: &Fixture, id: &'static str) -> Self {
+        let dir = fixture.directory.join(id);
         let program = |program: &str, command: &[&str], role: &str| {
             let config = dir.join(format!("{role}.toml")).display().to_string();
             let args = [command, &["--config", &config]].concat();
-            Program::built(program, &format!("{id}-{role}"), args, rig.folder.path())
+            Program::built(program, &format!("{id}-{role}"), args, fixture.directory.path())
         };
         let [visitors, store, signer] = [free_address(), free_address(), free_address()];
         let [admin, terminator_admin] = [free_address(), free_address()];
@@ -396,7 +402,7 @@ impl Edge {
         Self { id, visitors, store, signer, admin, terminator_admin, programs, children, dir }
     }
 
-    /// Name of its data centre.
+    /// Name of its data center.
     pub fn center(&self) -> &'static str {
         self.id.split_once('-').map_or(self.id, |(center, _)| center)
     }
@@ -470,7 +476,7 @@ impl Edge {
         value(&serde_json::from_str(&run(&mut get, COMMAND_MAX).ok()?).ok()?)
     }
 
-    /// Is the data centre running?
+    /// Is the data center running?
     pub fn runs(&self) -> bool {
         self.children[0].is_some()
     }

@@ -19,15 +19,15 @@ use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::authority::Rig;
+use crate::authority::Fixture;
 use crate::https::{Https, trusting};
 
 /// Minimum time between two reports of a machine: the authority refuses earlier ones.
 const REPORT_PAUSE: Duration = Duration::from_millis(5_100);
 /// Maximum time between two reports.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two requests for the generations.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Validity of their certificates, in days.
 const CERTIFICATE_DAYS: u32 = 1;
 
@@ -59,13 +59,13 @@ pub struct Fleet {
 
 impl Fleet {
     /// Starts these machines; the store must already contain them (`tools/fixtures/src/bulk.rs`).
-    pub fn start(rig: &Rig, names: Vec<String>) -> Self {
+    pub fn start(fixture: &Fixture, names: Vec<String>) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let inside = runtime.enter();
-        let (sent, heard) = watch::channel(Generations::default());
-        let token = rig.operate(&["token", "create", "--operator", "--name", "fleet"]).unwrap();
+        let (sent, received) = watch::channel(Generations::default());
+        let token = fixture.operate(&["token", "create", "--operator", "--name", "fleet"]).unwrap();
         let token = token["token"].as_str().unwrap().to_owned();
-        let authority = Https::new(rig.customers, trusting(&rig.folder.join("web.pem")).unwrap());
+        let authority = Https::new(fixture.customers, trusting(&fixture.directory.join("web.pem")).unwrap());
         runtime.spawn(async move {
             loop {
                 // The authority may be down for a while.
@@ -74,14 +74,14 @@ impl Fleet {
                 if let Some(found) = found {
                     sent.send_if_modified(|known| std::mem::replace(known, found) != found);
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        let ca = rig.cluster.place("ca");
+        let ca = fixture.cluster.place("ca");
         let ca = CertificateAuthority::load(&ca.join("ca.pem"), &ca.join("ca.key")).unwrap();
         let keys = names.into_iter().zip(0_u32..).map(|(name, n)| {
-            let (client, held) = (connect(rig, &ca, &name), Arc::<Mutex<Keys>>::default());
-            runtime.spawn(live(client, held.clone(), heard.clone(), KEYS_SPREAD_PER_MACHINE * n));
+            let (client, held) = (connect(fixture, &ca, &name), Arc::<Mutex<Keys>>::default());
+            runtime.spawn(live(client, held.clone(), received.clone(), KEYS_SPREAD_PER_MACHINE * n));
             (name, held)
         });
         let keys = keys.collect();
@@ -120,26 +120,31 @@ impl Drop for Fleet {
     }
 }
 
-fn connect(rig: &Rig, ca: &CertificateAuthority, name: &str) -> MachineClient {
+fn connect(fixture: &Fixture, ca: &CertificateAuthority, name: &str) -> MachineClient {
     let env = Env::system();
     let identity = Identity { cluster: ca.cluster().clone(), role: Role::Edge, name: name.parse().unwrap() };
     let validity = Validity::days(CERTIFICATE_DAYS, env.clock.unix_ms());
-    let folder = rig.folder.join("fleet");
-    fs::create_dir_all(&folder).unwrap();
-    let [cert, key] = ["pem", "key"].map(|ending| folder.join(format!("{name}.{ending}")));
+    let directory = fixture.directory.join("fleet");
+    fs::create_dir_all(&directory).unwrap();
+    let [cert, key] = ["pem", "key"].map(|ending| directory.join(format!("{name}.{ending}")));
     ca.issue(&identity, &[], validity, &*env.rng).unwrap().write(&cert, &key, true).unwrap();
-    let tls = Tls::load_client(&TlsFiles { ca: rig.operator.ca.clone(), cert, key }, env.clock).unwrap();
-    MachineClient::new(tls.channel(&rig.listen.to_string(), &[Role::Authority], None, env.net))
+    let tls = Tls::load_client(&TlsFiles { ca: fixture.operator.ca.clone(), cert, key }, env.clock).unwrap();
+    MachineClient::new(tls.channel(&fixture.listen.to_string(), &[Role::Authority], None, env.net))
 }
 
 /// The loop of a machine: like an edge node, it fetches missing keys after its own pause, and then reports.
-async fn live(client: MachineClient, held: Arc<Mutex<Keys>>, mut heard: watch::Receiver<Generations>, pause: Duration) {
+async fn live(
+    client: MachineClient,
+    held: Arc<Mutex<Keys>>,
+    mut received: watch::Receiver<Generations>,
+    pause: Duration,
+) {
     loop {
-        let known = *heard.borrow_and_update();
+        let known = *received.borrow_and_update();
         let newest = || held.lock().unwrap_or_else(PoisonError::into_inner).keys().next_back().copied().unwrap_or(0);
         if newest() < known.newest {
             tokio::time::sleep(pause).await;
-            // After a refusal or a missing answer, the machine asks again after its report.
+            // After a rejection or a missing answer, the machine asks again after its report.
             if let Ok(keys) = client.keys().await {
                 let keys = keys.into_iter().map(|key| (key.generation.get(), Arc::new(key.key)));
                 held.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
@@ -157,15 +162,15 @@ async fn live(client: MachineClient, held: Arc<Mutex<Keys>>, mut heard: watch::R
         match client.report(report).await {
             // Revoked, or too early.
             Ok(()) | Err(ClientError::Refused { .. }) => {}
-            Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
         let changed = async {
-            if heard.changed().await.is_err() {
+            if received.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::time::sleep(REPORT_PAUSE).await;
         // A change is reported at once.
-        let _ = tokio::time::timeout(REPORT_EVERY - REPORT_PAUSE, changed).await;
+        let _ = tokio::time::timeout(REPORT_INTERVAL - REPORT_PAUSE, changed).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Records of clients' questions and answers, and a check whether one register per key could have given these answers.
 //!
 //! Flow: a client calls [`Recorder::invoke`] before it sends and [`Pending::end`] after it received the answer;
-//! [`Recorder::finish`] returns the [`History`]; [`History::check`] asks two judges with independent methods.
+//! [`Recorder::finish`] returns the [`History`]; [`History::check`] asks two checkers with independent methods.
 //! [`search`] looks for an order of the operations that a register obeys (Wing and Gong 1993, with Lowe's memoisation,
 //! 2017). [`index_order`] takes the order from the log indexes in the answers and looks for an index that contradicts
 //! real time, a value or a condition.
@@ -253,10 +253,10 @@ pub struct History {
 }
 
 impl History {
-    /// Checks the history with both judges.
+    /// Checks the history with both checkers.
     ///
     /// # Errors
-    /// The first broken promise that was found. The judge that can name the promise is asked first.
+    /// The first broken promise that was found. The checker that can name the promise is asked first.
     ///
     /// # Panics
     /// If a value was written to one key twice: a read could then not be traced to one write, and the test is wrong.

@@ -1,14 +1,14 @@
-//! Starts whole systems of real processes: for the tests, the benchmarks, the power cuts and the siege.
+//! Starts whole systems of real processes: for the tests, the benchmarks, the power cuts and the DoS test.
 //!
-//! - [`deadline`], [`ports`], [`random`]: bounded waiting, a test's own addresses and folders, repeatable choices.
+//! - [`deadline`], [`ports`], [`random`]: bounded waiting, a test's own addresses and directories, repeatable choices.
 //! - [`process`], [`http`], [`cluster`]: starting, stopping, killing and querying the real binary.
-//! - [`authority`], [`edge`]: an authority over a cluster, and data centres with an edge node and a terminator each.
-//! - [`sites`]: data centres on the globe, for the demonstration and for benchmarks.
+//! - [`authority`], [`edge`]: an authority over a cluster, and data centers with an edge node and a terminator each.
+//! - [`sites`]: data centers on the globe, for the demonstration and for benchmarks.
 //! - [`fleet`]: machines without an edge node, which fetch keys and report.
-//! - [`network`]: data centres, such machines, and a store full of certificates, for rotations.
-//! - [`intruder`]: attacks on the encryption from a machine's folder.
+//! - [`network`]: data centers, such machines, and a store full of certificates, for rotations.
+//! - [`intruder`]: attacks on the encryption from a machine's directory.
 //! - [`visitor`], [`visitors`]: handshakes as a browser makes them; many of them, continuously.
-//! - [`client`]: reading, writing and watching, with results in the form that the judges need.
+//! - [`client`]: reading, writing and watching, with results in the form that the checkers need.
 //! - [`load`], [`readers`], [`scale`]: clients, watchers and downstreams for the duration of a run, and the length of a
 //!   run.
 //! - [`proxy`], [`socket_owner`], [`netns`]: cutting, slowing and narrowing the links between processes.
@@ -17,7 +17,7 @@
 //! - [`history`], [`streams`]: recording questions and answers, and checking whether a correct store could have given
 //!   these answers.
 //!
-//! Invariant: a judge is not trusted until it has refused every kind of broken record that it must detect; its tests
+//! Invariant: a checker is not trusted until it has refused every kind of broken record that it must detect; its tests
 //! are next to it.
 #![allow(missing_docs, reason = "a variant's documentation describes its fields as well")]
 #![allow(rustdoc::private_intra_doc_links, reason = "the tests' authors read its source")]

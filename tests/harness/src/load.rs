@@ -5,7 +5,7 @@
 //! visible.
 //!
 //! Invariants: a value is written only once per key. A key is replaced by a new one after some operations, so that a
-//! judge's work on one key has a limit. Reads of a copy are not compared with reads from before a restart of its
+//! checker's work on one key has a limit. Reads of a copy are not compared with reads from before a restart of its
 //! process, which starts from the disk.
 
 use std::collections::HashMap;
@@ -26,7 +26,7 @@ use super::deadline::eventually;
 use super::history::{Outcome, Recorder};
 use super::random::Random;
 
-/// Maximum wait of an impatient client; an election takes longer, so its writes stay without an answer.
+/// The short timeout of a client; an election takes longer, so its writes stay without an answer.
 const HASTY_MAX: Duration = Duration::from_millis(700);
 /// Maximum wait of a client of one voter: a voter that is cut off must not answer from its old state.
 const PINNED_MAX: Duration = Duration::from_millis(1_500);
@@ -82,11 +82,11 @@ pub struct Mix {
     pub sizes: &'static [usize],
     /// Maximum pause of a client after an operation.
     pub pause: Duration,
-    /// Maximum wait of a patient client for an answer.
+    /// The long timeout of a client.
     pub deadline: Duration,
-    /// Are half of the clients impatient? Every fourth client gives up early, and every fourth client uses only one
-    /// voter.
-    pub impatient: bool,
+    /// Do half of the clients have short timeouts? Every fourth client gives up early, and every fourth client uses
+    /// only one voter.
+    pub short_timeouts: bool,
 }
 
 impl Mix {
@@ -98,7 +98,7 @@ impl Mix {
         sizes: &[16, 16, 100, 100, 100, 100, 1_000, 1_000, 4_000, 20_480],
         pause: Duration::from_millis(20),
         deadline: Duration::from_secs(30),
-        impatient: true,
+        short_timeouts: true,
     };
 }
 
@@ -190,8 +190,8 @@ fn client(mix: &Mix, number: u32, voters: &[SocketAddr], credentials: &Credentia
     let (turn, kind) = (number as usize / 4 % voters.len(), number % 4);
     voters.rotate_left(turn);
     match kind {
-        1 if mix.impatient => Store::over_tls(&voters, credentials, HASTY_MAX),
-        2 if mix.impatient => Store::over_tls(&voters[..1], credentials, PINNED_MAX),
+        1 if mix.short_timeouts => Store::over_tls(&voters, credentials, HASTY_MAX),
+        2 if mix.short_timeouts => Store::over_tls(&voters[..1], credentials, PINNED_MAX),
         _ => Store::over_tls(&voters, credentials, mix.deadline),
     }
 }

@@ -62,13 +62,13 @@ pub fn rss_mib(pid: u32) -> f64 {
     (kib / 1024.0).round()
 }
 
-/// Size of a folder on its disk, in MiB.
-pub fn disk_mib(folder: &Path) -> f64 {
-    let (mut bytes, mut folders) = (0, vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Size of a directory on its disk, in MiB.
+pub fn disk_mib(directory: &Path) -> f64 {
+    let (mut bytes, mut directories) = (0, vec![directory.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             match entry.metadata() {
-                Ok(found) if found.is_dir() => folders.push(entry.path()),
+                Ok(found) if found.is_dir() => directories.push(entry.path()),
                 Ok(found) => bytes += found.blocks() * 512,
                 Err(_) => {}
             }
@@ -134,7 +134,7 @@ impl Usage {
 }
 
 /// Time between two readings of the watched processes' memory.
-const WATCH_EVERY: Duration = Duration::from_millis(200);
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Measures the total memory of several processes.
 pub struct Watched {
@@ -152,7 +152,7 @@ impl Watched {
         let thread = thread::spawn(move || {
             let mut most = mib();
             while !ended.load(Ordering::Relaxed) {
-                thread::sleep(WATCH_EVERY);
+                thread::sleep(WATCH_INTERVAL);
                 most = most.max(mib());
             }
             most

@@ -108,23 +108,23 @@ impl Net {
     ///
     /// # Panics
     /// If the function panics, or the namespace does not exist.
-    pub fn within<T: Send>(&self, name: &str, act: impl FnOnce() -> T + Send) -> T {
+    pub fn within<T: Send>(&self, name: &str, action: impl FnOnce() -> T + Send) -> T {
         let enter = self.entrance(name);
         thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 enter();
-                act()
+                action()
             });
             inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
     /// Like [`Net::within`], but does not wait. Threads that the function starts are inside as well.
-    pub fn spawn<T: Send + 'static>(&self, name: &str, act: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    pub fn spawn<T: Send + 'static>(&self, name: &str, action: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         let enter = self.entrance(name);
         thread::spawn(|| {
             enter();
-            act()
+            action()
         })
     }
 
@@ -303,24 +303,24 @@ mod tests {
         net.cut_one_way("a", "b");
         caller.write_all(b"kept").unwrap();
         node.write_all(b"hello").unwrap();
-        let mut heard = [0; 5];
+        let mut received = [0; 5];
         caller.set_read_timeout(Some(SOON)).unwrap();
-        caller.read_exact(&mut heard).unwrap();
-        assert_eq!(&heard, b"hello");
+        caller.read_exact(&mut received).unwrap();
+        assert_eq!(&received, b"hello");
         node.set_read_timeout(Some(SILENCE)).unwrap();
-        assert_eq!(node.read(&mut heard).unwrap_err().kind(), ErrorKind::WouldBlock);
+        assert_eq!(node.read(&mut received).unwrap_err().kind(), ErrorKind::WouldBlock);
         net.heal();
         node.set_read_timeout(Some(SOON)).unwrap();
-        node.read_exact(&mut heard[..4]).unwrap();
-        assert_eq!(&heard[..4], b"kept");
+        node.read_exact(&mut received[..4]).unwrap();
+        assert_eq!(&received[..4], b"kept");
     }
 
     #[test]
     fn a_program_runs_inside_and_nothing_is_left_outside() {
         let Some(net) = pair() else { return };
-        let folder = super::super::ports::Folder::new();
+        let directory = super::super::ports::Directory::new();
         let command = ["sh", "-c", "ip -4 -o address show dev net0; exec sleep 600"].map(PathBuf::from).to_vec();
-        let program = Program { name: "inside".to_owned(), command, env: Vec::new(), log: folder.join("log") };
+        let program = Program { name: "inside".to_owned(), command, env: Vec::new(), log: directory.join("log") };
         let mut child = net.program("b", program).start();
         child.await_line("10.77.0.2", SOON);
         child.kill_9();

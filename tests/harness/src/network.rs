@@ -1,8 +1,8 @@
-//! A network for rotations: data centres with an edge node each, machines without one, and a store that is full of
+//! A network for rotations: data centers with an edge node each, machines without one, and a store that is full of
 //! certificates under many policies.
 //!
-//! Flow: the data centres start over an empty store; `tools/fixtures/src/bulk.rs` fills it while the authority is down;
-//! the other machines fetch their keys. Every certificate can be visited at every data centre.
+//! Flow: the data centers start over an empty store; `tools/fixtures/src/bulk.rs` fills it while the authority is down;
+//! the other machines fetch their keys. Every certificate can be visited at every data center.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use crate::authority::{Rig, Setup};
+use crate::authority::{Fixture, Setup};
 use crate::cluster::Cluster;
 use crate::deadline::eventually;
-use crate::edge::EdgeRig;
+use crate::edge::EdgeFixture;
 use crate::fleet::Fleet;
-use crate::ports::Folder;
+use crate::ports::Directory;
 use crate::process::run;
 use crate::visitor::Visitor;
 use crate::visitors::Visitors;
 
-/// Names of data centres.
+/// Names of data centers.
 const IDS: [&str; 24] = [
     "fra", "ams", "cdg", "mad", "iad", "gru", "nrt", "syd", "lhr", "waw", "mxp", "arn", "sfo", "yyz", "scl", "sin",
     "bom", "icn", "jnb", "dxb", "dub", "vie", "prg", "lis",
 ];
-/// Their countries and regions. Data centres take them in turn.
+/// Their countries and regions. Data centers take them in turn.
 const PLACES: [(&str, &str); 8] = [
     ("DE", "WEUR"),
     ("NL", "WEUR"),
@@ -36,7 +36,7 @@ const PLACES: [(&str, &str); 8] = [
     ("JP", "APAC"),
     ("AU", "OC"),
 ];
-/// Simulated round trip between two data centres, in microseconds.
+/// Simulated round trip between two data centers, in microseconds.
 const ROUND_TRIP_US: u32 = 5_000;
 /// Number of certificates in one zone.
 const PER_ZONE: usize = 1_000;
@@ -46,7 +46,7 @@ const PER_ZONE: usize = 1_000;
 pub struct Size {
     /// Number of voters.
     pub voters: usize,
-    /// Number of data centres, each with an edge node.
+    /// Number of data centers, each with an edge node.
     pub edges: usize,
     /// Number of machines without an edge node.
     pub machines: usize,
@@ -54,7 +54,7 @@ pub struct Size {
     pub policies: usize,
     /// Number of certificates.
     pub certificates: usize,
-    /// Maximum time until the store is filled and every data centre has all of it.
+    /// Maximum time until the store is filled and every data center has all of it.
     pub fill_max: Duration,
     /// Further lines for `[router]` in every edge node's configuration.
     pub router: &'static str,
@@ -62,8 +62,8 @@ pub struct Size {
 
 /// A running network with a full store.
 pub struct Network {
-    /// Authority, voters and data centres.
-    pub edge: EdgeRig,
+    /// Authority, voters and data centers.
+    pub edge: EdgeFixture,
     /// Machines without an edge node.
     pub fleet: Fleet,
     size: Size,
@@ -85,8 +85,8 @@ fn machine(id: &str, data_center: &str) -> String {
 }
 
 impl Network {
-    /// Starts a network in a folder.
-    pub fn start(size: Size, folder: Folder) -> Self {
+    /// Starts a network in a directory.
+    pub fn start(size: Size, directory: Directory) -> Self {
         let ids = &IDS[..size.edges];
         let others: Vec<(String, &str)> = (0..size.machines)
             .map(|n| (format!("{}-{}", ids[n % ids.len()], n / ids.len() + 2), ids[n % ids.len()]))
@@ -94,16 +94,16 @@ impl Network {
         let nodes: String = ids.iter().map(|id| machine(&format!("{id}-1"), id)).collect();
         let without = data_centers(&size) + &others.iter().map(|(id, center)| machine(id, center)).collect::<String>();
         let setup = Setup { demo: true, inventory: &format!("{without}{nodes}"), schema: None };
-        let mut rig = Rig::prepared_with(Cluster::measured(size.voters, folder), &setup);
-        rig.start();
-        let mut edge = EdgeRig::routed(rig, ids, |_, _| ROUND_TRIP_US, size.router);
-        fs::write(edge.rig.folder.join("without.toml"), without).unwrap();
-        edge.rig.stop();
-        let visitor = fill(&edge.rig, &size);
+        let mut fixture = Fixture::prepared_with(Cluster::measured(size.voters, directory), &setup);
+        fixture.start();
+        let mut edge = EdgeFixture::routed(fixture, ids, |_, _| ROUND_TRIP_US, size.router);
+        fs::write(edge.core.directory.join("without.toml"), without).unwrap();
+        edge.core.stop();
+        let visitor = fill(&edge.core, &size);
         // Every edge node verifies the whole store meanwhile, on the same processors.
-        edge.rig.start_within(size.fill_max);
-        edge.rig.unseal();
-        let fleet = Fleet::start(&edge.rig, others.into_iter().map(|(id, _)| id).collect());
+        edge.core.start_within(size.fill_max);
+        edge.core.unseal();
+        let fleet = Fleet::start(&edge.core, others.into_iter().map(|(id, _)| id).collect());
         let network = Self { edge, fleet, size, visitor };
         network.await_filled();
         network
@@ -126,7 +126,7 @@ impl Network {
         });
     }
 
-    /// Visitors who visit every running data centre, for one certificate after the other.
+    /// Visitors who visit every running data center, for one certificate after the other.
     pub fn visitors(&self, every: Duration) -> Visitors {
         let places = self.edge.edges.iter().filter(|edge| edge.runs()).map(|edge| (edge.id, edge.visitors));
         let names = (0..self.size.certificates).map(|n| self.name(n)).collect();
@@ -140,14 +140,14 @@ impl Network {
 
     /// Status of the rotation; `None` if the authority does not answer.
     pub fn status(&self) -> Option<Json> {
-        self.edge.rig.operate(&["rotate", "status"]).ok()
+        self.edge.core.operate(&["rotate", "status"]).ok()
     }
 }
 
 /// Fills the store; returns a visitor who trusts its certificates.
-fn fill(rig: &Rig, size: &Size) -> Visitor {
-    let issuer = rig.folder.join("bulk-ca.pem");
-    let mut bulk = rig.bulk("without.toml");
+fn fill(fixture: &Fixture, size: &Size) -> Visitor {
+    let issuer = fixture.directory.join("bulk-ca.pem");
+    let mut bulk = fixture.bulk("without.toml");
     bulk.args(["--certificates", &size.certificates.to_string(), "--policies", &size.policies.to_string()]);
     run(bulk.args(["--per-zone", &PER_ZONE.to_string()]).arg("--issuer").arg(&issuer), size.fill_max).unwrap();
     Visitor::trusting(&issuer)

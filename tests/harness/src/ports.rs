@@ -1,4 +1,4 @@
-//! Addresses and folders that belong to one test.
+//! Addresses and directories that belong to one test.
 //!
 //! Invariant: two tests never get the same port, in one process or in several, and a port stays free while its node is
 //! down. A process reserves whole blocks of ports by listening on the first port of each until it exits. The kernel
@@ -75,51 +75,51 @@ fn kernel_ports_begin() -> u16 {
     if begin > PORT_MIN { begin } else { KERNEL_PORT_DEFAULT }
 }
 
-/// A folder that is removed when the test succeeds. When the test panics, the folder stays and its path is printed on
-/// standard error.
+/// A directory that is removed when the test succeeds. When the test panics, the directory stays and its path is
+/// printed on standard error.
 ///
 /// Its path is short: the path of a Unix socket has 107 bytes at most.
 #[derive(Debug)]
-pub struct Folder {
+pub struct Directory {
     path: PathBuf,
-    /// The guard that removes the folder; `None` for a folder that stays.
+    /// The guard that removes the directory; `None` for a directory that stays.
     temporary: Option<TempDir>,
 }
 
-impl Folder {
-    /// An empty folder.
+impl Directory {
+    /// An empty directory.
     ///
     /// # Panics
-    /// If the folder cannot be created.
+    /// If the directory cannot be created.
     pub fn new() -> Self {
         Self::within(&env::temp_dir())
     }
 
-    /// An empty folder in this one.
+    /// An empty directory in this one.
     ///
     /// # Panics
-    /// If the folder cannot be created.
+    /// If the directory cannot be created.
     pub fn within(parent: &Path) -> Self {
         let made = tempfile::Builder::new().prefix("cn").tempdir_in(parent);
-        let made = made.unwrap_or_else(|error| panic!("no folder in {}: {error}", parent.display()));
+        let made = made.unwrap_or_else(|error| panic!("no directory in {}: {error}", parent.display()));
         Self { path: made.path().to_owned(), temporary: Some(made) }
     }
 
-    /// An existing folder that always stays.
+    /// An existing directory that always stays.
     pub fn at(path: &Path) -> Self {
         Self { path: path.to_owned(), temporary: None }
     }
 
-    /// The same folder, but it always stays.
+    /// The same directory, but it always stays.
     pub fn kept(mut self) -> Self {
         self.temporary.take().map(TempDir::keep);
         self
     }
 
-    /// A folder for another part of the same system: next to this one, or this one if it always stays.
+    /// A directory for another part of the same system: next to this one, or this one if it always stays.
     pub fn sibling(&self) -> Self {
         match &self.temporary {
-            Some(_) => Self::within(self.path.parent().expect("it was made in a folder")),
+            Some(_) => Self::within(self.path.parent().expect("it was made in a directory")),
             None => Self::at(&self.path),
         }
     }
@@ -135,16 +135,16 @@ impl Folder {
     }
 }
 
-impl Default for Folder {
+impl Default for Directory {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
-        if let Some(folder) = self.temporary.take().filter(|_| thread::panicking()) {
-            eprintln!("files of the failed test are kept in {}", folder.keep().display());
+        if let Some(directory) = self.temporary.take().filter(|_| thread::panicking()) {
+            eprintln!("files of the failed test are kept in {}", directory.keep().display());
         }
     }
 }
@@ -177,15 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_a_failed_test_is_kept_and_any_other_goes() {
-        let folder = Folder::new();
-        let gone = folder.path().to_owned();
-        drop(folder);
+    fn the_directory_of_a_failed_test_is_kept_and_any_other_goes() {
+        let directory = Directory::new();
+        let gone = directory.path().to_owned();
+        drop(directory);
         assert!(!gone.exists());
         let failed = thread::spawn(|| {
-            let folder = Folder::new();
-            fs::write(folder.join("log"), "last words").unwrap();
-            std::panic::panic_any(folder.path().to_owned());
+            let directory = Directory::new();
+            fs::write(directory.join("log"), "last words").unwrap();
+            std::panic::panic_any(directory.path().to_owned());
         });
         let kept = *failed.join().unwrap_err().downcast::<PathBuf>().unwrap();
         assert_eq!(fs::read_to_string(kept.join("log")).unwrap(), "last words");

@@ -23,8 +23,8 @@ use super::deadline::{Deadline, poll};
 
 /// The binary under test.
 pub const BINARY: Binary = Binary;
-/// Environment variable: a folder with binaries to use instead of those that cargo built.
-const BINARIES: &str = "KIT_BINARIES";
+/// Environment variable: a directory with binaries to use instead of those that cargo built.
+const BINARIES: &str = "HARNESS_BINARIES";
 /// Number of log lines that are printed when a test panics.
 const TAIL_LINES: usize = 40;
 /// Maximum time for the kernel to stop or to reap a process.
@@ -58,17 +58,17 @@ impl AsRef<OsStr> for Binary {
     }
 }
 
-/// A binary of this workspace. Cargo puts them above the folder `deps`, where tests and benchmarks lie.
+/// A binary of this workspace. Cargo puts them above the directory `deps`, where tests and benchmarks lie.
 ///
 /// # Panics
 /// If it was not built.
 pub fn built(name: &str) -> PathBuf {
-    let folder = env::var_os(BINARIES).map(PathBuf::from).unwrap_or_else(|| {
+    let directory = env::var_os(BINARIES).map(PathBuf::from).unwrap_or_else(|| {
         let own = env::current_exe().expect("a running program has a path");
-        let folder = own.parent().expect("it lies in a folder");
-        if folder.ends_with("deps") { folder.with_file_name("") } else { folder.to_owned() }
+        let directory = own.parent().expect("it lies in a directory");
+        if directory.ends_with("deps") { directory.with_file_name("") } else { directory.to_owned() }
     });
-    let path = folder.join(name);
+    let path = directory.join(name);
     assert!(
         path.exists(),
         "{} is missing: `cargo build --workspace --bins` makes it, or set {BINARIES}",
@@ -100,9 +100,9 @@ pub struct Program {
 }
 
 impl Program {
-    /// The binary under test with these arguments; its log is in `folder`.
-    pub fn cinnabar<A: AsRef<OsStr>>(name: &str, args: impl IntoIterator<Item = A>, folder: &Path) -> Self {
-        Self::built("cinnabar", name, args, folder)
+    /// The binary under test with these arguments; its log is in `directory`.
+    pub fn cinnabar<A: AsRef<OsStr>>(name: &str, args: impl IntoIterator<Item = A>, directory: &Path) -> Self {
+        Self::built("cinnabar", name, args, directory)
     }
 
     /// A program of this workspace with these arguments; its log is in `dir`.
@@ -237,7 +237,7 @@ impl Child {
             if let Some(answer) = poll(deadline.left().min(Duration::from_millis(200)), || ask(self)) {
                 return answer;
             }
-            assert!(ended.is_none(), "{} ended with {ended:?} before {what}\n{}", self.name, self.tail());
+            assert!(ended.is_none(), "{} exited with {ended:?} before {what}\n{}", self.name, self.tail());
             assert!(!deadline.passed(), "{}: {what}: not within {bound:?}\n{}", self.name, self.tail());
         }
     }
@@ -269,12 +269,12 @@ pub struct Failed {
     /// Its exit code; `None` if a signal ended it, as at the time limit.
     pub code: Option<i32>,
     /// Its output on standard error.
-    pub told: String,
+    pub stderr: String,
 }
 
 impl fmt::Display for Failed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "exit code {:?}: {}", self.code, self.told.trim_end())
+        write!(f, "exit code {:?}: {}", self.code, self.stderr.trim_end())
     }
 }
 
@@ -283,7 +283,7 @@ impl std::error::Error for Failed {}
 /// Path of a program, if it is installed.
 pub fn installed(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
-    env::split_paths(&path).map(|folder| folder.join(program)).find(|path| path.is_file())
+    env::split_paths(&path).map(|directory| directory.join(program)).find(|path| path.is_file())
 }
 
 /// Runs a command to its end and returns its standard output.
@@ -300,11 +300,11 @@ pub fn run(command: &mut Command, bound: Duration) -> Result<String, Failed> {
         let _ = child.kill();
         let _ = child.wait();
     }
-    let (out, told) = (out.join().unwrap(), err.join().unwrap());
+    let (out, stderr) = (out.join().unwrap(), err.join().unwrap());
     match ended {
         Some(status) if status.success() => Ok(out),
-        Some(status) => Err(Failed { code: status.code(), told }),
-        None => Err(Failed { code: None, told: format!("not within {bound:?}\n{told}") }),
+        Some(status) => Err(Failed { code: status.code(), stderr }),
+        None => Err(Failed { code: None, stderr: format!("not within {bound:?}\n{stderr}") }),
     }
 }
 
@@ -321,15 +321,15 @@ fn drain(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 mod tests {
     use std::os::unix::process::ExitStatusExt;
 
-    use super::super::ports::Folder;
+    use super::super::ports::Directory;
     use super::*;
 
     const SOON: Duration = Duration::from_secs(20);
 
     /// A shell script instead of the binary: these tests are about the guard.
-    fn script(folder: &Folder, text: &str) -> Program {
+    fn script(directory: &Directory, text: &str) -> Program {
         let command = ["sh", "-c", text].map(PathBuf::from).to_vec();
-        Program { name: "script".to_owned(), command, env: Vec::new(), log: folder.join("script.log") }
+        Program { name: "script".to_owned(), command, env: Vec::new(), log: directory.join("script.log") }
     }
 
     fn exists(id: u32) -> bool {
@@ -338,8 +338,8 @@ mod tests {
 
     #[test]
     fn a_child_does_not_outlive_its_guard() {
-        let folder = Folder::new();
-        let child = script(&folder, "echo here; exec sleep 600").start();
+        let directory = Directory::new();
+        let child = script(&directory, "echo here; exec sleep 600").start();
         let id = child.id();
         assert!(exists(id));
         drop(child);
@@ -348,8 +348,8 @@ mod tests {
 
     #[test]
     fn a_termination_gives_the_exit_code_and_a_kill_does_not() {
-        let folder = Folder::new();
-        let program = script(&folder, "trap 'echo bye; exit 7' TERM; echo up; while :; do sleep 0.05; done");
+        let directory = Directory::new();
+        let program = script(&directory, "trap 'echo bye; exit 7' TERM; echo up; while :; do sleep 0.05; done");
         let mut child = program.start();
         child.await_line("up", SOON);
         assert_eq!(child.terminate(SOON), Some(7));
@@ -365,8 +365,8 @@ mod tests {
 
     #[test]
     fn a_paused_child_does_nothing_until_it_is_resumed() {
-        let folder = Folder::new();
-        let mut child = script(&folder, "while :; do echo beat; sleep 0.01; done").start();
+        let directory = Directory::new();
+        let mut child = script(&directory, "while :; do echo beat; sleep 0.01; done").start();
         child.await_line("beat", SOON);
         child.pause();
         let paused = child.output().len();
@@ -378,25 +378,25 @@ mod tests {
         child.kill_9();
     }
 
-    /// The message of a panic on a separate thread, so that this test's folder is not kept for it.
+    /// The message of a panic on a separate thread, so that this test's directory is not kept for it.
     fn last_words(panics: impl FnOnce() + Send + 'static) -> String {
         *thread::spawn(panics).join().unwrap_err().downcast().unwrap()
     }
 
     #[test]
     fn waiting_for_a_child_that_ended_fails_with_its_last_output() {
-        let folder = Folder::new();
-        let mut child = script(&folder, "echo last words").start();
-        let told = last_words(move || drop(child.await_line("never", SOON)));
-        assert!(told.contains("before a line with \"never\"\nlast words"), "{told}");
+        let directory = Directory::new();
+        let mut child = script(&directory, "echo last words").start();
+        let stderr = last_words(move || drop(child.await_line("never", SOON)));
+        assert!(stderr.contains("before a line with \"never\"\nlast words"), "{stderr}");
     }
 
     #[test]
     fn waiting_for_an_answer_times_out() {
-        let folder = Folder::new();
-        let mut child = script(&folder, "exec sleep 600").start();
-        let told = last_words(move || child.await_that("an answer", Duration::from_millis(50), |_| None));
-        assert!(told.contains("script: an answer: not within 50ms"), "{told}");
+        let directory = Directory::new();
+        let mut child = script(&directory, "exec sleep 600").start();
+        let stderr = last_words(move || child.await_that("an answer", Duration::from_millis(50), |_| None));
+        assert!(stderr.contains("script: an answer: not within 50ms"), "{stderr}");
     }
 
     #[test]
@@ -404,8 +404,8 @@ mod tests {
         let version = run(Command::new(BINARY).arg("--version"), SOON).unwrap();
         assert!(version.starts_with("cinnabar "), "{version}");
         let failed = run(Command::new(BINARY).arg("--no-such-option"), SOON).unwrap_err();
-        assert!(failed.code == Some(2) && failed.told.contains("no-such-option"), "{failed:?}");
+        assert!(failed.code == Some(2) && failed.stderr.contains("no-such-option"), "{failed:?}");
         let endless = run(Command::new("sleep").arg("600"), Duration::from_millis(50)).unwrap_err();
-        assert!(endless.code.is_none() && endless.told.contains("not within"), "{endless:?}");
+        assert!(endless.code.is_none() && endless.stderr.contains("not within"), "{endless:?}");
     }
 }

@@ -106,13 +106,13 @@ struct Rules {
 #[derive(Debug, Clone)]
 struct View {
     rules: watch::Receiver<Rules>,
-    dialled_by: Option<String>,
+    dialed_by: Option<String>,
 }
 
 impl View {
     fn link(&self) -> Link {
         let rules = self.rules.borrow();
-        let named = self.dialled_by.as_ref().and_then(|name| rules.named.get(name));
+        let named = self.dialed_by.as_ref().and_then(|name| rules.named.get(name));
         named.copied().unwrap_or(rules.others)
     }
 
@@ -139,7 +139,7 @@ struct Endpoint {
 /// The proxies of a test, by the names of their nodes.
 pub struct Mesh {
     runtime: Option<Runtime>,
-    doors: BTreeMap<String, Endpoint>,
+    endpoints: BTreeMap<String, Endpoint>,
     owners: Owners,
     seed: u64,
 }
@@ -148,7 +148,7 @@ impl Mesh {
     /// A mesh without proxies. Jitter depends on the seed; `owners` identifies the calling processes.
     pub fn new(owners: Owners, seed: u64) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().thread_name("mesh").build();
-        Self { runtime: Some(runtime.expect("a runtime starts")), doors: BTreeMap::new(), owners, seed }
+        Self { runtime: Some(runtime.expect("a runtime starts")), endpoints: BTreeMap::new(), owners, seed }
     }
 
     /// Places a proxy in front of a node that listens, or will listen, at `target`; returns the address to advertise.
@@ -165,7 +165,7 @@ impl Mesh {
         let listener = TcpListener::from_std(listener).expect("the runtime takes it");
         drop(entered);
         let (rules, seen) = watch::channel(Rules { named: BTreeMap::new(), others: Link::PASS });
-        let before = self.doors.insert(name.to_owned(), Endpoint { address, rules });
+        let before = self.endpoints.insert(name.to_owned(), Endpoint { address, rules });
         assert!(before.is_none(), "two nodes named {name}");
         runtime.spawn(accept(listener, target, seen, self.owners.clone(), self.seed));
         address
@@ -173,33 +173,33 @@ impl Mesh {
 
     /// The address of a node's proxy.
     pub fn address(&self, name: &str) -> SocketAddr {
-        self.door(name).address
+        self.endpoint(name).address
     }
 
     /// Sets the rule for the link from one process to a node. The test's own process is called `test`.
     pub fn set(&self, from: &str, to: &str, link: Link) {
-        self.door(to).rules.send_modify(|rules| {
+        self.endpoint(to).rules.send_modify(|rules| {
             rules.named.insert(from.to_owned(), link);
         });
     }
 
     /// Sets the rule for every link to a node.
     pub fn set_all(&self, to: &str, link: Link) {
-        self.door(to).rules.send_modify(|rules| *rules = Rules { named: BTreeMap::new(), others: link });
+        self.endpoint(to).rules.send_modify(|rules| *rules = Rules { named: BTreeMap::new(), others: link });
     }
 
     /// Sets the rule for the data from one node to another, on the connections of both, and leaves the other direction
     /// as it is.
     pub fn set_one_way(&self, from: &str, to: &str, flow: Flow) {
-        let current = |dialler: &str, node: &str| {
-            let rules = self.door(node).rules.borrow();
-            match rules.named.get(dialler).copied().unwrap_or(rules.others) {
+        let current = |dialer: &str, node: &str| {
+            let rules = self.endpoint(node).rules.borrow();
+            match rules.named.get(dialer).copied().unwrap_or(rules.others) {
                 Link::Open { there, back } => (there, back),
                 Link::Reset => (Flow::Drop, Flow::Drop),
             }
         };
         self.set(from, to, Link::Open { there: flow, back: current(from, to).1 });
-        if self.doors.contains_key(from) {
+        if self.endpoints.contains_key(from) {
             self.set(to, from, Link::Open { there: current(to, from).0, back: flow });
         }
     }
@@ -212,11 +212,11 @@ impl Mesh {
 
     /// Restores every link.
     pub fn heal(&self) {
-        self.doors.keys().for_each(|name| self.set_all(name, Link::PASS));
+        self.endpoints.keys().for_each(|name| self.set_all(name, Link::PASS));
     }
 
-    fn door(&self, name: &str) -> &Endpoint {
-        self.doors.get(name).unwrap_or_else(|| panic!("no node named {name}"))
+    fn endpoint(&self, name: &str) -> &Endpoint {
+        self.endpoints.get(name).unwrap_or_else(|| panic!("no node named {name}"))
     }
 }
 
@@ -239,8 +239,8 @@ async fn accept(listener: TcpListener, target: SocketAddr, rules: watch::Receive
         };
         let (owners, rules, random) = (owners.clone(), rules.clone(), Random::from_seed(random.bits()));
         tokio::spawn(async move {
-            let asked = tokio::task::spawn_blocking(move || owners.who_dialled(from, to)).await;
-            let view = View { rules, dialled_by: asked.ok().flatten() };
+            let asked = tokio::task::spawn_blocking(move || owners.who_dialed(from, to)).await;
+            let view = View { rules, dialed_by: asked.ok().flatten() };
             connection(stream, target, view, random).await;
             drop(place);
         });
@@ -336,9 +336,9 @@ async fn take_in(
             due = free_at;
         }
         last_due = due;
-        let farewell = read == 0;
-        let chunk = (!farewell).then(|| buffer[..read].to_vec());
-        if queue.send((chunk, due)).await.is_err() || farewell {
+        let closing = read == 0;
+        let chunk = (!closing).then(|| buffer[..read].to_vec());
+        if queue.send((chunk, due)).await.is_err() || closing {
             return Ok(());
         }
     }
@@ -409,14 +409,14 @@ mod tests {
     }
 
     async fn hears(stream: &mut TcpStream, text: &[u8]) {
-        let mut heard = vec![0; text.len()];
-        timeout(SOON, stream.read_exact(&mut heard)).await.expect("it comes").unwrap();
-        assert_eq!(heard, text);
+        let mut received = vec![0; text.len()];
+        timeout(SOON, stream.read_exact(&mut received)).await.expect("it comes").unwrap();
+        assert_eq!(received, text);
     }
 
     async fn hears_nothing(stream: &mut TcpStream) {
-        let heard = timeout(SILENCE, stream.read_u8()).await;
-        assert!(heard.is_err(), "{heard:?}");
+        let received = timeout(SILENCE, stream.read_u8()).await;
+        assert!(received.is_err(), "{received:?}");
     }
 
     /// Every caller is reset, before or after the kernel reports the connection.
@@ -442,9 +442,9 @@ mod tests {
             to.write_all(&long).await.unwrap();
             to.shutdown().await.unwrap();
         };
-        let mut heard = Vec::new();
-        let (_, read) = timeout(SOON, async { tokio::join!(send, from.read_to_end(&mut heard)) }).await.unwrap();
-        assert!(read.is_ok() && heard == long, "{read:?}, {} bytes", heard.len());
+        let mut received = Vec::new();
+        let (_, read) = timeout(SOON, async { tokio::join!(send, from.read_to_end(&mut received)) }).await.unwrap();
+        assert!(read.is_ok() && received == long, "{read:?}, {} bytes", received.len());
     }
 
     #[tokio::test]
@@ -508,8 +508,8 @@ mod tests {
         // The proxy has read it by now, but it is not due yet.
         tokio::time::sleep(SILENCE).await;
         mesh.set_all("echo", Link::Open { there: Flow::Drop, back: Flow::PASS });
-        let heard = timeout(SILENCE * 6, stream.read_u8()).await;
-        assert!(heard.is_err(), "{heard:?}");
+        let received = timeout(SILENCE * 6, stream.read_u8()).await;
+        assert!(received.is_err(), "{received:?}");
         mesh.heal();
         is_reset(&mut stream).await;
     }
@@ -563,7 +563,7 @@ mod tests {
             mesh.join(name, free_address());
         }
         let link = |from: &str, to: &str| {
-            let view = View { rules: mesh.door(to).rules.subscribe(), dialled_by: Some(from.to_owned()) };
+            let view = View { rules: mesh.endpoint(to).rules.subscribe(), dialed_by: Some(from.to_owned()) };
             view.link()
         };
         mesh.set_one_way("a", "b", Flow::Drop);

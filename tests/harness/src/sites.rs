@@ -1,9 +1,9 @@
-//! Data centres of the demonstration and of benchmarks, and the distances between them.
+//! Data centers of the demonstration and of benchmarks, and the distances between them.
 
 use cinnabar_authority_api::Coordinates;
 use cinnabar_authority_api::place::round_trip_ms;
 
-/// A data centre.
+/// A data center.
 pub struct Site {
     /// Its name: the code of the nearest airport.
     pub id: &'static str,
@@ -28,7 +28,7 @@ const fn site(
     Site { id, city, country, region, place: Coordinates { latitude, longitude } }
 }
 
-/// All data centres.
+/// All data centers.
 pub const SITES: [Site; 9] = [
     site("iad", "Washington", "US", "ENAM", 38.94, -77.46),
     site("gru", "São Paulo", "BR", "SAM", -23.43, -46.47),
@@ -46,11 +46,11 @@ pub const SITES: [Site; 9] = [
 /// # Panics
 /// If a name is not in the list.
 pub fn round_trip_us(a: &str, b: &str) -> u32 {
-    let site = |id: &str| SITES.iter().find(|site| site.id == id).unwrap_or_else(|| panic!("no data centre {id}"));
+    let site = |id: &str| SITES.iter().find(|site| site.id == id).unwrap_or_else(|| panic!("no data center {id}"));
     (round_trip_ms(site(a).place.kilometres_to(site(b).place)) * 1e3).round() as u32
 }
 
-/// The inventory of data centres and machines, in an operator's format.
+/// The inventory of data centers and machines, in an operator's format.
 pub fn inventory() -> String {
     let entry = |site: &Site| {
         let Site { id, city, country, region, place: Coordinates { latitude, longitude } } = site;

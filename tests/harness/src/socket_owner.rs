@@ -30,7 +30,7 @@ impl Owners {
     }
 
     /// Name of the process at the `from` end of the connection to `to`; `None` if the process is unknown or has ended.
-    pub fn who_dialled(&self, from: SocketAddr, to: SocketAddr) -> Option<String> {
+    pub fn who_dialed(&self, from: SocketAddr, to: SocketAddr) -> Option<String> {
         let table = fs::read_to_string("/proc/net/tcp").ok()?;
         let socket = format!("socket:[{}]", socket_number(&table, from, to)?);
         let names = self.names().clone();
@@ -73,16 +73,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_is_traced_to_the_process_that_dialled() {
+    fn a_connection_is_traced_to_the_process_that_dialed() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
         let stream = TcpStream::connect_timeout(&to, Duration::from_secs(5)).unwrap();
         let from = stream.local_addr().unwrap();
         let owners = Owners::new();
-        assert_eq!(owners.who_dialled(from, to).as_deref(), Some("test"));
-        assert_eq!(owners.who_dialled(to, to), None);
+        assert_eq!(owners.who_dialed(from, to).as_deref(), Some("test"));
+        assert_eq!(owners.who_dialed(to, to), None);
         owners.remove(std::process::id());
-        assert_eq!(owners.who_dialled(from, to), None);
+        assert_eq!(owners.who_dialed(from, to), None);
     }
 
     #[test]
@@ -93,11 +93,11 @@ mod tests {
         let mut caller = std::process::Command::new("bash").args(["-c", &dial]).spawn().unwrap();
         let (_stream, from) = listener.accept().unwrap();
         let owners = Owners::new();
-        let stranger = owners.who_dialled(from, to);
+        let unknown = owners.who_dialed(from, to);
         owners.add(caller.id(), "caller");
-        let known = owners.who_dialled(from, to);
+        let known = owners.who_dialed(from, to);
         caller.kill().unwrap();
         caller.wait().unwrap();
-        assert_eq!((stranger, known.as_deref()), (None, Some("caller")));
+        assert_eq!((unknown, known.as_deref()), (None, Some("caller")));
     }
 }

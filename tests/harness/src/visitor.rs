@@ -23,14 +23,14 @@ pub struct Visitor(Arc<ClientConfig>);
 /// Result of a visit.
 #[derive(Debug, Clone)]
 pub struct Visit {
-    /// Data centre and machine that signed; `resumed` if no signature was needed.
+    /// Data center and machine that signed; `resumed` if no signature was needed.
     pub signed_by: String,
     /// The certificate, as DER.
     pub leaf: Vec<u8>,
 }
 
 impl Visit {
-    /// The data centre that signed.
+    /// The data center that signed.
     pub fn center(&self) -> &str {
         self.signed_by.split('/').next().unwrap_or_default()
     }

@@ -1,6 +1,6 @@
-//! Visitors who continuously visit several data centres while the system changes.
+//! Visitors who continuously visit several data centers while the system changes.
 //!
-//! Each visit is a full handshake: no session is resumed. Failures are stored with their data centre, name and time.
+//! Each visit is a full handshake: no session is resumed. Failures are stored with their data center, name and time.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -60,11 +60,11 @@ impl Row {
 
 /// Every call of every `.proto` file of the project.
 pub fn calls_in_schemas() -> BTreeSet<String> {
-    let (mut found, mut folders) = (BTreeSet::new(), vec![root().to_owned()]);
-    while let Some(folder) = folders.pop() {
-        let paths = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
+    let (mut found, mut directories) = (BTreeSet::new(), vec![root().to_owned()]);
+    while let Some(directory) = directories.pop() {
+        let paths = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
         let (inner, files): (Vec<PathBuf>, Vec<PathBuf>) = paths.partition(|path| path.is_dir());
-        folders.extend(
+        directories.extend(
             inner.into_iter().filter(|path| !["target", "var", ".git"].iter().any(|name| path.ends_with(name))),
         );
         let schemas = files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "proto"));

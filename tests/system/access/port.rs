@@ -81,7 +81,7 @@ pub enum PortKind {
 pub struct Port {
     /// Its key in the configuration.
     pub name: &'static str,
-    pub door: PortKind,
+    pub kind: PortKind,
     /// Role in the certificate of the process.
     pub role: &'static str,
     /// File with the CA of the process's certificate.
@@ -101,14 +101,14 @@ impl Port {
     pub fn is_for(&self, caller: &Caller) -> bool {
         match &caller.shows {
             Credential::Nothing => true,
-            Credential::Certificate(_) => matches!(self.door, PortKind::Members(_) | PortKind::Scrapers(_)),
-            Credential::Token(_) => matches!(self.door, PortKind::Customers(_)),
+            Credential::Certificate(_) => matches!(self.kind, PortKind::Members(_) | PortKind::Scrapers(_)),
+            Credential::Token(_) => matches!(self.kind, PortKind::Customers(_)),
         }
     }
 
     /// The rows that are tested here: all calls, including those of other ports, and the addresses served over HTTP.
     pub fn rows<'a>(&self, page: &'a Page) -> Vec<&'a Row> {
-        let http = match &self.door {
+        let http = match &self.kind {
             PortKind::Scrapers(_) => return page.metrics.iter().collect(),
             PortKind::Customers(_) => &page.addresses[..],
             PortKind::Members(_) if self.role == "authority" => &page.addresses,
@@ -119,7 +119,7 @@ impl Port {
 
     /// The result of a call at this port according to the page.
     pub fn expects(&self, row: &Row, caller: &Caller) -> Outcome {
-        let word = match (&self.door, caller.word) {
+        let word = match (&self.kind, caller.word) {
             (PortKind::Members(_), Some("provisioner")) if self.role != "authority" => return Outcome::Handshake,
             (PortKind::Members(_), None | Some("nobody" | "scraper")) => return Outcome::Handshake,
             (PortKind::Scrapers(_), word) if word != Some("scraper") => return Outcome::Handshake,
@@ -133,20 +133,20 @@ impl Port {
 
     /// A connection of a caller. It is opened at its first use, and opened again after its end.
     pub fn line(&self, caller: &Caller) -> Line {
-        let (address, host, protocol) = match &self.door {
+        let (address, host, protocol) = match &self.kind {
             PortKind::Local(path) => return Line::Http2(uds_channel(path)),
             PortKind::Members(address) => (address, self.host(), "h2"),
             PortKind::Scrapers(address) => (address, self.host(), "http/1.1"),
             PortKind::Customers(address) => (address, ServerName::from(address.ip()), "h2"),
         };
         let (tls, address) = (TlsConnector::from(self.config(caller, protocol)), address.to_string());
-        let dialler = Dialler { tls, address, host };
-        if matches!(self.door, PortKind::Scrapers(_)) {
-            return Line::Http1(dialler);
+        let dialer = Dialer { tls, address, host };
+        if matches!(self.kind, PortKind::Scrapers(_)) {
+            return Line::Http1(dialer);
         }
         let connector = tower::service_fn(move |_: Uri| {
-            let dialler = dialler.clone();
-            async move { dialler.connect().await.map(TokioIo::new) }
+            let dialer = dialer.clone();
+            async move { dialer.connect().await.map(TokioIo::new) }
         });
         Line::Http2(Endpoint::from_static("https://cinnabar.invalid").connect_with_connector_lazy(connector))
     }
@@ -178,13 +178,13 @@ impl Port {
 
 /// Opens connections for one caller to one port.
 #[derive(Clone)]
-pub struct Dialler {
+pub struct Dialer {
     tls: TlsConnector,
     address: String,
     host: ServerName<'static>,
 }
 
-impl Dialler {
+impl Dialer {
     async fn connect(&self) -> io::Result<TlsStream<BoxIo>> {
         self.tls.connect(self.host.clone(), Env::system().net.dial(&self.address).await?).await
     }
@@ -194,7 +194,7 @@ impl Dialler {
 pub enum Line {
     Http2(Channel),
     /// A new connection for each request.
-    Http1(Dialler),
+    Http1(Dialer),
 }
 
 impl Line {
@@ -203,7 +203,7 @@ impl Line {
         let answering = async {
             match self {
                 Self::Http2(channel) => request(channel, row, caller).await,
-                Self::Http1(dialler) => page(dialler, row).await,
+                Self::Http1(dialer) => page(dialer, row).await,
             }
         };
         let answered = timeout(ANSWER_MAX, answering).await;
@@ -219,7 +219,7 @@ async fn request(channel: &Channel, row: &Row, caller: &Caller) -> Fallible<Outc
         let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| row.call.ends_with(call));
         let request = request.header("te", "trailers").body(body(if reads { OWN_PREFIX } else { EMPTY_MESSAGE }))?;
         let answer = channel.clone().oneshot(request).await?;
-        // A refusal has its status in the headers of the answer, as does an error of the call itself.
+        // A rejection has its status in the headers of the answer, as does an error of the call itself.
         let denied = answer.headers().get("grpc-status").is_some_and(|status| status == DENIED);
         return Ok(if answer.status() == StatusCode::OK && !denied { Outcome::LetIn } else { Outcome::Refused });
     };
@@ -241,8 +241,8 @@ fn body(bytes: &'static [u8]) -> tonic::body::Body {
 }
 
 /// Requests a page for scrapers.
-async fn page(dialler: &Dialler, row: &Row) -> Fallible<Outcome> {
-    let mut stream = dialler.connect().await?;
+async fn page(dialer: &Dialer, row: &Row) -> Fallible<Outcome> {
+    let mut stream = dialer.connect().await?;
     stream.write_all(format!("{} HTTP/1.1\r\nhost: cinnabar.invalid\r\n\r\n", row.call).as_bytes()).await?;
     let mut answer = [0; b"HTTP/1.1 200".len()];
     stream.read_exact(&mut answer).await?;

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::Value as Json;
 
-use super::rig::{COMMAND_MAX, Rig};
+use super::fixture::{COMMAND_MAX, Fixture};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::process::{Child, Program};
 
 /// The headers of the console's page.
@@ -55,14 +55,14 @@ impl Forwarder {
 
 #[test]
 fn the_forwarder_stays_signed_in_and_gives_nobody_more_than_a_session() {
-    let mut cluster = Cluster::prepared(1, Folder::new());
+    let mut cluster = Cluster::prepared(1, Directory::new());
     cluster.start_all();
     cluster.init();
-    let mut rig = Rig::prepared(cluster);
-    rig.start();
-    let token = rig.zone("shop", "shop.example", &[]);
-    let command = rig.operation(&["console", "--listen", "127.0.0.1:0"]);
-    let console = Forwarder::start(&Program::cinnabar("console", command.get_args(), rig.folder.path()));
+    let mut fixture = Fixture::prepared(cluster);
+    fixture.start();
+    let token = fixture.zone("shop", "shop.example", &[]);
+    let command = fixture.operation(&["console", "--listen", "127.0.0.1:0"]);
+    let console = Forwarder::start(&Program::cinnabar("console", command.get_args(), fixture.directory.path()));
     assert!(console.call("GET", "/console/", "", 200).contains("content-security-policy: default-src 'self'"));
     assert!(console.call("GET", "/v1/nodes", "", 200).contains(r#""name":"voter1","role":"leader""#));
     console.call("POST", "/v1/machines:revoke", r#"{"machines":["fra-1"],"reason":"test"}"#, 200);
@@ -90,8 +90,8 @@ fn the_forwarder_stays_signed_in_and_gives_nobody_more_than_a_session() {
     console.call("GET", "/v1/zones", "", 401);
 
     // The link of the command signs in once.
-    let url = rig.operate(&["console"]).unwrap()["url"].as_str().unwrap().to_owned();
-    let link = url.strip_prefix(&format!("https://{}/console/#link=", rig.customers)).unwrap();
+    let url = fixture.operate(&["console"]).unwrap()["url"].as_str().unwrap().to_owned();
+    let link = url.strip_prefix(&format!("https://{}/console/#link=", fixture.customers)).unwrap();
     for status in [200, 401] {
         console.call("POST", "/v1/session", &format!(r#"{{"link":"{link}"}}"#), status);
     }
@@ -101,15 +101,15 @@ fn the_forwarder_stays_signed_in_and_gives_nobody_more_than_a_session() {
     console.call("GET", "/v1/zones", "", 200);
 
     // A customer's forwarder. Sessions end with the authority's process, and both sign in again.
-    let (file, web) = (rig.folder.join("token"), rig.folder.join("web.pem"));
+    let (file, web) = (fixture.directory.join("token"), fixture.directory.join("web.pem"));
     std::fs::write(&file, &token).unwrap();
-    let (url, file, web) = (format!("https://{}", rig.customers), file.to_str().unwrap(), web.to_str().unwrap());
+    let (url, file, web) = (format!("https://{}", fixture.customers), file.to_str().unwrap(), web.to_str().unwrap());
     let args = ["console", "--listen", "127.0.0.1:0", "-o", "json", "--url", &url, "--ca", web, "--token-file", file];
-    let shop = Forwarder::start(&Program::cinnabar("shop", args, rig.folder.path()));
-    rig.crash();
+    let shop = Forwarder::start(&Program::cinnabar("shop", args, fixture.directory.path()));
+    fixture.crash();
     console.call("GET", "/v1/zones", "", 200);
     assert!(shop.call("GET", "/v1/session", "", 200).contains(r#""zone":"shop""#));
-    rig.operate(&["token", "revoke", "--zone", "shop", &token[4..36]]).unwrap();
+    fixture.operate(&["token", "revoke", "--zone", "shop", &token[4..36]]).unwrap();
     eventually(COMMAND_MAX, "the revoked token has no session", || {
         shop.call("GET", "/v1/session", "", 200).contains(r#""session":null"#).then_some(())
     });

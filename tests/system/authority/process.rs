@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cinnabar_abe::seal::{PassphraseCost, RecipientInfo, SealedFile};
 
-use super::rig::{INVENTORY, PASSPHRASE, Rig, Setup};
+use super::fixture::{Fixture, INVENTORY, PASSPHRASE, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::process::skipped;
@@ -18,77 +18,79 @@ const HEAD_MAX: Duration = Duration::from_secs(40);
 
 #[test]
 fn an_empty_store_gets_its_system_its_schema_and_heads_that_go_on() {
-    let mut rig = Rig::running(41);
+    let mut fixture = Fixture::running(41);
     for key in ["system/0000000001", "schema/0000000001"] {
-        eventually(HEAD_MAX, key, || rig.record(key));
+        eventually(HEAD_MAX, key, || fixture.record(key));
     }
-    let first = eventually(HEAD_MAX, "a head", || rig.record("head"));
-    eventually(HEAD_MAX, "another head", || rig.record("head").filter(|head| *head != first));
-    let written = rig.ask("/readyz?verbose");
+    let first = eventually(HEAD_MAX, "a head", || fixture.record("head"));
+    eventually(HEAD_MAX, "another head", || fixture.record("head").filter(|head| *head != first));
+    let written = fixture.ask("/readyz?verbose");
     assert!(written.body.contains("generation 1") && written.body.contains("sealed"), "{}", written.body);
 
-    assert_eq!(rig.stop(), Some(0));
-    rig.start();
-    let status = rig.cluster.operate("voter1", ["kv", "get", "system/0000000002"]);
+    assert_eq!(fixture.stop(), Some(0));
+    fixture.start();
+    let status = fixture.cluster.operate("voter1", ["kv", "get", "system/0000000002"]);
     assert!(status.is_err(), "a second start makes nothing new");
-    rig.kill_9();
-    rig.start();
-    assert_eq!(rig.stop(), Some(0));
+    fixture.kill_9();
+    fixture.start();
+    assert_eq!(fixture.stop(), Some(0));
 }
 
 #[test]
 fn the_system_keys_open_for_a_while_and_nothing_secret_is_left_anywhere() {
     let production = Setup { demo: false, inventory: INVENTORY, schema: Some("") };
-    let mut rig = Rig::prepared_with(Cluster::running(1, 42), &production);
-    rig.start();
-    let status = rig.command(&["status"]).unwrap();
+    let mut fixture = Fixture::prepared_with(Cluster::running(1, 42), &production);
+    fixture.start();
+    let status = fixture.command(&["status"]).unwrap();
     assert_eq!((status["system_keys"].as_str(), status["mode"].as_str()), (Some("sealed"), Some("production")));
-    let sealed = SealedFile::from_bytes(&fs::read(rig.folder.join("data/issuer/system.1.sealed")).unwrap()).unwrap();
+    let sealed =
+        SealedFile::from_bytes(&fs::read(fixture.directory.join("data/issuer/system.1.sealed")).unwrap()).unwrap();
     assert_eq!(
         sealed.recipients().next(),
         Some(RecipientInfo::Passphrase(PassphraseCost::USUAL)),
         "the cost in production"
     );
-    let file = rig.passphrase();
-    let opened = rig.command(&["unseal", "--for", "5s", "--passphrase-file", &file]).unwrap();
+    let file = fixture.passphrase();
+    let opened = fixture.command(&["unseal", "--for", "5s", "--passphrase-file", &file]).unwrap();
     assert_eq!(opened["system_keys"], "unsealed");
     eventually(Duration::from_secs(60), "the keys are sealed again", || {
-        (rig.command(&["status"]).unwrap()["system_keys"] == "sealed").then_some(())
+        (fixture.command(&["status"]).unwrap()["system_keys"] == "sealed").then_some(())
     });
-    rig.command(&["unseal", "--passphrase-file", &file]).unwrap();
-    assert_eq!(rig.command(&["reseal"]).unwrap()["system_keys"], "sealed");
+    fixture.command(&["unseal", "--passphrase-file", &file]).unwrap();
+    assert_eq!(fixture.command(&["reseal"]).unwrap()["system_keys"], "sealed");
 
-    let wrong = rig.folder.join("wrong");
+    let wrong = fixture.directory.join("wrong");
     fs::copy(&file, &wrong).unwrap();
     fs::write(&wrong, "another-passphrase").unwrap();
-    let refused = rig.command(&["unseal", "--passphrase-file", wrong.to_str().unwrap()]).unwrap_err();
-    assert!(refused.told.contains("does not open"), "{refused:?}");
-    let refused = rig.command(&["unseal", "--for", "9h", "--passphrase-file", &file]).unwrap_err();
-    assert!(refused.told.contains("cannot unseal"), "{refused:?}");
+    let refused = fixture.command(&["unseal", "--passphrase-file", wrong.to_str().unwrap()]).unwrap_err();
+    assert!(refused.stderr.contains("does not open"), "{refused:?}");
+    let refused = fixture.command(&["unseal", "--for", "9h", "--passphrase-file", &file]).unwrap_err();
+    assert!(refused.stderr.contains("cannot unseal"), "{refused:?}");
 
-    let metrics = rig.ask("/metrics").body;
+    let metrics = fixture.ask("/metrics").body;
     well_formed(&metrics);
-    well_formed(&rig.cluster.ask("voter1", "/metrics").unwrap().body);
-    assert_eq!(rig.stop(), Some(0));
-    let verified = rig.command(&["audit-verify"]).unwrap();
-    let log = fs::read_to_string(rig.folder.join("data/issuer/audit.log")).unwrap();
+    well_formed(&fixture.cluster.ask("voter1", "/metrics").unwrap().body);
+    assert_eq!(fixture.stop(), Some(0));
+    let verified = fixture.command(&["audit-verify"]).unwrap();
+    let log = fs::read_to_string(fixture.directory.join("data/issuer/audit.log")).unwrap();
     assert_eq!(verified["cluster"], "test");
     assert!(log.contains("unseal") && log.contains("reseal"), "{log}");
     for (what, text) in [
         ("the audit log", log),
-        ("the log", fs::read_to_string(rig.folder.join("authority.log")).unwrap()),
-        ("the issuer's log", fs::read_to_string(rig.folder.join("issuer.log")).unwrap()),
+        ("the log", fs::read_to_string(fixture.directory.join("authority.log")).unwrap()),
+        ("the issuer's log", fs::read_to_string(fixture.directory.join("issuer.log")).unwrap()),
         ("the metrics", metrics),
     ] {
         assert!(!text.contains(PASSPHRASE), "{what} has the passphrase");
     }
-    let folders = ["data/issuer", "data/serve"].map(|folder| fs::read_dir(rig.folder.join(folder)).unwrap());
-    for entry in folders.into_iter().flatten() {
+    let directories =
+        ["data/issuer", "data/serve"].map(|directory| fs::read_dir(fixture.directory.join(directory)).unwrap());
+    for entry in directories.into_iter().flatten() {
         let bytes = fs::read(entry.unwrap().path()).unwrap();
         assert!(!bytes.windows(PASSPHRASE.len()).any(|part| part == PASSPHRASE.as_bytes()));
         assert!(!bytes.windows(11).any(|part| part == b"PRIVATE KEY"));
     }
-    let refused = rig.command(&["status"]).unwrap_err();
+    let refused = fixture.command(&["status"]).unwrap_err();
     assert_eq!(refused.code, Some(3), "{refused:?}");
 }
 

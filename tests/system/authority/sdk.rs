@@ -1,9 +1,9 @@
-//! The facade, called by the SDK for which it is made; also with the example of docs/sdks.md.
+//! The Cloudflare-compatible API, called by the SDK for which it is made; also with the example of docs/sdks.md.
 
 use std::process::Command;
 
+use super::fixture::{Fixture, READY_MAX};
 use super::machines::Machine;
-use super::rig::{READY_MAX, Rig};
 use super::upload::customer;
 use cinnabar_harness::process::{run, skipped};
 
@@ -14,25 +14,28 @@ fn the_sdk_works_with_another_base_url() {
         skipped("the SDK is not here; make setup installs it");
         return;
     }
-    let rig = Rig::running(71);
-    rig.unseal();
+    let fixture = Fixture::running(71);
+    fixture.unseal();
     for id in ["fra-1", "ams-1", "cdg-1", "iad-1"] {
-        Machine::enrol(&rig, id).key(&rig);
+        Machine::enrol(&fixture, id).key(&fixture);
     }
-    let us = customer(&rig);
+    let us = customer(&fixture);
     let script = cinnabar_harness::process::root().join("tests/system/authority/sdk.py");
     let mut command = Command::new(&python);
-    command.arg(script).arg(format!("https://{}", rig.customers)).args(["shop", &us.cert, &us.key]);
+    command.arg(script).arg(format!("https://{}", fixture.customers)).args(["shop", &us.cert, &us.key]);
     command.env("TOKEN", std::fs::read_to_string(&us.token).unwrap().trim());
-    command.env("SSL_CERT_FILE", rig.folder.join("web.pem"));
-    let told = run(&mut command, READY_MAX).unwrap_or_else(|failed| panic!("{}", failed.told));
-    assert_eq!(told, "the SDK works\n");
+    command.env("SSL_CERT_FILE", fixture.directory.join("web.pem"));
+    let output = run(&mut command, READY_MAX).unwrap_or_else(|failed| panic!("{}", failed.stderr));
+    assert_eq!(output, "the SDK works\n");
 
     let page = include_str!("../../../docs/sdks.md");
     let (example, after) = page.split_once("```python\n").unwrap().1.split_once("```").unwrap();
     let printed = after.lines().find_map(|line| line.strip_prefix("    ")).unwrap();
     let mut documented = Command::new(python);
-    documented.args(["-c", example]).current_dir(rig.folder.join(".")).env("URL", format!("https://{}", rig.customers));
+    documented
+        .args(["-c", example])
+        .current_dir(fixture.directory.join("."))
+        .env("URL", format!("https://{}", fixture.customers));
     documented.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     assert_eq!(run(&mut documented, READY_MAX).unwrap().trim_end(), printed);
 }

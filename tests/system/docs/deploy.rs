@@ -12,12 +12,12 @@ use super::{page, root, rows};
 /// Every file below `deploy/` with its text.
 fn files() -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    let mut folders = vec![root().join("deploy")];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
+    let mut directories = vec![root().join("deploy")];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path)
+                directories.push(path)
             } else {
                 found.push((path.clone(), fs::read_to_string(path).unwrap()))
             }
@@ -44,13 +44,13 @@ fn alerts_and_dashboards_name_metrics_that_exist() {
 
 #[test]
 fn systemd_understands_every_unit() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut units = Vec::new();
     for (path, text) in
         files().into_iter().filter(|(path, _)| path.extension().is_some_and(|ending| ending == "service"))
     {
         assert!(["Type=notify\n", "WatchdogSec=", "LimitCORE=0\n"].iter().all(|line| text.contains(line)));
-        let unit = folder.path().join(path.file_name().unwrap());
+        let unit = directory.path().join(path.file_name().unwrap());
         // The check of a unit fails if its program is not installed.
         let text = text.replace("=/usr/bin/cinnabar", "=/bin/true cinnabar");
         fs::write(&unit, text).unwrap();
@@ -59,8 +59,8 @@ fn systemd_understands_every_unit() {
     assert_eq!(units.len(), 6);
     match Command::new("systemd-analyze").arg("verify").args(&units).output() {
         Ok(verified) => {
-            let told = String::from_utf8_lossy(&verified.stderr).into_owned();
-            assert!(verified.status.success() && !told.contains("cinnabar"), "{told}");
+            let output = String::from_utf8_lossy(&verified.stderr).into_owned();
+            assert!(verified.status.success() && !output.contains("cinnabar"), "{output}");
         }
         Err(_) => skipped("systemd-analyze is not here"),
     }

@@ -10,8 +10,8 @@ use std::{fs, io, thread};
 
 use serde_json::json;
 
-use super::rig::{EdgeRig, READY_MAX, ZONE};
-use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
+use super::fixture::{EdgeFixture, READY_MAX, ZONE};
+use cinnabar_harness::authority::{Fixture, INVENTORY, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::https::{exchange, trusting};
@@ -44,22 +44,22 @@ fn balance(listener: TcpListener, terminators: Vec<SocketAddr>) -> Arc<AtomicUsi
 }
 
 /// Starts the CA, and a DNS server that leads every name to this machine. Returns them, and a client of that CA.
-fn start_ca(folder: &Path, [pebble, dns]: [&Path; 2], listen: SocketAddr, port: u16) -> ([Child; 2], Visitor) {
+fn start_ca(directory: &Path, [pebble, dns]: [&Path; 2], listen: SocketAddr, port: u16) -> ([Child; 2], Visitor) {
     let [names, of_dns, of_ca] = [(); 3].map(|()| free_address().to_string());
     let args = ["-dns01", &names, "-management", &of_dns, "-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="];
-    let dns = Program::other(dns, args, folder.join("dns.log")).start();
-    let (web, config) = (folder.join("web.pem"), folder.join("pebble.json"));
+    let dns = Program::other(dns, args, directory.join("dns.log")).start();
+    let (web, config) = (directory.join("web.pem"), directory.join("pebble.json"));
     let settings = json!({ "pebble": {
         "listenAddress": listen.to_string(), "managementListenAddress": of_ca, "certificate": web,
-        "privateKey": folder.join("web.key"), "tlsPort": port, "certificateValidityPeriod": LIFETIME_S,
+        "privateKey": directory.join("web.key"), "tlsPort": port, "certificateValidityPeriod": LIFETIME_S,
     }});
     fs::write(&config, settings.to_string()).unwrap();
     let args = ["-config", config.to_str().unwrap(), "-dnsserver", &names];
-    let mut program = Program::other(pebble, args, folder.join("pebble.log"));
+    let mut program = Program::other(pebble, args, directory.join("pebble.log"));
     // The renewal needs no second validation, which would wait ten seconds for the machines' reports.
     let variables = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "100"), ("PEBBLE_WFE_NONCEREJECT", "0")];
     program.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    let (pebble, root) = (program.start(), folder.join("pebble-root.pem"));
+    let (pebble, root) = (program.start(), directory.join("pebble-root.pem"));
     let pem = eventually(READY_MAX, "the CA shows its root", || {
         let request = hyper::Request::get(format!("https://{of_ca}/roots/0")).body(String::new()).unwrap();
         exchange(&trusting(&web).unwrap(), request).ok().filter(|response| response.status().is_success())
@@ -73,31 +73,33 @@ fn the_authority_gets_a_certificate_through_every_terminator_and_renews_it() {
     let (Some(pebble), Some(dns)) = (installed("pebble"), installed("pebble-challtestsrv")) else {
         return skipped("pebble is missing: run make setup");
     };
-    let mut rig =
-        Rig::prepared_with(Cluster::running(1, 855), &Setup { demo: true, inventory: INVENTORY, schema: Some("") });
+    let mut fixture =
+        Fixture::prepared_with(Cluster::running(1, 855), &Setup { demo: true, inventory: INVENTORY, schema: Some("") });
     let (listen, balancer) = (free_address(), TcpListener::bind(free_address()).unwrap());
-    let (_ca, visitor) = start_ca(rig.folder.path(), [&pebble, &dns], listen, balancer.local_addr().unwrap().port());
-    let roots = rig.folder.join("web.pem").display().to_string();
-    rig.set_env("CINNABAR_ACME__DIRECTORY", &format!("https://{listen}/dir"));
-    rig.set_env("CINNABAR_ACME__CA", &roots);
-    rig.set_env("CINNABAR_ACME__RETRY", "1s");
-    rig.start();
-    let rig = EdgeRig::over(rig, &["fra", "ams"], |_, _| 1000);
-    let validations = balance(balancer, rig.edges.iter().map(|edge| edge.visitors).collect());
+    let (_ca, visitor) =
+        start_ca(fixture.directory.path(), [&pebble, &dns], listen, balancer.local_addr().unwrap().port());
+    let roots = fixture.directory.join("web.pem").display().to_string();
+    fixture.set_env("CINNABAR_ACME__DIRECTORY", &format!("https://{listen}/dir"));
+    fixture.set_env("CINNABAR_ACME__CA", &roots);
+    fixture.set_env("CINNABAR_ACME__RETRY", "1s");
+    fixture.start();
+    let fixture = EdgeFixture::over(fixture, &["fra", "ams"], |_, _| 1000);
+    let validations = balance(balancer, fixture.edges.iter().map(|edge| edge.visitors).collect());
 
     // Amsterdam may neither hold the key nor serve the site, but the CA connects there, too.
     let only = ["--policy", "country: DE", "--served-by", "country: DE", "--acknowledge", "few-holders"];
-    let request = rig.customer(&[&["cert", "request", ZONE, "--hosts", HOST, "--acme"][..], &only].concat()).unwrap();
+    let request =
+        fixture.customer(&[&["cert", "request", ZONE, "--hosts", HOST, "--acme"][..], &only].concat()).unwrap();
     let id = request["id"].as_str().unwrap();
-    let visit = || visitor.visit(HOST, rig.edge("fra").visitors).ok();
+    let visit = || visitor.visit(HOST, fixture.edge("fra").visitors).ok();
     let first = eventually(ORDER_MAX, "a visitor accepts the certificate", visit);
-    assert!(validations.load(Ordering::SeqCst) >= rig.edges.len());
+    assert!(validations.load(Ordering::SeqCst) >= fixture.edges.len());
     eventually(ORDER_MAX, "a visitor accepts its renewal", || visit().filter(|visit| visit.leaf != first.leaf));
 
-    let stored = rig.customer(&["cert", "list", ZONE]).unwrap()["certificates"].take();
+    let stored = fixture.customer(&["cert", "list", ZONE]).unwrap()["certificates"].take();
     let [renewed] = stored.as_array().unwrap().as_slice() else { panic!("{stored}") };
     assert_eq!((&renewed["id"], &renewed["policy"]), (&request["id"], &request["policy"]));
     assert!(renewed["key_fingerprint"] != request["key_fingerprint"] && renewed["served_by"].is_string(), "{renewed}");
-    rig.customer(&["cert", "rm", ZONE, id]).unwrap();
-    assert_eq!(rig.customer(&["cert", "requests", ZONE]).unwrap()["requests"], json!([]));
+    fixture.customer(&["cert", "rm", ZONE, id]).unwrap();
+    assert_eq!(fixture.customer(&["cert", "requests", ZONE]).unwrap()["requests"], json!([]));
 }

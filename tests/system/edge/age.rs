@@ -17,7 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::clock::ahead;
-use super::rig::{EdgeRig, READY_MAX};
+use super::fixture::{EdgeFixture, READY_MAX};
 use super::visits::{HOST, POLICY};
 use cinnabar_harness::deadline::eventually;
 
@@ -25,29 +25,29 @@ use cinnabar_harness::deadline::eventually;
 const MOVED: Duration = Duration::from_secs(2 * 86_400);
 /// `head_max` of the last start: less than the age of the newest head.
 const HEAD_MAX_BELOW: &str = "[staleness]\nhead_max = \"47h\"\n";
-/// The data centre that holds the key, and one that may not hold it.
+/// The data center that holds the key, and one that may not hold it.
 const HOLDER: &str = "fra";
-const ASKER: &str = "cdg";
+const REQUESTER: &str = "cdg";
 
 /// A name whose latest certificate expires before the moved time, while its older one is still valid.
 const RENEWED: &str = "renewed.shop.example";
 
 /// Uploads both certificates; the authority must run.
-pub fn upload_what_ends(rig: &EdgeRig) {
-    rig.upload("outlives", &[RENEWED], false, POLICY);
-    rig.upload_for(MOVED / 2, "ends", &[RENEWED], POLICY);
-    eventually(READY_MAX, "the latest certificate is served", || serves(rig, "ends").then_some(()));
+pub fn upload_what_ends(fixture: &EdgeFixture) {
+    fixture.upload("outlives", &[RENEWED], false, POLICY);
+    fixture.upload_for(MOVED / 2, "ends", &[RENEWED], POLICY);
+    eventually(READY_MAX, "the latest certificate is served", || serves(fixture, "ends").then_some(()));
 }
 
-fn serves(rig: &EdgeRig, file: &str) -> bool {
-    let leaf = CertificateDer::from_pem_file(rig.rig.folder.join(format!("{file}.pem"))).unwrap();
-    let visit = rig.visitor().forgetful().visit(RENEWED, rig.edge(HOLDER).visitors);
+fn serves(fixture: &EdgeFixture, file: &str) -> bool {
+    let leaf = CertificateDer::from_pem_file(fixture.core.directory.join(format!("{file}.pem"))).unwrap();
+    let visit = fixture.visitor().forgetful().visit(RENEWED, fixture.edge(HOLDER).visitors);
     visit.is_ok_and(|visit| visit.leaf == *leaf)
 }
 
 /// Waits until the holder reports this health and these alarms; it must be ready as well.
-fn holder_says(rig: &EdgeRig, health: &str, alarms: &[&str]) {
-    let holder = rig.edge(HOLDER);
+fn holder_says(fixture: &EdgeFixture, health: &str, alarms: &[&str]) {
+    let holder = fixture.edge(HOLDER);
     let mut last = StatusResponse::default();
     eventually(READY_MAX, &format!("{HOLDER} is {health} with {alarms:?}"), || {
         last = holder.status();
@@ -60,20 +60,20 @@ fn holder_says(rig: &EdgeRig, health: &str, alarms: &[&str]) {
     alarms.iter().for_each(|alarm| assert!(said.body.contains(alarm), "{}", said.body));
 }
 
-fn holder_serves(rig: &EdgeRig) {
-    let visit = rig.visitor().visit(HOST, rig.edge(HOLDER).visitors).unwrap();
+fn holder_serves(fixture: &EdgeFixture) {
+    let visit = fixture.visitor().visit(HOST, fixture.edge(HOLDER).visitors).unwrap();
     assert_eq!(visit.center(), HOLDER);
 }
 
-/// Checks that the holder refuses a signature for another data centre, and gives the reason.
-fn asker_is_refused(rig: &EdgeRig, why: &str) {
-    let (asker, message) = (rig.edge(ASKER), rig.rig.folder.join("aged"));
+/// Checks that the holder refuses a signature for another data center, and gives the reason.
+fn requester_is_refused(fixture: &EdgeFixture, why: &str) {
+    let (requester, message) = (fixture.edge(REQUESTER), fixture.core.directory.join("aged"));
     fs::write(&message, "message").unwrap();
-    let refused = eventually(READY_MAX, &format!("{ASKER} is refused"), || {
+    let refused = eventually(READY_MAX, &format!("{REQUESTER} is refused"), || {
         let sign = ["sign", HOST, "--scheme", "ecdsa_secp256r1_sha256", "--in", message.to_str().unwrap()];
-        asker.ask(&sign).err().filter(|refused| refused.told.contains(why))
+        requester.ask(&sign).err().filter(|refused| refused.stderr.contains(why))
     });
-    assert!(rig.visitor().visit(HOST, asker.visitors).unwrap_err().contains("alert"), "{refused:?}");
+    assert!(fixture.visitor().visit(HOST, requester.visitors).unwrap_err().contains("alert"), "{refused:?}");
 }
 
 const AWAY: &str = "the authority may be down: its newest head is old";
@@ -81,35 +81,35 @@ const CUT_OFF: &str = "this machine is cut off from the store";
 const ENDED: &str = "cut off for too long: nothing is signed for others";
 
 /// Voters and authority are stopped when this begins.
-pub fn of_what_was_said(rig: &mut EdgeRig) {
-    rig.edges.iter_mut().filter(|edge| edge.runs()).for_each(super::rig::Edge::kill_9);
-    for id in [HOLDER, ASKER] {
-        rig.edge_mut(id).change_node(|program| ahead(program, MOVED));
-        rig.edge_mut(id).launch();
+pub fn of_what_was_said(fixture: &mut EdgeFixture) {
+    fixture.edges.iter_mut().filter(|edge| edge.runs()).for_each(super::fixture::Edge::kill_9);
+    for id in [HOLDER, REQUESTER] {
+        fixture.edge_mut(id).change_node(|program| ahead(program, MOVED));
+        fixture.edge_mut(id).launch();
     }
-    [HOLDER, ASKER].iter().for_each(|id| rig.edge(id).await_ready());
-    holder_says(rig, "stale", &[AWAY, CUT_OFF, ENDED]);
-    holder_serves(rig);
-    assert!(serves(rig, "outlives"), "the latest certificate has ended, and nobody had to say so");
-    asker_is_refused(rig, "stale");
+    [HOLDER, REQUESTER].iter().for_each(|id| fixture.edge(id).await_ready());
+    holder_says(fixture, "stale", &[AWAY, CUT_OFF, ENDED]);
+    holder_serves(fixture);
+    assert!(serves(fixture, "outlives"), "the latest certificate has ended, and nobody had to say so");
+    requester_is_refused(fixture, "stale");
 
-    for voter in rig.rig.cluster.names_of(true) {
-        rig.rig.cluster.change_program(&voter, |program| ahead(program, MOVED));
+    for voter in fixture.core.cluster.names_of(true) {
+        fixture.core.cluster.change_program(&voter, |program| ahead(program, MOVED));
     }
-    rig.rig.cluster.start_all();
-    holder_says(rig, "ready", &[AWAY]);
-    holder_serves(rig);
-    let visit = eventually(READY_MAX, &format!("{ASKER} is served"), || {
-        rig.visitor().visit(HOST, rig.edge(ASKER).visitors).ok()
+    fixture.core.cluster.start_all();
+    holder_says(fixture, "ready", &[AWAY]);
+    holder_serves(fixture);
+    let visit = eventually(READY_MAX, &format!("{REQUESTER} is served"), || {
+        fixture.visitor().visit(HOST, fixture.edge(REQUESTER).visitors).ok()
     });
     assert_eq!(visit.center(), HOLDER);
 
-    rig.edge_mut(HOLDER).kill_9();
-    let file = rig.edge(HOLDER).dir.join("edge.toml");
+    fixture.edge_mut(HOLDER).kill_9();
+    let file = fixture.edge(HOLDER).dir.join("edge.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + HEAD_MAX_BELOW).unwrap();
-    rig.edge_mut(HOLDER).launch();
-    rig.edge(HOLDER).await_ready();
-    holder_says(rig, "ready", &[AWAY, ENDED]);
-    holder_serves(rig);
-    asker_is_refused(rig, "stale");
+    fixture.edge_mut(HOLDER).launch();
+    fixture.edge(HOLDER).await_ready();
+    holder_says(fixture, "ready", &[AWAY, ENDED]);
+    holder_serves(fixture);
+    requester_is_refused(fixture, "stale");
 }

@@ -1,4 +1,4 @@
-//! Attacks: a store with forged records, a revoked machine, a stolen folder, a user without the right to sign.
+//! Attacks: a store with forged records, a revoked machine, a stolen directory, a user without the right to sign.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use cinnabar_edge::identity::{KeyFile, Sealing};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 
-use super::rig::{Edge, EdgeRig, READY_MAX, ZONE};
+use super::fixture::{Edge, EdgeFixture, READY_MAX, ZONE};
 use super::visits::POLICY;
 use cinnabar_harness::cluster::{CLUSTER, Credentials};
 use cinnabar_harness::deadline::eventually;
@@ -43,10 +43,10 @@ pub struct Forger {
 
 impl Forger {
     /// An attacker with this name, who writes at these voters.
-    pub fn new(rig: &EdgeRig, name: &str, at: &[SocketAddr]) -> Self {
-        let us = rig.rig.cluster.credentials("authority", name);
+    pub fn new(fixture: &EdgeFixture, name: &str, at: &[SocketAddr]) -> Self {
+        let us = fixture.core.cluster.credentials("authority", name);
         let at: Vec<String> = at.iter().map(ToString::to_string).collect();
-        Self { us, at: at.join(","), file: rig.rig.folder.join("forged") }
+        Self { us, at: at.join(","), file: fixture.core.directory.join("forged") }
     }
 
     fn write(&self, args: &[&str], record: Option<&[u8]>) {
@@ -68,38 +68,38 @@ impl Forger {
     }
 }
 
-fn fails_closed(rig: &EdgeRig, host: &str) {
-    for edge in &rig.edges {
+fn fails_closed(fixture: &EdgeFixture, host: &str) {
+    for edge in &fixture.edges {
         let refused = eventually(READY_MAX, &format!("{} refuses {host}", edge.id), || {
-            rig.visitor().visit(host, edge.visitors).err()
+            fixture.visitor().visit(host, edge.visitors).err()
         });
         assert!(refused.contains("alert"), "{host} at {}: {refused}", edge.id);
-        rig.visitor().visit(SOUND, edge.visitors).unwrap();
+        fixture.visitor().visit(SOUND, edge.visitors).unwrap();
     }
 }
 
 /// Replayed, deleted and moved records: their names are no longer served, the others are, and a restart does not change
 /// this. When the authority returns, it repairs what it can.
-pub fn on_records(rig: &mut EdgeRig) {
+pub fn on_records(fixture: &mut EdgeFixture) {
     let names = [SOUND, REPLAYED, DROPPED, MOVED, ENDED];
-    let ids = names.map(|name| rig.upload(name, &[name], false, POLICY));
-    names.iter().for_each(|name| rig.await_served(name));
+    let ids = names.map(|name| fixture.upload(name, &[name], false, POLICY));
+    names.iter().for_each(|name| fixture.await_served(name));
     let key = |n: usize| format!("cert/{ZONE}/{}", ids[n]);
-    let record = |key: &str| rig.rig.record(key).unwrap_or_else(|| panic!("{key} is not in the store"));
+    let record = |key: &str| fixture.core.record(key).unwrap_or_else(|| panic!("{key} is not in the store"));
     let (old, ended) = (record(&key(1)), [key(4), format!("sni/{ENDED}")]);
     let live = ended.clone().map(|key| record(&key));
     let sound = record(&format!("sni/{SOUND}"));
-    let (certificate, private) = rig.certificate("second", &[REPLAYED], false);
+    let (certificate, private) = fixture.certificate("second", &[REPLAYED], false);
     let replace = ["cert", "replace", ZONE, &ids[1], "--certificate", &certificate, "--key-file", &private];
-    rig.customer(&[&replace[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
-    rig.customer(&["cert", "rm", ZONE, &ids[4]]).unwrap();
-    fails_closed(rig, ENDED);
-    let counts = || rig.edges.iter().map(|edge| edge.metric(REJECTED)).collect::<Vec<_>>();
+    fixture.customer(&[&replace[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
+    fixture.customer(&["cert", "rm", ZONE, &ids[4]]).unwrap();
+    fails_closed(fixture, ENDED);
+    let counts = || fixture.edges.iter().map(|edge| edge.metric(REJECTED)).collect::<Vec<_>>();
     let before = counts();
 
     // The authority would write deleted records again at some point.
-    rig.rig.pause();
-    let forger = Forger::new(rig, "mallory", &rig.rig.cluster.voter_addresses());
+    fixture.core.pause();
+    let forger = Forger::new(fixture, "mallory", &fixture.core.cluster.voter_addresses());
     forger.put(&key(1), &old);
     forger.delete(&format!("sni/{DROPPED}"));
     forger.put(&format!("sni/{MOVED}"), &sound);
@@ -108,29 +108,29 @@ pub fn on_records(rig: &mut EdgeRig) {
         forger.put(key, record);
     }
     let attacked = [REPLAYED, DROPPED, MOVED, ENDED];
-    attacked.iter().for_each(|name| fails_closed(rig, name));
-    for ((edge, before), now) in rig.edges.iter().zip(&before).zip(counts()) {
+    attacked.iter().for_each(|name| fails_closed(fixture, name));
+    for ((edge, before), now) in fixture.edges.iter().zip(&before).zip(counts()) {
         assert!(now >= before + 4.0, "{}: {before} records refused before, {now} after", edge.id);
         assert!(edge.status().records_refused >= 4, "{}: {:?}", edge.id, edge.status().alarms);
     }
-    for edge in &mut rig.edges {
+    for edge in &mut fixture.edges {
         edge.kill_9();
         edge.launch();
     }
-    rig.edges.iter().for_each(Edge::await_ready);
-    rig.await_served(SOUND);
-    attacked.iter().for_each(|name| fails_closed(rig, name));
-    rig.rig.resume();
+    fixture.edges.iter().for_each(Edge::await_ready);
+    fixture.await_served(SOUND);
+    attacked.iter().for_each(|name| fails_closed(fixture, name));
+    fixture.core.resume();
     // The records of these names are all that was lost.
-    [DROPPED, MOVED].iter().for_each(|name| rig.await_served(name));
+    [DROPPED, MOVED].iter().for_each(|name| fixture.await_served(name));
 }
 
 /// Checks that a process of another user gets no signature.
-pub fn by_another_user(rig: &EdgeRig) {
-    let edge = rig.edge("fra");
-    let message = rig.rig.folder.join("message");
+pub fn by_another_user(fixture: &EdgeFixture) {
+    let edge = fixture.edge("fra");
+    let message = fixture.core.directory.join("message");
     fs::write(&message, "message").unwrap();
-    for path in [rig.rig.folder.path(), &edge.dir] {
+    for path in [fixture.core.directory.path(), &edge.dir] {
         fs::set_permissions(path, fs::Permissions::from_mode(0o711)).unwrap();
     }
     fs::set_permissions(&message, fs::Permissions::from_mode(0o644)).unwrap();
@@ -153,13 +153,13 @@ pub fn by_another_user(rig: &EdgeRig) {
     }
     let refused = sign(&mut other).unwrap_err();
     assert_eq!(refused.code, Some(4), "{refused:?}");
-    assert!(refused.told.contains(&format!("user {OTHER_USER}")), "{refused:?}");
+    assert!(refused.stderr.contains(&format!("user {OTHER_USER}")), "{refused:?}");
 }
 
 /// An authority with this cluster's name is added next to the real one in the file of a running node; the node does not
 /// trust it.
-pub fn by_an_authority_of_the_same_name(rig: &EdgeRig) {
-    let edge = rig.edge("fra");
+pub fn by_an_authority_of_the_same_name(fixture: &EdgeFixture) {
+    let edge = fixture.edge("fra");
     let file = edge.dir.join("ca.pem");
     let ours = fs::read_to_string(&file).unwrap();
     let validity = Validity::days(1, Env::system().clock.unix_ms());
@@ -173,22 +173,22 @@ pub fn by_an_authority_of_the_same_name(rig: &EdgeRig) {
 
 /// A machine that must request signatures is revoked: no machine signs for it any more, it resumes no session, and its
 /// log and its readiness report the reason.
-pub fn by_a_revoked_machine(rig: &EdgeRig) {
-    let edge = rig.edge("cdg");
-    let message = rig.rig.folder.join("message");
+pub fn by_a_revoked_machine(fixture: &EdgeFixture) {
+    let edge = fixture.edge("cdg");
+    let message = fixture.core.directory.join("message");
     let sign = ["sign", SOUND, "--scheme", "ecdsa_secp256r1_sha256", "--in", message.to_str().unwrap()];
     edge.ask(&sign).unwrap();
-    let visitor = rig.visitor();
+    let visitor = fixture.visitor();
     visitor.visit(SOUND, edge.visitors).unwrap();
     assert!(visitor.visit(SOUND, edge.visitors).unwrap().is_resumed());
-    rig.rig.operate(&["machine", "revoke", "cdg-1", "--reason", "left the network"]).unwrap();
+    fixture.core.operate(&["machine", "revoke", "cdg-1", "--reason", "left the network"]).unwrap();
     let refused = eventually(READY_MAX, "cdg is refused", || edge.ask(&sign).err());
     // Refused by its own node, or by a peer that received the revocation first.
     let reasons = ["not_permitted: this machine is revoked", "not_permitted: cdg-1 is revoked"];
-    assert!(reasons.iter().any(|reason| refused.told.contains(reason)), "{refused:?}");
-    assert!(rig.visitor().visit(SOUND, edge.visitors).unwrap_err().contains("alert"));
-    let told = "this machine is revoked: it signs nothing any more";
-    eventually(READY_MAX, "its log says that it is revoked", || edge.log().contains(told).then_some(()));
+    assert!(reasons.iter().any(|reason| refused.stderr.contains(reason)), "{refused:?}");
+    assert!(fixture.visitor().visit(SOUND, edge.visitors).unwrap_err().contains("alert"));
+    let printed = "this machine is revoked: it signs nothing any more";
+    eventually(READY_MAX, "its log says that it is revoked", || edge.log().contains(printed).then_some(()));
     let processes = ["edge node", "terminator"].into_iter().zip([Edge::readiness, Edge::terminator_readiness]);
     for (process, readiness) in processes {
         let what = format!("the {process} says that it is not ready");
@@ -197,10 +197,10 @@ pub fn by_a_revoked_machine(rig: &EdgeRig) {
     }
     let refused = visitor.visit(SOUND, edge.visitors).unwrap_err();
     assert!(refused.contains("alert"), "a session is resumed: {refused}");
-    rig.visitor().visit(SOUND, rig.edge("fra").visitors).unwrap();
+    fixture.visitor().visit(SOUND, fixture.edge("fra").visitors).unwrap();
 }
 
-/// Copies a folder's files and folders.
+/// Copies a directory's files and directories.
 pub fn copied(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().flatten() {
@@ -213,26 +213,26 @@ pub fn copied(from: &Path, to: &Path) {
     }
 }
 
-/// A folder without the sealing key: no node starts from it, and no other key opens its files.
-pub fn on_a_stolen_folder(rig: &mut EdgeRig) {
-    rig.edge_mut("ams").kill_9();
-    let (edge, stolen) = (rig.edge("ams"), rig.rig.folder.join("stolen"));
+/// A directory without the sealing key: no node starts from it, and no other key opens its files.
+pub fn on_a_stolen_directory(fixture: &mut EdgeFixture) {
+    fixture.edge_mut("ams").kill_9();
+    let (edge, stolen) = (fixture.edge("ams"), fixture.core.directory.join("stolen"));
     copied(&edge.dir, &stolen);
-    let own = rig.sealing_key("ams");
+    let own = fixture.sealing_key("ams");
     let (here, there) = (edge.dir.display().to_string(), stolen.display().to_string());
-    let missing = rig.rig.folder.join("not-there.sealing").display().to_string();
+    let missing = fixture.core.directory.join("not-there.sealing").display().to_string();
     let config = fs::read_to_string(edge.dir.join("edge.toml")).unwrap();
     let config = config.replace(&own.display().to_string(), &missing).replace(&here, &there);
     fs::write(stolen.join("edge.toml"), config).unwrap();
     let mut start = Command::new(BINARY);
     let refused = run(start.args(["edge", "--config"]).arg(stolen.join("edge.toml")), READY_MAX).unwrap_err();
     assert_eq!(refused.code, Some(CONFIGURATION), "{refused:?}");
-    assert!(refused.told.contains(&missing), "{refused:?}");
+    assert!(refused.stderr.contains(&missing), "{refused:?}");
 
     let cluster = edge.verifier().cluster().clone();
     let open = |sealing: Sealing| KeyFile::new(&stolen.join("data"), sealing, Env::system().rng).load(&cluster);
     assert_eq!(open(Sealing::load(&own).unwrap()).unwrap().len(), 1, "the machine's own key opens it");
-    let refused = open(Sealing::load(&rig.sealing_key("fra")).unwrap()).unwrap_err().to_string();
+    let refused = open(Sealing::load(&fixture.sealing_key("fra")).unwrap()).unwrap_err().to_string();
     assert!(refused.contains("does not open with this sealing key"), "{refused}");
     assert!(open(Sealing::Plain).is_err(), "it does not lie in clear");
 }

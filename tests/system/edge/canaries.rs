@@ -4,28 +4,30 @@ use std::process::Command;
 
 use cinnabar_edge_api::proto::CertificatesRequest;
 
-use super::rig::{EdgeRig, READY_MAX};
-use cinnabar_harness::authority::{INVENTORY, Rig, Setup};
+use super::fixture::{EdgeFixture, READY_MAX};
+use cinnabar_harness::authority::{Fixture, INVENTORY, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::process::{BINARY, run};
 
-/// Each profile, and the only running data centre that holds its key.
+/// Each profile, and the only running data center that holds its key.
 const HOLDERS: [(&str, &str); 4] = [("us", "iad"), ("eu", "fra"), ("highest", "fra"), ("used-1", "iad")];
 
-fn profiles(rig: &Rig) -> String {
+fn profiles(fixture: &Fixture) -> String {
     let mut command = Command::new(BINARY);
-    command.args(["status", "--profiles", "--authority", &rig.listen.to_string(), "--ca"]).arg(&rig.operator.ca);
-    run(command.arg("--cert").arg(&rig.operator.cert).arg("--key").arg(&rig.operator.key), READY_MAX).unwrap()
+    command
+        .args(["status", "--profiles", "--authority", &fixture.listen.to_string(), "--ca"])
+        .arg(&fixture.operator.ca);
+    run(command.arg("--cert").arg(&fixture.operator.cert).arg("--key").arg(&fixture.operator.key), READY_MAX).unwrap()
 }
 
 #[test]
-fn every_machine_probes_every_profile_and_the_worst_data_centre_is_named() {
-    let mut rig =
-        Rig::prepared_with(Cluster::running(1, 191), &Setup { demo: true, inventory: INVENTORY, schema: None });
-    rig.keep_canaries();
-    rig.start();
-    let mut all = EdgeRig::over(rig, &["fra", "iad"], |_, _| 90_000);
+fn every_machine_probes_every_profile_and_the_worst_data_center_is_named() {
+    let mut fixture =
+        Fixture::prepared_with(Cluster::running(1, 191), &Setup { demo: true, inventory: INVENTORY, schema: None });
+    fixture.keep_canaries();
+    fixture.start();
+    let mut all = EdgeFixture::over(fixture, &["fra", "iad"], |_, _| 90_000);
     all.upload("shop", &["shop.example"], false, "not country: DE");
     for edge in &all.edges {
         for (profile, holder) in HOLDERS {
@@ -44,13 +46,13 @@ fn every_machine_probes_every_profile_and_the_worst_data_centre_is_named() {
     all.edge_mut("fra").stop_node();
     all.edge_mut("fra").launch_node();
     let answer = eventually(READY_MAX, "fra has reported its failures", || {
-        let answer = all.rig.operate(&["status", "--profiles"]).unwrap();
+        let answer = all.core.operate(&["status", "--profiles"]).unwrap();
         let is_named = |n: usize| answer["profiles"][n]["worst"][0]["data_center"] == "fra";
         (is_named(0) && is_named(3)).then_some(answer)
     });
     assert!(answer["profiles"][0]["worst"][0]["days_31"]["signed"].as_u64() > Some(0), "{answer}");
     assert_eq!(answer["profiles"][1]["worst"], serde_json::json!([]), "{answer}");
-    let text = profiles(&all.rig);
+    let text = profiles(&all.core);
     println!("{text}");
     assert!(text.contains("used-1   not country: DE") && text.contains("\nus       fra "), "{text}");
 }

@@ -7,12 +7,12 @@ use cinnabar_runtime::Env;
 use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, NewKey, Validity};
 
 use super::attacks::SOUND;
-use super::rig::{Edge, EdgeRig, READY_MAX};
+use super::fixture::{Edge, EdgeFixture, READY_MAX};
 use super::visits::POLICY;
 use cinnabar_harness::cluster::CLUSTER;
 use cinnabar_harness::deadline::eventually;
 
-/// The machine's data centre: the policy lets it hold the key of [`SOUND`].
+/// The machine's data center: the policy lets it hold the key of [`SOUND`].
 const OFF: &str = "ams";
 /// A name that it can receive only after it was enrolled again.
 const LATER: &str = "after-the-holidays.shop.example";
@@ -21,14 +21,14 @@ const MEND: &str = "cinnabar edge enrol --again";
 const HOUR_S: u64 = 3600;
 
 /// Replaces a machine's certificate by one for the same key that expired an hour ago.
-pub fn expire(rig: &EdgeRig, edge: &Edge) {
+pub fn expire(fixture: &EdgeFixture, edge: &Edge) {
     let (env, cluster) = (Env::system(), CLUSTER.parse().unwrap());
-    let sealing = Sealing::load(&rig.sealing_key(edge.id)).unwrap();
+    let sealing = Sealing::load(&fixture.sealing_key(edge.id)).unwrap();
     let key = TlsKey::open(&edge.dir.join("machine.key"), &sealing, &cluster).unwrap();
     let request = NewKey::request_again(&fs::read_to_string(key.path()).unwrap()).unwrap();
     let request = CertificateRequest::from_bytes(&request).unwrap();
-    let folder = rig.rig.operator.ca.parent().unwrap();
-    let ca = CertificateAuthority::load(&folder.join("ca.pem"), &folder.join("ca.key")).unwrap();
+    let directory = fixture.core.operator.ca.parent().unwrap();
+    let ca = CertificateAuthority::load(&directory.join("ca.pem"), &directory.join("ca.key")).unwrap();
     let now_s = env.clock.unix_ms() / 1000;
     let validity = Validity { not_before_s: now_s - 8 * 24 * HOUR_S, not_after_s: now_s - HOUR_S };
     let identity = format!("spiffe://{CLUSTER}/edge/{}-1", edge.id).parse().unwrap();
@@ -38,22 +38,23 @@ pub fn expire(rig: &EdgeRig, edge: &Edge) {
 
 /// The machine starts, serves its existing names, reports the command that repairs it, and uses the new certificate
 /// without a restart.
-pub fn starts_and_enrols_again(rig: &mut EdgeRig) {
-    rig.edge_mut(OFF).kill_9();
-    expire(rig, rig.edge(OFF));
-    rig.edge_mut(OFF).launch();
-    let edge = rig.edge(OFF);
+pub fn starts_and_enrols_again(fixture: &mut EdgeFixture) {
+    fixture.edge_mut(OFF).kill_9();
+    expire(fixture, fixture.edge(OFF));
+    fixture.edge_mut(OFF).launch();
+    let edge = fixture.edge(OFF);
     edge.await_ready();
-    let visit = rig.visitor().visit(SOUND, edge.visitors).unwrap();
+    let visit = fixture.visitor().visit(SOUND, edge.visitors).unwrap();
     assert_eq!(visit.center(), OFF);
     let said = edge.readiness().unwrap().body;
     assert!(said.contains(MEND), "{said}");
 
-    rig.upload(LATER, &[LATER], false, POLICY);
-    rig.enrol_again(OFF);
-    let refused = rig.use_token(edge, &["--again"]).unwrap_err();
-    assert!(refused.told.contains("The token was used before"), "{refused}");
-    let visit = eventually(READY_MAX, "it follows the store again", || rig.visitor().visit(LATER, edge.visitors).ok());
+    fixture.upload(LATER, &[LATER], false, POLICY);
+    fixture.enrol_again(OFF);
+    let refused = fixture.use_token(edge, &["--again"]).unwrap_err();
+    assert!(refused.stderr.contains("The token was used before"), "{refused}");
+    let visit =
+        eventually(READY_MAX, "it follows the store again", || fixture.visitor().visit(LATER, edge.visitors).ok());
     assert_eq!(visit.center(), OFF, "its attribute keys are as good as before");
     eventually(READY_MAX, "its certificate is valid", || edge.readiness().filter(|said| !said.body.contains(MEND)));
 }

@@ -11,12 +11,12 @@ use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::Head;
 
 use super::attacks::{Forger, SOUND, copied};
-use super::rig::{Edge, EdgeRig, READY_MAX};
+use super::fixture::{Edge, EdgeFixture, READY_MAX};
 use super::visits::POLICY;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http::Answer;
 
-/// The machine's data centre: the policy lets it hold the key of [`SOUND`].
+/// The machine's data center: the policy lets it hold the key of [`SOUND`].
 const FRESH: &str = "mad";
 /// The forged store's only voter.
 const FORK: &str = "fork";
@@ -26,21 +26,21 @@ const NOT_COVERED: &str = "[-]records no signed head covers the copy yet: nothin
 const FORKED: &str = "[-]records the authority signed another history than this copy of the store has: nothing is used";
 
 /// Creates a backup of the current store.
-pub fn backup(rig: &EdgeRig) -> PathBuf {
-    let path = rig.rig.folder.join("old.backup");
-    rig.rig.cluster.operate("voter1", ["kv", "backup", "--out", path.to_str().unwrap()]).unwrap();
+pub fn backup(fixture: &EdgeFixture) -> PathBuf {
+    let path = fixture.core.directory.join("old.backup");
+    fixture.core.cluster.operate("voter1", ["kv", "backup", "--out", path.to_str().unwrap()]).unwrap();
     path
 }
 
-fn applied(rig: &EdgeRig, node: &str) -> u64 {
-    rig.rig.cluster.status(node).unwrap()["applied_index"].as_u64().unwrap()
+fn applied(fixture: &EdgeFixture, node: &str) -> u64 {
+    fixture.core.cluster.status(node).unwrap()["applied_index"].as_u64().unwrap()
 }
 
 /// The authority's newest head in the store, once it is past an index.
-fn head_past(rig: &EdgeRig, index: u64) -> (Vec<u8>, u64) {
-    let verifier = rig.edge("fra").verifier();
+fn head_past(fixture: &EdgeFixture, index: u64) -> (Vec<u8>, u64) {
+    let verifier = fixture.edge("fra").verifier();
     eventually(READY_MAX, &format!("a head past entry {index}"), || {
-        let record = rig.rig.record("head")?;
+        let record = fixture.core.record("head")?;
         let head = verifier.read::<Head>(&RecordKey::Head.to_bytes(), &record).unwrap().live()?;
         (head.index > index).then(|| (record, head.index))
     })
@@ -48,7 +48,7 @@ fn head_past(rig: &EdgeRig, index: u64) -> (Vec<u8>, u64) {
 
 /// Waits until readiness reports this line, over a copy that has at least this entry; nothing may be served then, and
 /// this state must last.
-fn uses_nothing(rig: &EdgeRig, edge: &Edge, index: u64, why: &str) {
+fn uses_nothing(fixture: &EdgeFixture, edge: &Edge, index: u64, why: &str) {
     let refuses = || {
         let Answer { status, body } = edge.readiness()?;
         let applied = |line: &str| line.strip_prefix("[+]store ok: at entry ")?.parse::<u64>().ok();
@@ -57,50 +57,50 @@ fn uses_nothing(rig: &EdgeRig, edge: &Edge, index: u64, why: &str) {
         (status == 503 && copied && body.lines().any(|line| line == why)).then_some(())
     };
     eventually(READY_MAX, &format!("{}: {why}", edge.id), refuses);
-    let refused = rig.visitor().visit(SOUND, edge.visitors).unwrap_err();
+    let refused = fixture.visitor().visit(SOUND, edge.visitors).unwrap_err();
     assert!(refused.contains("alert"), "{refused}");
     assert_eq!(edge.terminator_readiness().unwrap().status, 503, "nobody gives the terminator certificates");
     assert!(refuses().is_some(), "{:?}", edge.readiness());
 }
 
-/// A machine with an empty folder follows the fork: it has all records of the fork, and uses none.
-pub fn to_a_fresh_edge(rig: &mut EdgeRig, old: &Path) {
-    let voters = rig.rig.cluster.voter_addresses();
-    rig.rig.cluster.add_restored(FORK, old);
-    eventually(READY_MAX, "the fork has a leader", || rig.rig.cluster.leads(FORK).then_some(()));
+/// A machine with an empty directory follows the fork: it has all records of the fork, and uses none.
+pub fn to_a_fresh_edge(fixture: &mut EdgeFixture, old: &Path) {
+    let voters = fixture.core.cluster.voter_addresses();
+    fixture.core.cluster.add_restored(FORK, old);
+    eventually(READY_MAX, "the fork has a leader", || fixture.core.cluster.leads(FORK).then_some(()));
     // Changes that the fork does not contain: the revocation, and these uploads.
     for host in ["later.shop.example", "latest.shop.example"] {
-        rig.upload(host, &[host], false, POLICY);
+        fixture.upload(host, &[host], false, POLICY);
     }
-    let (head, covers) = head_past(rig, applied(rig, "voter1") - 1);
-    let at = rig.rig.cluster.node(FORK).advertise;
-    Forger::new(rig, "trudy", &[at]).put("head", &head);
-    assert!(covers > applied(rig, FORK), "the fork is still shorter than what the head is over");
+    let (head, covers) = head_past(fixture, applied(fixture, "voter1") - 1);
+    let at = fixture.core.cluster.node(FORK).advertise;
+    Forger::new(fixture, "trudy", &[at]).put("head", &head);
+    assert!(covers > applied(fixture, FORK), "the fork is still shorter than what the head is over");
 
-    rig.join(FRESH, &[at]);
-    let edge = rig.edge(FRESH);
-    let (data, as_enrolled) = (edge.dir.join("data"), rig.rig.folder.join("as-enrolled"));
+    fixture.join(FRESH, &[at]);
+    let edge = fixture.edge(FRESH);
+    let (data, as_enrolled) = (edge.dir.join("data"), fixture.core.directory.join("as-enrolled"));
     copied(&data, &as_enrolled);
-    rig.edge_mut(FRESH).launch();
-    uses_nothing(rig, rig.edge(FRESH), applied(rig, FORK), NOT_COVERED);
+    fixture.edge_mut(FRESH).launch();
+    uses_nothing(fixture, fixture.edge(FRESH), applied(fixture, FORK), NOT_COVERED);
 
     // The fork grows past the index of the head, so that its log can be compared with the head.
-    while applied(rig, FORK) <= covers {
-        rig.rig.cluster.operate(FORK, ["kv", "put", "operator/more", "x"]).unwrap();
+    while applied(fixture, FORK) <= covers {
+        fixture.core.cluster.operate(FORK, ["kv", "put", "operator/more", "x"]).unwrap();
     }
-    uses_nothing(rig, rig.edge(FRESH), covers, FORKED);
+    uses_nothing(fixture, fixture.edge(FRESH), covers, FORKED);
 
     // Only the history was at fault: the same machine works with the authority's own history.
-    rig.edge_mut(FRESH).kill_9();
+    fixture.edge_mut(FRESH).kill_9();
     fs::remove_dir_all(&data).unwrap();
     copied(&as_enrolled, &data);
-    let config = rig.edge(FRESH).dir.join("edge.toml");
+    let config = fixture.edge(FRESH).dir.join("edge.toml");
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace(&at.to_string(), &voters[0].to_string())).unwrap();
-    rig.edge_mut(FRESH).launch();
-    rig.edge(FRESH).await_ready();
+    fixture.edge_mut(FRESH).launch();
+    fixture.edge(FRESH).await_ready();
     eventually(READY_MAX, "it signs itself", || {
-        let visit = rig.visitor().visit(SOUND, rig.edge(FRESH).visitors).ok()?;
+        let visit = fixture.visitor().visit(SOUND, fixture.edge(FRESH).visitors).ok()?;
         (visit.center() == FRESH).then_some(())
     });
 }

@@ -1,4 +1,4 @@
-//! A customer keeps its key on `cinnabar-keyserver`: in a folder, or on a PKCS #11 token.
+//! A customer keeps its key on `cinnabar-keyserver`: in a directory, or on a PKCS #11 token.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -15,20 +15,20 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
-use super::rig::{EdgeRig, READY_MAX, ZONE};
+use super::fixture::{EdgeFixture, READY_MAX, ZONE};
 use cinnabar_harness::deadline::eventually;
-use cinnabar_harness::ports::{Folder, free_address};
+use cinnabar_harness::ports::{Directory, free_address};
 use cinnabar_harness::process::{Child, Program, built, installed, run, skipped};
 
 const NAME: &str = "home.shop.example";
 const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
 
-/// The customer's folder, with the certificates of its key server and of that server's client.
-struct Home(Folder);
+/// The customer's directory, with the certificates of its key server and of that server's client.
+struct Home(Directory);
 
 impl Home {
     fn new() -> Self {
-        let home = Self(Folder::new());
+        let home = Self(Directory::new());
         for (file, name) in [("server", "127.0.0.1"), ("client", "edge.example")] {
             let key = KeyPair::generate().unwrap();
             let certificate = CertificateParams::new([name.to_owned()]).unwrap().self_signed(&key).unwrap();
@@ -79,8 +79,8 @@ impl Home {
 
 #[test]
 fn visitors_are_served_while_one_address_of_the_key_server_answers() {
-    let (rig, home) = (EdgeRig::running(124, &["fra", "cdg"]), Home::new());
-    let (certificate, key) = rig.certificate("home", &[NAME], false);
+    let (fixture, home) = (EdgeFixture::running(124, &["fra", "cdg"]), Home::new());
+    let (certificate, key) = fixture.certificate("home", &[NAME], false);
     home.write("keys/home.key", &fs::read_to_string(key).unwrap());
     let addresses = [free_address(), free_address()];
     let start = |n: usize| home.start(addresses[n], &["--keys", &home.path("keys")]);
@@ -92,11 +92,11 @@ fn visitors_are_served_while_one_address_of_the_key_server_answers() {
         &["--acknowledge", "few-holders", "--key-server", &names[0], "--key-server", &names[1]],
         &["--key-server-ca", &ca, "--client-certificate", &client, "--client-key", &client_key],
     ];
-    rig.customer(&args.concat()).unwrap();
+    fixture.customer(&args.concat()).unwrap();
 
-    rig.await_served(NAME);
-    let (fra, cdg) = (rig.edge("fra"), rig.edge("cdg"));
-    assert_eq!(rig.visitor().visit(NAME, cdg.visitors).unwrap().center(), "fra", "only the holder dials");
+    fixture.await_served(NAME);
+    let (fra, cdg) = (fixture.edge("fra"), fixture.edge("cdg"));
+    assert_eq!(fixture.visitor().visit(NAME, cdg.visitors).unwrap().center(), "fra", "only the holder dials");
     eventually(READY_MAX, "both addresses are connected", || {
         (fra.metric("cinnabar_key_server_connections") == 2.0).then_some(())
     });
@@ -110,20 +110,23 @@ fn visitors_are_served_while_one_address_of_the_key_server_answers() {
     };
     let first = signer();
     servers[first].pause();
-    rig.visitor().visit(NAME, cdg.visitors).expect("the other address signs while this one is silent");
+    fixture.visitor().visit(NAME, cdg.visitors).expect("the other address signs while this one is silent");
     assert_eq!(signer(), 1 - first);
 
     servers.iter_mut().for_each(Child::kill_9);
     for edge in [fra, cdg].repeat(5) {
-        assert!(rig.visitor().visit(NAME, edge.visitors).is_err());
+        assert!(fixture.visitor().visit(NAME, edge.visitors).is_err());
     }
     let refused = sign().unwrap_err();
     assert_eq!(refused.code, Some(3), "{refused}");
-    assert!(refused.told.contains("key_server: ") && names.iter().all(|name| refused.told.contains(name)), "{refused}");
+    assert!(
+        refused.stderr.contains("key_server: ") && names.iter().all(|name| refused.stderr.contains(name)),
+        "{refused}"
+    );
     assert_eq!(cdg.metric("cinnabar_forward_ejections_total"), 0.0, "fra is not to blame");
 
     servers[0] = start(0);
-    rig.await_served(NAME);
+    fixture.await_served(NAME);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use super::rig::EdgeRig;
+use super::fixture::EdgeFixture;
 use cinnabar_harness::cluster::{CLUSTER, Credentials};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http;
@@ -40,10 +40,10 @@ impl Hosts {
         self.0.as_mut().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |net| net.join(name))
     }
 
-    fn within<T: Send>(&self, name: &str, act: impl FnOnce() -> T + Send) -> T {
+    fn within<T: Send>(&self, name: &str, action: impl FnOnce() -> T + Send) -> T {
         match &self.0 {
-            Some(net) => net.within(name, act),
-            None => act(),
+            Some(net) => net.within(name, action),
+            None => action(),
         }
     }
 
@@ -64,15 +64,15 @@ fn a_prometheus_on_another_host_scrapes_every_kind_of_process() {
     let mut net = Hosts::new();
     let system = net.join("system");
     net.join("monitor");
-    // Everything that a thread inside a namespace starts is inside as well: processes, and the threads of the rig.
-    let rig = net.within("system", || serving(|kind| SocketAddr::new(system, port(kind))));
-    let credentials = rig.rig.cluster.credentials("scraper", "prometheus");
+    // Everything that a thread inside a namespace starts is inside as well: processes, and the threads of the fixture.
+    let fixture = net.within("system", || serving(|kind| SocketAddr::new(system, port(kind))));
+    let credentials = fixture.core.cluster.credentials("scraper", "prometheus");
 
-    let folder = rig.rig.folder.join("prometheus");
-    fs::create_dir(&folder).unwrap();
-    let config = folder.join("prometheus.yml");
+    let directory = fixture.core.directory.join("prometheus");
+    fs::create_dir(&directory).unwrap();
+    let config = directory.join("prometheus.yml");
     fs::write(&config, documented(&credentials, &system.to_string())).unwrap();
-    let mut prometheus = net.program("monitor", program(&config, &folder)).start();
+    let mut prometheus = net.program("monitor", program(&config, &directory)).start();
     let up = || net.within("monitor", || jobs("up"));
     let all = ["authority", "edge", "replica", "terminator", "voter"];
     let found = prometheus.await_that("every kind of process was scraped", SCRAPED_MAX, |_| {
@@ -90,14 +90,14 @@ fn a_prometheus_on_another_host_scrapes_every_kind_of_process() {
         assert!(scraped.contains_key(kind), "{metric} of {kind}: {scraped:?}");
     }
     // The same certificate is refused on every other port.
-    let voter = rig.rig.cluster.voter_addresses()[0].to_string();
+    let voter = fixture.core.cluster.voter_addresses()[0].to_string();
     let mut command = Command::new(BINARY);
     command.args(["kv", "get", "head", "--server", &voter, "--ca"]).arg(&credentials.ca);
     command.arg("--cert").arg(&credentials.cert).arg("--key").arg(&credentials.key);
     let refused = net.within("system", || run(&mut command, SCRAPED_MAX)).unwrap_err();
     assert_eq!(refused.code, Some(4), "{refused:?}");
     prometheus.kill_9();
-    net.within("system", move || drop(rig));
+    net.within("system", move || drop(fixture));
 }
 
 fn port(kind: &str) -> u16 {
@@ -105,12 +105,12 @@ fn port(kind: &str) -> u16 {
 }
 
 /// A system with one process of each kind that serves scrapers.
-fn serving(at: impl Fn(&str) -> SocketAddr) -> EdgeRig {
-    let mut all = EdgeRig::running(95, &["fra"]);
-    all.rig.cluster.add_replica("relay1", &["voter1"]);
+fn serving(at: impl Fn(&str) -> SocketAddr) -> EdgeFixture {
+    let mut all = EdgeFixture::running(95, &["fra"]);
+    all.core.cluster.add_replica("relay1", &["voter1"]);
     for (name, kind) in [("voter1", "voter"), ("relay1", "replica")] {
-        all.rig.cluster.set_env(name, "CINNABAR_METRICS_LISTEN", &at(kind).to_string());
-        all.rig.cluster.restart(name);
+        all.core.cluster.set_env(name, "CINNABAR_METRICS_LISTEN", &at(kind).to_string());
+        all.core.cluster.restart(name);
     }
     let edge = all.edge_mut("fra");
     let terminator = fs::read_to_string(edge.dir.join("terminate.toml")).unwrap();
@@ -122,11 +122,11 @@ fn serving(at: impl Fn(&str) -> SocketAddr) -> EdgeRig {
     edge.kill_9();
     edge.launch();
     edge.await_ready();
-    let config = all.rig.folder.join("authority.toml");
+    let config = all.core.directory.join("authority.toml");
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, format!("metrics_listen = \"{}\"\n{text}", at("authority"))).unwrap();
-    assert_eq!(all.rig.stop(), Some(0));
-    all.rig.start();
+    assert_eq!(all.core.stop(), Some(0));
+    all.core.start();
     all
 }
 
@@ -149,15 +149,15 @@ fn documented(credentials: &Credentials, system: &str) -> String {
     text
 }
 
-fn program(config: &Path, folder: &Path) -> Program {
+fn program(config: &Path, directory: &Path) -> Program {
     let command = [
         "prometheus".to_owned(),
         format!("--config.file={}", config.display()),
-        format!("--storage.tsdb.path={}", folder.join("data").display()),
+        format!("--storage.tsdb.path={}", directory.join("data").display()),
         format!("--web.listen-address={}", *QUERIES),
     ];
     let command = command.map(PathBuf::from).to_vec();
-    Program { name: "prometheus".to_owned(), command, env: Vec::new(), log: folder.join("prometheus.log") }
+    Program { name: "prometheus".to_owned(), command, env: Vec::new(), log: directory.join("prometheus.log") }
 }
 
 /// A metric's newest value by job; for a job with several values, the last one.

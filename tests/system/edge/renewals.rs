@@ -1,5 +1,5 @@
 //! Certificates are replaced, brought back, and renewed by the hooks of ACME clients, while visitors come to every data
-//! centre: no visit may fail.
+//! center: no visit may fail.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::rig::{EdgeRig, READY_MAX, ZONE};
+use super::fixture::{EdgeFixture, READY_MAX, ZONE};
 use super::visits::POLICY;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::process::{BINARY, run};
@@ -20,8 +20,8 @@ const HOOK: &str = "cinnabar cert deploy shop";
 const HOOK_MAX: Duration = Duration::from_secs(100);
 /// Number of replacements that are undone.
 const ROUNDS: usize = 3;
-/// Time between two visits at a data centre.
-const VISIT_EVERY: Duration = Duration::from_millis(20);
+/// Time between two visits at a data center.
+const VISIT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Name of an ACME client, the line that it passes to a shell, and the variables that it sets.
 type Client = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
@@ -62,72 +62,72 @@ const CLIENTS: [Client; 4] = [
     ),
 ];
 
-/// The command as the user of an ACME client runs it, in the folder of the renewed files.
-fn client(rig: &EdgeRig, folder: &Path, words: &[&str]) -> Command {
+/// The command as the user of an ACME client runs it, in the directory of the renewed files.
+fn client(fixture: &EdgeFixture, directory: &Path, words: &[&str]) -> Command {
     let path = format!("{}:{}", Path::new(&BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut command = Command::new(words[0]);
-    command.args(&words[1..]).current_dir(folder).env("PATH", path);
-    command.env("CINNABAR_HOME", rig.rig.folder.join("customer"));
+    command.args(&words[1..]).current_dir(directory).env("PATH", path);
+    command.env("CINNABAR_HOME", fixture.core.directory.join("customer"));
     command
 }
 
-/// Waits until every data centre serves the certificate of a file.
-fn await_shown(rig: &EdgeRig, file: &str) {
+/// Waits until every data center serves the certificate of a file.
+fn await_shown(fixture: &EdgeFixture, file: &str) {
     let leaf = CertificateDer::from_pem_file(file).unwrap();
-    for edge in &rig.edges {
+    for edge in &fixture.edges {
         eventually(READY_MAX, &format!("{} shows {file}", edge.id), || {
-            let visit = rig.visitor().forgetful().visit(HOST, edge.visitors).unwrap();
+            let visit = fixture.visitor().forgetful().visit(HOST, edge.visitors).unwrap();
             (visit.leaf == *leaf).then_some(())
         });
     }
 }
 
-fn replace_and_undo(rig: &EdgeRig, id: &str, first: &str) {
+fn replace_and_undo(fixture: &EdgeFixture, id: &str, first: &str) {
     for round in 0..ROUNDS {
-        let (certificate, key) = rig.certificate(&format!("next-{round}"), &[HOST], false);
+        let (certificate, key) = fixture.certificate(&format!("next-{round}"), &[HOST], false);
         let args = ["cert", "replace", ZONE, id, "--certificate", &certificate, "--key-file", &key];
-        let replaced = rig.customer(&[&args[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
+        let replaced = fixture.customer(&[&args[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
         assert!(replaced["undo_until_ms"].is_u64(), "{replaced}");
-        await_shown(rig, &certificate);
-        rig.customer(&["cert", "undo", ZONE, id]).unwrap();
-        await_shown(rig, first);
+        await_shown(fixture, &certificate);
+        fixture.customer(&["cert", "undo", ZONE, id]).unwrap();
+        await_shown(fixture, first);
     }
 }
 
-fn renew_by_every_client(rig: &EdgeRig, id: &str) {
-    let folder = rig.rig.folder.join("live");
-    std::fs::create_dir(&folder).unwrap();
-    let at = |file: &str| rig.rig.folder.join(file).display().to_string();
-    let url = format!("https://{}", rig.rig.customers);
+fn renew_by_every_client(fixture: &EdgeFixture, id: &str) {
+    let directory = fixture.core.directory.join("live");
+    std::fs::create_dir(&directory).unwrap();
+    let at = |file: &str| fixture.core.directory.join(file).display().to_string();
+    let url = format!("https://{}", fixture.core.customers);
     let context = ["cinnabar", "context", "add", "shop", "--url", &url, "--ca", &at("web.pem"), "--token-file"];
-    run(client(rig, &folder, &context).arg(&rig.token), HOOK_MAX).unwrap();
+    run(client(fixture, &directory, &context).arg(&fixture.token), HOOK_MAX).unwrap();
     for (name, line, variables) in CLIENTS {
-        let (certificate, key) = rig.certificate("renewed", &[HOST], false);
-        std::fs::copy(&certificate, folder.join("fullchain.pem")).unwrap();
-        std::fs::copy(&key, folder.join("privkey.pem")).unwrap();
+        let (certificate, key) = fixture.certificate("renewed", &[HOST], false);
+        std::fs::copy(&certificate, directory.join("fullchain.pem")).unwrap();
+        std::fs::copy(&key, directory.join("privkey.pem")).unwrap();
         let words: Vec<&str> = if line.is_empty() { HOOK.split(' ').collect() } else { vec!["sh", "-c", line] };
         for expected in [format!("replaced {id}, entry "), format!("unchanged: {id} is ")] {
-            let told = run(client(rig, &folder, &words).envs(variables.iter().copied()), HOOK_MAX).unwrap();
-            assert!(told.starts_with(&expected), "{name}: {told}");
+            let output = run(client(fixture, &directory, &words).envs(variables.iter().copied()), HOOK_MAX).unwrap();
+            assert!(output.starts_with(&expected), "{name}: {output}");
         }
-        await_shown(rig, &certificate);
+        await_shown(fixture, &certificate);
     }
-    let refused = run(&mut client(rig, &folder, &HOOK.split(' ').collect::<Vec<_>>()), HOOK_MAX).unwrap_err();
-    assert!(refused.code == Some(2) && refused.told.contains("certbot, lego or acme.sh"), "{refused}");
+    let refused = run(&mut client(fixture, &directory, &HOOK.split(' ').collect::<Vec<_>>()), HOOK_MAX).unwrap_err();
+    assert!(refused.code == Some(2) && refused.stderr.contains("certbot, lego or acme.sh"), "{refused}");
 }
 
 #[test]
 fn no_visitor_notices_that_a_certificate_is_replaced_brought_back_and_renewed() {
-    let rig = EdgeRig::running(95, &["fra", "ams", "cdg"]);
-    let (first, key) = rig.certificate("first", &[HOST], false);
+    let fixture = EdgeFixture::running(95, &["fra", "ams", "cdg"]);
+    let (first, key) = fixture.certificate("first", &[HOST], false);
     let args = ["cert", "add", ZONE, "--certificate", &first, "--key-file", &key, "--policy", POLICY];
-    let stored = rig.customer(&[&args[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
+    let stored = fixture.customer(&[&args[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
     let id = stored["id"].as_str().unwrap();
-    rig.await_served(HOST);
-    let places: Vec<_> = rig.edges.iter().map(|edge| (edge.id, edge.visitors)).collect();
-    let visitors = Visitors::come(&rig.visitor(), &places, vec![HOST.to_owned()], VISIT_EVERY);
-    replace_and_undo(&rig, id, &first);
+    fixture.await_served(HOST);
+    let places: Vec<_> = fixture.edges.iter().map(|edge| (edge.id, edge.visitors)).collect();
+    let visitors = Visitors::come(&fixture.visitor(), &places, vec![HOST.to_owned()], VISIT_INTERVAL);
+    replace_and_undo(&fixture, id, &first);
     visitors.are_served("while it was replaced and brought back");
-    renew_by_every_client(&rig, id);
+    renew_by_every_client(&fixture, id);
     visitors.are_served("while it was renewed");
 }

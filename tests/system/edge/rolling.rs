@@ -1,4 +1,4 @@
-//! A data centre's edge node and terminator are replaced, one after the other, while visitors come.
+//! A data center's edge node and terminator are replaced, one after the other, while visitors come.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::rig::{EdgeRig, READY_MAX};
+use super::fixture::{EdgeFixture, READY_MAX};
 use super::visits::HOST;
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http;
@@ -30,7 +30,7 @@ const BETWEEN: usize = 20;
 /// Maximum time for a process to end.
 const END_MAX: Duration = Duration::from_secs(40);
 /// A visitor's time limit: longer than the terminator's, so that a busy machine does not count as a failure.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Ends the visits, even if the test panics, because it waits for their threads.
 struct StopGuard<'a>(&'a AtomicBool);
@@ -54,8 +54,8 @@ fn client(ca: &Path) -> Arc<ClientConfig> {
 
 /// One full handshake and one request.
 fn visit(config: &Arc<ClientConfig>, at: SocketAddr) -> io::Result<()> {
-    let socket = TcpStream::connect_timeout(&at, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    let socket = TcpStream::connect_timeout(&at, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let name = ServerName::try_from(HOST).map_err(io::Error::other)?;
     let connection = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
     let mut tls = StreamOwned::new(connection, socket);
@@ -67,12 +67,12 @@ fn visit(config: &Arc<ClientConfig>, at: SocketAddr) -> io::Result<()> {
 
 #[test]
 fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
-    let mut rig = EdgeRig::running(93, &["fra"]);
-    rig.upload("ecdsa", &[HOST], false, "region: EU");
-    rig.await_served(HOST);
+    let mut fixture = EdgeFixture::running(93, &["fra"]);
+    fixture.upload("ecdsa", &[HOST], false, "region: EU");
+    fixture.await_served(HOST);
     // From here on this test runs both processes itself.
-    rig.edge_mut("fra").kill_9();
-    let (rig, edge) = (&rig, rig.edge("fra"));
+    fixture.edge_mut("fra").kill_9();
+    let (fixture, edge) = (&fixture, fixture.edge("fra"));
     let [node, config] = ["edge.toml", "terminate.toml"].map(|file| edge.dir.join(file).display().to_string());
     let node = Program::cinnabar("fra-node", ["edge", "--config", &node], &edge.dir);
     // As described in docs/upgrading.md: two services with different administrative addresses.
@@ -95,7 +95,7 @@ fn a_rolling_restart_of_an_edge_node_and_its_terminator_fails_no_handshake() {
     let mut running = terminators[0].0.start();
     is_ready(terminators[0].1);
 
-    let config = client(&rig.shop_ca());
+    let config = client(&fixture.shop_ca());
     // The kill may have lost the upload. A node is ready with the copy on its disk, and catches up afterwards.
     eventually(READY_MAX, "the site is served again", || visit(&config, edge.visitors).ok());
     let (visits, over, failures) = (AtomicUsize::new(0), AtomicBool::new(false), Mutex::new(Vec::new()));

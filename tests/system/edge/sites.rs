@@ -1,4 +1,4 @@
-//! A site with three kinds of keys and its own TLS settings, the trace of one handshake, and a drained data centre.
+//! A site with three kinds of keys and its own TLS settings, the trace of one handshake, and a drained data center.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use rcgen::{KeyPair, PKCS_ED25519};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::rig::{EdgeRig, READY_MAX, ZONE};
+use super::fixture::{EdgeFixture, READY_MAX, ZONE};
 use cinnabar_harness::deadline::eventually;
 use cinnabar_harness::http;
 use cinnabar_harness::process::{run, skipped};
@@ -51,9 +51,9 @@ fn server(runtime: &Runtime, is_http2: bool) -> (SocketAddr, Bodies) {
     (address, bodies)
 }
 
-/// Restarts a data centre with more lines at the start of its two configuration files.
-fn configure(rig: &mut EdgeRig, id: &str, [node, terminator]: [&str; 2]) {
-    let edge = rig.edge_mut(id);
+/// Restarts a data center with more lines at the start of its two configuration files.
+fn configure(fixture: &mut EdgeFixture, id: &str, [node, terminator]: [&str; 2]) {
+    let edge = fixture.edge_mut(id);
     edge.kill_9();
     for (file, lines) in [("edge.toml", node), ("terminate.toml", terminator)] {
         let path = edge.dir.join(file);
@@ -106,9 +106,9 @@ fn one_trace_crosses_three_processes(collected: &Bodies, certificate: &str) {
     assert!(!exported.contains(ZONE) && !exported.contains(certificate), "{exported}");
 }
 
-/// Is this what `openssl s_client` reports for a handshake at the data centre that has no key?
-fn reports(rig: &EdgeRig, options: &str, expected: &str) -> Option<()> {
-    let (at, ca) = (rig.edge("iad").visitors, rig.shop_ca());
+/// Is this what `openssl s_client` reports for a handshake at the data center that has no key?
+fn reports(fixture: &EdgeFixture, options: &str, expected: &str) -> Option<()> {
+    let (at, ca) = (fixture.edge("iad").visitors, fixture.shop_ca());
     let script = format!(
         "openssl s_client -connect {at} -servername {HOST} -verify_return_error -CAfile {} {options} </dev/null 2>&1 || :",
         ca.display()
@@ -117,10 +117,10 @@ fn reports(rig: &EdgeRig, options: &str, expected: &str) -> Option<()> {
 }
 
 /// Makes one request over HTTP/2; none if the terminator does not choose it.
-async fn visit_by_http2(rig: &EdgeRig) -> Option<u16> {
-    let mut config = (*rig.visitor().config()).clone();
+async fn visit_by_http2(fixture: &EdgeFixture) -> Option<u16> {
+    let mut config = (*fixture.visitor().config()).clone();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let stream = Env::system().net.dial(&rig.edge("iad").visitors.to_string()).await.unwrap();
+    let stream = Env::system().net.dial(&fixture.edge("iad").visitors.to_string()).await.unwrap();
     let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(HOST.try_into().unwrap(), stream);
     let stream = Some(stream.await.unwrap()).filter(|stream| stream.get_ref().1.alpn_protocol() == Some(b"h2"))?;
     let client = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -130,17 +130,17 @@ async fn visit_by_http2(rig: &EdgeRig) -> Option<u16> {
     Some(sender.send_request(request).await.unwrap().status().as_u16())
 }
 
-fn each_client_gets_a_key_that_it_offers(rig: &EdgeRig) {
+fn each_client_gets_a_key_that_it_offers(fixture: &EdgeFixture) {
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let (certificate, key) = rig.certificate_for("ed25519", &[HOST], &key);
-    rig.store(&certificate, &key, "country: DE");
-    rig.upload("rsa", &[HOST], true, "country: DE");
+    let (certificate, key) = fixture.certificate_for("ed25519", &[HOST], &key);
+    fixture.store(&certificate, &key, "country: DE");
+    fixture.upload("rsa", &[HOST], true, "country: DE");
     for version in ["-tls1_3", "-tls1_2"] {
         for (scheme, kind) in
             [("ed25519", "ed25519"), ("ecdsa_secp256r1_sha256", "ecdsa"), ("rsa_pss_rsae_sha256", "rsa")]
         {
             let (options, expected) = (format!("{version} -sigalgs {scheme}"), format!("peer signature type: {kind}"));
-            eventually(READY_MAX, &options, || reports(rig, &options, &expected));
+            eventually(READY_MAX, &options, || reports(fixture, &options, &expected));
         }
     }
 }
@@ -149,34 +149,34 @@ fn each_client_gets_a_key_that_it_offers(rig: &EdgeRig) {
 fn a_site_has_its_own_keys_and_settings_and_its_handshakes_are_traced() {
     let runtime = Runtime::new().unwrap();
     let ((collector, collected), (upstream, _)) = (server(&runtime, false), server(&runtime, true));
-    let mut rig = EdgeRig::running(135, &["fra", "iad"]);
+    let mut fixture = EdgeFixture::running(135, &["fra", "iad"]);
     // The authority updates its gauges every ten seconds, so they are read last.
-    rig.rig.operate(&["dc", "drain", "iad"]).unwrap();
+    fixture.core.operate(&["dc", "drain", "iad"]).unwrap();
     let traced = format!("trace_collector = \"{collector}\"");
-    configure(&mut rig, "fra", [&traced, ""]);
-    configure(&mut rig, "iad", [&traced, &format!("{traced}\ntrace_one_in = 1\nupstream_http2 = \"{upstream}\"")]);
-    let id = rig.upload("ecdsa", &[HOST], false, "country: DE");
-    rig.await_served(HOST);
+    configure(&mut fixture, "fra", [&traced, ""]);
+    configure(&mut fixture, "iad", [&traced, &format!("{traced}\ntrace_one_in = 1\nupstream_http2 = \"{upstream}\"")]);
+    let id = fixture.upload("ecdsa", &[HOST], false, "country: DE");
+    fixture.await_served(HOST);
     one_trace_crosses_three_processes(&collected, &id);
 
     let has_openssl = Command::new("openssl").arg("version").output().is_ok_and(|output| output.status.success());
     if has_openssl {
-        each_client_gets_a_key_that_it_offers(&rig)
+        each_client_gets_a_key_that_it_offers(&fixture)
     } else {
         skipped("openssl is not here")
     }
-    assert_eq!(runtime.block_on(visit_by_http2(&rig)), None, "the site has not asked for HTTP/2");
+    assert_eq!(runtime.block_on(visit_by_http2(&fixture)), None, "the site has not asked for HTTP/2");
     let settings = ["--http2", "true", "--min-tls-version", "1.3", "--acknowledge", "few-holders"];
-    rig.customer(&[&["cert", "replace", ZONE, &id], &settings[..]].concat()).unwrap();
-    assert_eq!(eventually(READY_MAX, "HTTP/2 is offered", || runtime.block_on(visit_by_http2(&rig))), 200);
+    fixture.customer(&[&["cert", "replace", ZONE, &id], &settings[..]].concat()).unwrap();
+    assert_eq!(eventually(READY_MAX, "HTTP/2 is offered", || runtime.block_on(visit_by_http2(&fixture))), 200);
     if has_openssl {
         let other_key = "-tls1_2 -sigalgs rsa_pss_rsae_sha256";
-        reports(&rig, other_key, "alert protocol version").expect("the minimum is for every key of the name");
+        reports(&fixture, other_key, "alert protocol version").expect("the minimum is for every key of the name");
     }
 
-    let drained = |id| rig.edge(id).metric("cinnabar_edge_draining") > 0.5;
+    let drained = |id| fixture.edge(id).metric("cinnabar_edge_draining") > 0.5;
     eventually(READY_MAX, "metrics show the drain", || {
-        let counted = http::metric(&rig.rig.ask("/metrics").body, "cinnabar_authority_machines_draining");
+        let counted = http::metric(&fixture.core.ask("/metrics").body, "cinnabar_authority_machines_draining");
         (drained("iad") && counted == Some(1.0)).then_some(())
     });
     assert!(!drained("fra"));

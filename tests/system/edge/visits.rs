@@ -1,4 +1,4 @@
-//! Real TLS at every data centre: the signers, resumed sessions without a signature, and the effects of a changed
+//! Real TLS at every data center: the signers, resumed sessions without a signature, and the effects of a changed
 //! certificate.
 
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::HOLDERS;
-use super::rig::{EdgeRig, READY_MAX, ZONE};
+use super::fixture::{EdgeFixture, READY_MAX, ZONE};
 use cinnabar_harness::deadline::{Deadline, eventually};
 use cinnabar_harness::process::{run, skipped};
 use cinnabar_harness::visitor::{Visitor, signed_by};
@@ -17,42 +17,42 @@ pub const POLICY: &str = "region: EU and (not country: FR)";
 pub const HOST: &str = "shop.example";
 /// A name with only an RSA key.
 pub const RSA_HOST: &str = "rsa.shop.example";
-/// Maximum time from the end of an upload to a handshake at every data centre, on a busy machine; the benchmark
+/// Maximum time from the end of an upload to a handshake at every data center, on a busy machine; the benchmark
 /// measures the real time.
 const SERVED_MAX: Duration = Duration::from_secs(30);
 
-/// Uploads certificates for a name that no data centre serves; afterwards every data centre serves it.
-fn appear(rig: &EdgeRig) {
-    for edge in &rig.edges {
-        let refused = rig.visitor().visit(HOST, edge.visitors).unwrap_err();
+/// Uploads certificates for a name that no data center serves; afterwards every data center serves it.
+fn appear(fixture: &EdgeFixture) {
+    for edge in &fixture.edges {
+        let refused = fixture.visitor().visit(HOST, edge.visitors).unwrap_err();
         assert!(refused.contains("alert"), "before the upload, at {}: {refused}", edge.id);
     }
-    rig.upload("ecdsa", &[HOST], false, POLICY);
+    fixture.upload("ecdsa", &[HOST], false, POLICY);
     let everywhere = Deadline::after(SERVED_MAX);
-    for edge in &rig.edges {
+    for edge in &fixture.edges {
         eventually(everywhere.left(), &format!("{} serves {HOST}, {SERVED_MAX:?} after its upload", edge.id), || {
-            rig.visitor().visit(HOST, edge.visitors).ok()
+            fixture.visitor().visit(HOST, edge.visitors).ok()
         });
     }
 }
 
-/// Checks that a handshake completes at every data centre, signed locally if the policy allows it, otherwise where the
+/// Checks that a handshake completes at every data center, signed locally if the policy allows it, otherwise where the
 /// policy allows it.
-pub fn complete(rig: &EdgeRig) {
-    appear(rig);
-    rig.upload("rsa", &[HOST, RSA_HOST], true, POLICY);
+pub fn complete(fixture: &EdgeFixture) {
+    appear(fixture);
+    fixture.upload("rsa", &[HOST, RSA_HOST], true, POLICY);
     for host in [HOST, RSA_HOST] {
-        rig.await_served(host);
-        for edge in &rig.edges {
-            let visit = rig.visitor().visit(host, edge.visitors).unwrap();
+        fixture.await_served(host);
+        for edge in &fixture.edges {
+            let visit = fixture.visitor().visit(host, edge.visitors).unwrap();
             assert!(HOLDERS.contains(&visit.center()), "{host} at {}: signed by {}", edge.id, visit.signed_by);
             let home = HOLDERS.contains(&edge.id);
             assert!(!home || visit.center() == edge.id, "{host} at {}: signed by {}", edge.id, visit.signed_by);
         }
     }
-    let refused = rig.visitor().visit("other.shop.example", rig.edges[0].visitors).unwrap_err();
+    let refused = fixture.visitor().visit("other.shop.example", fixture.edges[0].visitors).unwrap_err();
     assert!(refused.contains("alert"), "a name that nothing serves: {refused}");
-    openssl(rig);
+    openssl(fixture);
 }
 
 /// TLS versions, the options that select a kind of key, and the client's output for it.
@@ -63,44 +63,44 @@ const OPENSSL: [(&str, &str, &str); 4] = [
     ("-tls1_2", "-cipher ECDHE-RSA-AES128-GCM-SHA256", "signature type: RSA"),
 ];
 
-fn s_client(rig: &EdgeRig, at: SocketAddr, more: &str) -> String {
+fn s_client(fixture: &EdgeFixture, at: SocketAddr, more: &str) -> String {
     let script = format!(
         "printf 'GET / HTTP/1.1\\r\\nHost: {HOST}\\r\\n\\r\\n' | timeout 15 openssl s_client -connect {at} \
          -servername {HOST} -verify_hostname {HOST} -verify_return_error -CAfile {} -ign_eof {more}",
-        rig.shop_ca().display()
+        fixture.shop_ca().display()
     );
     run(Command::new("sh").args(["-c", &script]), READY_MAX).unwrap_or_else(|failed| panic!("{more}: {failed:?}"))
 }
 
-fn openssl(rig: &EdgeRig) {
+fn openssl(fixture: &EdgeFixture) {
     if !Command::new("openssl").arg("version").output().is_ok_and(|output| output.status.success()) {
         skipped("openssl is not here");
         return;
     }
-    // A data centre that signs itself, and one that must request signatures.
+    // A data center that signs itself, and one that must request signatures.
     for id in ["fra", "cdg"] {
-        let edge = rig.edge(id);
+        let edge = fixture.edge(id);
         for (version, choice, kind) in OPENSSL {
-            let told = s_client(rig, edge.visitors, &format!("{version} {choice}"));
-            let by = signed_by(&told).unwrap();
+            let printed = s_client(fixture, edge.visitors, &format!("{version} {choice}"));
+            let by = signed_by(&printed).unwrap();
             let center = by.split('/').next().unwrap();
-            assert!(told.contains(kind) && told.contains("Verification: OK"), "{version} {choice}: {told}");
+            assert!(printed.contains(kind) && printed.contains("Verification: OK"), "{version} {choice}: {printed}");
             assert!(HOLDERS.contains(&center) && (id == "cdg" || center == id), "{version} at {id}: {by}");
         }
-        let session = rig.rig.folder.join(format!("{id}.session")).display().to_string();
+        let session = fixture.core.directory.join(format!("{id}.session")).display().to_string();
         let tls12 = "-tls1_2 -cipher ECDHE-ECDSA-AES128-GCM-SHA256";
-        s_client(rig, edge.visitors, &format!("{tls12} -sess_out {session}"));
+        s_client(fixture, edge.visitors, &format!("{tls12} -sess_out {session}"));
         let before = edge.signed();
-        let told = s_client(rig, edge.visitors, &format!("{tls12} -sess_in {session}"));
-        assert!(told.contains("Reused, TLSv1.2") && signed_by(&told).unwrap() == "resumed", "{told}");
+        let printed = s_client(fixture, edge.visitors, &format!("{tls12} -sess_in {session}"));
+        assert!(printed.contains("Reused, TLSv1.2") && signed_by(&printed).unwrap() == "resumed", "{printed}");
         assert_eq!(edge.signed(), before, "{id}: a ticket of TLS 1.2 needs no signature");
     }
 }
 
 /// Checks that a session is resumed without a signature.
-pub fn resume(rig: &EdgeRig) {
-    for edge in &rig.edges {
-        let visitor = rig.visitor();
+pub fn resume(fixture: &EdgeFixture) {
+    for edge in &fixture.edges {
+        let visitor = fixture.visitor();
         assert!(!visitor.visit(HOST, edge.visitors).unwrap().is_resumed());
         let before = edge.signed();
         let again = visitor.visit(HOST, edge.visitors).unwrap();
@@ -110,16 +110,16 @@ pub fn resume(rig: &EdgeRig) {
 }
 
 /// A replaced certificate is served and its old tickets end; a deleted one is no longer served.
-pub fn follow_changes(rig: &EdgeRig) {
+pub fn follow_changes(fixture: &EdgeFixture) {
     let host = "changing.shop.example";
-    let id = rig.upload("changing", &[host], false, POLICY);
-    rig.await_served(host);
-    let visitors: Vec<Visitor> = rig.edges.iter().map(|_| rig.visitor()).collect();
-    let sees = || rig.edges.iter().zip(&visitors);
+    let id = fixture.upload("changing", &[host], false, POLICY);
+    fixture.await_served(host);
+    let visitors: Vec<Visitor> = fixture.edges.iter().map(|_| fixture.visitor()).collect();
+    let sees = || fixture.edges.iter().zip(&visitors);
     let first = sees().map(|(edge, visitor)| visitor.visit(host, edge.visitors).unwrap().leaf).next().unwrap();
-    let (certificate, key) = rig.certificate("changed", &[host], false);
+    let (certificate, key) = fixture.certificate("changed", &[host], false);
     let args = ["cert", "replace", ZONE, &id, "--certificate", &certificate, "--key-file", &key];
-    rig.customer(&args).unwrap();
+    fixture.customer(&args).unwrap();
     for (edge, visitor) in sees() {
         let shown = eventually(READY_MAX, &format!("{} shows the new certificate", edge.id), || {
             let visit = visitor.forgetful().visit(host, edge.visitors).unwrap();
@@ -129,7 +129,7 @@ pub fn follow_changes(rig: &EdgeRig) {
         assert!(!visit.is_resumed() && visit.leaf == shown, "{}: a ticket outlived its certificate", edge.id);
         assert!(visitor.visit(host, edge.visitors).unwrap().is_resumed());
     }
-    rig.customer(&["cert", "rm", ZONE, &id]).unwrap();
+    fixture.customer(&["cert", "rm", ZONE, &id]).unwrap();
     for (edge, visitor) in sees() {
         let refused = eventually(READY_MAX, &format!("{} serves it no more", edge.id), || {
             visitor.forgetful().visit(host, edge.visitors).err()

@@ -4,12 +4,12 @@
 use std::thread;
 use std::time::Duration;
 
-use super::{PATIENT, PAUSE};
+use super::{LONG_TIMEOUTS, PAUSE};
 use crate::authority::machines::Machine;
 use cinnabar_harness::authority::Part;
 use cinnabar_harness::deadline::Deadline;
 use cinnabar_harness::network::{Network, Size};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 
 const SIZE: Size = Size {
     voters: 1,
@@ -18,10 +18,10 @@ const SIZE: Size = Size {
     policies: 5,
     certificates: 40,
     fill_max: Duration::from_secs(120),
-    router: PATIENT,
+    router: LONG_TIMEOUTS,
 };
-/// Time between two visits at one data centre.
-const EVERY: Duration = Duration::from_millis(400);
+/// Time between two visits at one data center.
+const INTERVAL: Duration = Duration::from_millis(400);
 /// The steps of each process, in the order of a rotation (`failpoint::step` in `authority/`).
 const SERVE: [&str; 9] =
     ["start", "encrypt", "issue", "switch", "renew", "wrap", "destroy", "end ciphertexts", "finish"];
@@ -51,41 +51,42 @@ impl Doomed {
 
 #[test]
 fn a_rotation_resumes_after_a_crash_before_or_after_any_of_its_steps() {
-    let mut network = Network::start(SIZE, Folder::new());
-    let visitors = network.visitors(EVERY);
-    network.edge.rig.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
-    let mut new = Some(Machine::enrol(&network.edge.rig, NEW));
+    let mut network = Network::start(SIZE, Directory::new());
+    let visitors = network.visitors(INTERVAL);
+    network.edge.core.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
+    let mut new = Some(Machine::enrol(&network.edge.core, NEW));
     let mut processes = [Doomed::new(Part::Serve, &SERVE), Doomed::new(Part::Issuer, &ISSUER)];
-    network.edge.rig.kill_9();
-    processes.iter().for_each(|one| network.edge.rig.run_until(one.part, one.next.as_deref()));
+    network.edge.core.kill_9();
+    processes.iter().for_each(|one| network.edge.core.run_until(one.part, one.next.as_deref()));
     let (mut is_sealed, deadline) = (true, Deadline::after(ENDED_MAX));
     loop {
         thread::sleep(PAUSE);
         let next = processes.each_ref().map(|one| one.next.clone());
         assert!(!deadline.passed(), "it did not come to {next:?}: {:?}", network.status());
-        let rig = &mut network.edge.rig;
+        let fixture = &mut network.edge.core;
         for one in &mut processes {
-            if !rig.has_ended(one.part) {
+            if !fixture.has_ended(one.part) {
                 continue;
             }
             println!("it ended {}", one.next.as_deref().expect("it ends at a point"));
             one.next = one.later.next();
-            rig.run_until(one.part, one.next.as_deref());
+            fixture.run_until(one.part, one.next.as_deref());
             is_sealed |= one.part == Part::Issuer;
         }
-        is_sealed = is_sealed && rig.command(&["unseal", "--passphrase-file", &rig.passphrase()]).is_err();
+        is_sealed = is_sealed && fixture.command(&["unseal", "--passphrase-file", &fixture.passphrase()]).is_err();
         // A machine that joins requests its keys of the new generation, and leaves.
         let is_at = |step: &str| next[0].as_ref().is_some_and(|point| point.ends_with(step));
         if let Some(machine) = new.as_ref().filter(|_| is_at(" issue")) {
-            let _ = machine.keys(rig);
+            let _ = machine.keys(fixture);
         }
-        if is_at(" switch") && new.is_some() && rig.operate(&["machine", "revoke", NEW, "--reason", "left"]).is_ok() {
+        if is_at(" switch") && new.is_some() && fixture.operate(&["machine", "revoke", NEW, "--reason", "left"]).is_ok()
+        {
             new = None;
         }
         let Some(status) = network.status() else { continue };
         match status["rotation"]["state"].as_str() {
             // The operator repeats the command that was interrupted.
-            None => drop(network.edge.rig.operate(&["rotate", "start", "--because-of", LOST])),
+            None => drop(network.edge.core.operate(&["rotate", "start", "--because-of", LOST])),
             Some("ended") => break assert_eq!(next, [None, None], "it has ended"),
             Some(_) => {}
         }
@@ -94,12 +95,13 @@ fn a_rotation_resumes_after_a_crash_before_or_after_any_of_its_steps() {
     println!("{} handshakes, 0 failed", visitors.seen().visits());
     drop(visitors);
     let generation = &network.status().unwrap()["generation"];
-    let rig = &mut network.edge.rig;
-    let sealed = std::fs::read_dir(rig.folder.join("data/issuer")).unwrap().map(|file| file.unwrap().file_name());
+    let fixture = &mut network.edge.core;
+    let sealed =
+        std::fs::read_dir(fixture.directory.join("data/issuer")).unwrap().map(|file| file.unwrap().file_name());
     let sealed: Vec<String> = sealed.map(|name| name.into_string().unwrap()).collect();
     let sealed: Vec<&String> =
         sealed.iter().filter(|name| name.starts_with("system.") && name.ends_with(".sealed")).collect();
     assert_eq!(sealed, [&format!("system.{generation}.sealed")], "one secret key is left");
-    assert_eq!(rig.stop(), Some(0));
-    rig.command(&["audit-verify"]).unwrap();
+    assert_eq!(fixture.stop(), Some(0));
+    fixture.command(&["audit-verify"]).unwrap();
 }

@@ -1,4 +1,4 @@
-//! `make bench-rotate`: measures the time to replace all keys of a network, while visitors come to every data centre.
+//! `make bench-rotate`: measures the time to replace all keys of a network, while visitors come to every data center.
 //!
 //! One run starts a network (`tests/harness/src/network.rs`) and replaces its keys twice: as a routine, and because of a
 //! machine that could open all keys. The report compares the rates with the cost of a single operation of each kind on
@@ -16,7 +16,7 @@ use cinnabar_abe::{Attributes, Policy, setup};
 use cinnabar_harness::deadline::{Deadline, Stopwatch};
 use cinnabar_harness::machine::{Usage, Watched};
 use cinnabar_harness::network::{Network, Size};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require};
 use cinnabar_harness::{Fallible, machine, report};
 use cinnabar_runtime::Env;
@@ -31,10 +31,10 @@ const BECAUSE_S: f64 = 900.0;
 const REPORT_S: f64 = 10.0;
 /// Maximum memory of the authority, in MiB.
 const AUTHORITY_MIB: f64 = 512.0;
-/// Handshakes per second, over all data centres.
+/// Handshakes per second, over all data centers.
 const PER_SECOND: u32 = 50;
 /// Time between two requests for the rotation's status.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A rotation is aborted after its maximum duration times this number.
 const GIVEN_UP: u32 = 4;
 /// Number of repeats in the measurement of a single operation; the shortest time counts.
@@ -57,7 +57,7 @@ struct Args {
     /// A small network, to check that the benchmark works.
     #[arg(long)]
     quick: bool,
-    /// Number of data centres, each with an edge node.
+    /// Number of data centers, each with an edge node.
     #[arg(long)]
     edges: Option<usize>,
     /// Number of machines that only fetch keys and report.
@@ -100,7 +100,7 @@ fn run(args: &Args) -> Fallible<()> {
     println!("{}, {} processors, commit {}", machine::cpu_model(), machine::cpus(), machine::commit()?);
     let units = units()?;
     eprintln!("starting {size:?}");
-    let network = Network::start(size, Folder::within(&parent.canonicalize()?));
+    let network = Network::start(size, Directory::within(&parent.canonicalize()?));
     let mut rotations = Vec::new();
     for (what, goal_s, lost) in [("routine", ROUTINE_S, None), ("because of a machine", BECAUSE_S, Some("ams-2"))] {
         eprintln!("replacing keys: {what}");
@@ -164,19 +164,19 @@ fn rotate(
     goal_s: f64,
     lost: Option<&str>,
 ) -> Fallible<(Value, Vec<Value>)> {
-    let rig = &network.edge.rig;
-    rig.command(&["unseal", "--for", "8h", "--passphrase-file", &rig.passphrase()])?;
+    let fixture = &network.edge.core;
+    fixture.command(&["unseal", "--for", "8h", "--passphrase-file", &fixture.passphrase()])?;
     let edges = u32::try_from(network.edge.edges.len())?;
     let visitors = network.visitors(Duration::from_secs(1) * edges / PER_SECOND);
-    let pids = [rig.pid(), rig.issuer_pid()];
+    let pids = [fixture.pid(), fixture.issuer_pid()];
     let usage = Usage::begin(&pids);
     let (memory, of_issuer) = (Watched::begin(pids.to_vec()), Watched::begin(vec![pids[1]]));
     let begun = Stopwatch::start();
     match lost {
-        None => drop(rig.operate(&["rotate", "start"])?),
+        None => drop(fixture.operate(&["rotate", "start"])?),
         Some(machine) => {
-            rig.operate(&["machine", "revoke", machine, "--reason", "lost"])?;
-            rig.operate(&["rotate", "start", "--because-of", machine])?;
+            fixture.operate(&["machine", "revoke", machine, "--reason", "lost"])?;
+            fixture.operate(&["rotate", "start", "--because-of", machine])?;
         }
     }
     let steps = watch(network, units, what, Deadline::after(Duration::from_secs_f64(goal_s) * GIVEN_UP))?;
@@ -215,14 +215,14 @@ fn watch(network: &Network, units: &[Value], what: &str, given_up: Deadline) -> 
         if rotation["state"] == "ended" {
             return Ok(steps);
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Lists all keys for the issuers of the certificates.
 fn report_of(network: &Network) -> Fallible<(Value, Vec<Value>)> {
     let begun = Stopwatch::start();
-    let listed = network.edge.rig.operate(&["rotate", "report", "--all"])?;
+    let listed = network.edge.core.operate(&["rotate", "report", "--all"])?;
     let keys = listed["keys"].as_array().map_or(0, Vec::len);
     let mut row =
         json!({ "what": format!("a report of {keys} keys"), "seconds": hundredths(begun.elapsed().as_secs_f64()) });

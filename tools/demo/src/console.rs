@@ -23,7 +23,7 @@ pub fn start(world: &mut World) -> Fallible<()> {
     // Its output contains the secret of its address.
     file::write_synced(&program.log, b"", file::PRIVATE, true)?;
     world.console = Some(program.start());
-    world.rig.certificate("try", &[SPARE_HOST], false);
+    world.fixture.certificate("try", &[SPARE_HOST], false);
     world.save()
 }
 
@@ -38,7 +38,7 @@ pub fn show(world: &World) -> Fallible<()> {
             return Err(format!("the console answers {path} with {answer:?}").into());
         }
     }
-    let spare = world.rig.rig.folder.join("try");
+    let spare = world.fixture.core.directory.join("try");
     say(format!("\nThe web console, signed in as an operator:\n  {url}"))?;
     say(format!("  a certificate for {SPARE_HOST} to upload there: {0}.pem and {0}.key", spare.display()))
 }

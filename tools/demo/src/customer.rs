@@ -1,4 +1,4 @@
-//! The demonstration's customer: a shop with two certificates, uploaded through the facade for existing tools.
+//! The demonstration's customer: a shop with two certificates, uploaded through the Cloudflare-compatible API.
 
 use std::fs;
 
@@ -15,11 +15,11 @@ pub const POLICY: &str = "region: EU and (not country: FR)";
 /// Names of the two certificates, and whether the key is RSA.
 pub const CERTIFICATES: [(&str, bool); 2] = [("ecdsa", false), ("rsa", true)];
 
-/// The facade's call as a shell command.
+/// The Cloudflare-compatible API's call as a shell command.
 pub fn shown(world: &World) -> String {
     format!(
         "curl https://{}/client/v4/zones/{ZONE}/custom_certificates -H 'Authorization: Bearer …' \\\n     --json '{{\"certificate\":…,\"private_key\":…,\"policy\":\"{POLICY}\",\"type\":\"sni_custom\"}}'",
-        world.rig.rig.customers
+        world.fixture.core.customers
     )
 }
 
@@ -27,13 +27,13 @@ pub fn shown(world: &World) -> String {
 /// has no curl to repeat it.
 pub fn upload(world: &World, (name, rsa): (&str, bool), curl: bool) -> Fallible<String> {
     if !curl {
-        return Ok(world.rig.upload(name, &[HOST], rsa, POLICY));
+        return Ok(world.fixture.upload(name, &[HOST], rsa, POLICY));
     }
-    let (certificate, key) = world.rig.certificate(name, &[HOST], rsa);
+    let (certificate, key) = world.fixture.certificate(name, &[HOST], rsa);
     let body = json!({ "certificate": fs::read_to_string(certificate)?, "private_key": fs::read_to_string(key)?,
         "policy": POLICY, "type": "sni_custom" });
-    let token = fs::read_to_string(&world.rig.token)?;
-    let answer = world.rig.rig.facade(&format!("zones/{ZONE}/custom_certificates"), &token, &body)?;
+    let token = fs::read_to_string(&world.fixture.token)?;
+    let answer = world.fixture.core.cloudflare(&format!("zones/{ZONE}/custom_certificates"), &token, &body)?;
     let id = answer["result"]["id"].as_str().map(str::to_owned);
     id.ok_or_else(|| format!("the upload answered {answer}").into())
 }

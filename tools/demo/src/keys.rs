@@ -1,5 +1,5 @@
 //! Steps 7 and 8: keys are replaced because a machine was stolen, and then restricted, so that no machine in one
-//! country uses them for a while. Visitors come to every data centre meanwhile.
+//! country uses them for a while. Visitors come to every data center meanwhile.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -20,19 +20,19 @@ use crate::{mark, say};
 
 /// Restriction that excludes the country of one of the two remaining holders.
 const RESTRICTION: &str = "not country: DE";
-/// The data centre in that country, and the other holder.
+/// The data center in that country, and the other holder.
 const WITHOUT: &str = "fra";
 const OTHER: &str = "mad";
-/// Time between two visits at one data centre.
-const VISIT_EVERY: Duration = Duration::from_millis(100);
+/// Time between two visits at one data center.
+const VISIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time until a restriction is in effect everywhere, or has ended everywhere.
 const RESTRICTED_MAX: Duration = Duration::from_secs(60);
 
-/// Visitors at every running data centre.
+/// Visitors at every running data center.
 pub fn visitors(world: &World) -> Visitors {
     let serves = |edge: &&cinnabar_harness::edge::Edge| edge.runs() && edge.id != REVOKED;
-    let places: Vec<_> = world.rig.edges.iter().filter(serves).map(|edge| (edge.id, edge.visitors)).collect();
-    Visitors::come(&Visitor::trusting(&world.rig.shop_ca()), &places, vec![HOST.to_owned()], VISIT_EVERY)
+    let places: Vec<_> = world.fixture.edges.iter().filter(serves).map(|edge| (edge.id, edge.visitors)).collect();
+    Visitors::come(&Visitor::trusting(&world.fixture.shop_ca()), &places, vec![HOST.to_owned()], VISIT_INTERVAL)
 }
 
 /// Runs an operator's command, and prints its output as it comes.
@@ -52,11 +52,11 @@ fn shown(world: &World, args: &[&str]) -> Fallible<()> {
 pub fn rotate(world: &World, visitors: &Visitors) -> Fallible<()> {
     let stolen = format!("{LOST}-1");
     say(format!("\n7  The machine in {LOST} was stolen: its keys are replaced, while visitors come to all others"))?;
-    let checked = world.rig.customer(&["policy", "check", POLICY])?;
+    let checked = world.fixture.customer(&["policy", "check", POLICY])?;
     let policy = checked["policy_id"].as_str().ok_or("the check names no policy id")?;
     let (key, before) = (stolen_key(world, LOST)?, ciphertext(world, WITHOUT, policy)?);
     let begun = Stopwatch::start();
-    world.rig.rig.operate(&["machine", "revoke", &stolen, "--reason", "stolen"])?;
+    world.fixture.core.operate(&["machine", "revoke", &stolen, "--reason", "stolen"])?;
     shown(world, &["rotate", "start", "--because-of", &stolen])?;
     shown(world, &["rotate", "status", "--watch"])?;
     served(visitors, &format!("new keys everywhere after {:.0} s", begun.elapsed().as_secs_f64()))?;
@@ -83,9 +83,9 @@ fn served(visitors: &Visitors, what: &str) -> Fallible<()> {
     }
 }
 
-/// Waits until this data centre signs for the visitors of [`WITHOUT`].
+/// Waits until this data center signs for the visitors of [`WITHOUT`].
 fn signs(world: &World, by: &str) -> Fallible<f64> {
-    let (visitor, begun) = (Visitor::trusting(&world.rig.shop_ca()).forgetful(), Stopwatch::start());
+    let (visitor, begun) = (Visitor::trusting(&world.fixture.shop_ca()).forgetful(), Stopwatch::start());
     while visitor.visit(HOST, world.at(WITHOUT))?.center() != by {
         if begun.elapsed() > RESTRICTED_MAX {
             return Err(format!("{by} does not sign for {WITHOUT}").into());

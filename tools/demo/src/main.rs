@@ -1,8 +1,8 @@
 //! `cinnabar-demo`: a demonstration of the whole system on loopback. `make demo` starts it.
 //!
-//! Flow: [`world`] starts everything with the kit; [`customer`] uploads two certificates; [`steps`] visits every data
-//! centre, shows refused requests, attacks the key on a machine that must not open it, stops a data centre, revokes a
-//! machine; [`keys`] replaces keys and restricts their use while visitors come.
+//! Flow: [`world`] starts everything with the harness; [`customer`] uploads two certificates; [`steps`] visits every
+//! data center, shows refused requests, attacks the key on a machine that must not open it, stops a data center,
+//! revokes a machine; [`keys`] replaces keys and restricts their use while visitors come.
 //! Invariant: only distance is simulated, and the output says so; every number is measured in the run that prints it.
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
@@ -37,7 +37,7 @@ use world::World;
 enum Demo {
     /// Start everything, show the main job, and leave it running.
     Up {
-        /// Folder of the demonstration; what an earlier one left there is ended and removed.
+        /// Directory of the demonstration; what an earlier one left there is ended and removed.
         #[arg(long, value_name = "DIR", default_value = "var/demo")]
         dir: PathBuf,
         /// End everything afterwards, and fail if anything was not as it should be.
@@ -49,7 +49,7 @@ enum Demo {
     },
     /// End it, by the process ids that were written down.
     Down {
-        /// Its folder.
+        /// Its directory.
         #[arg(long, value_name = "DIR", default_value = "var/demo")]
         dir: PathBuf,
     },
@@ -93,11 +93,11 @@ fn mark(holds: bool) -> &'static str {
 }
 
 fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
-    let dir = world::folder(dir)?;
+    let dir = world::directory(dir)?;
     start_apart();
     let begun = Stopwatch::start();
     let since = |from: Stopwatch| format!("{:.1} s", from.elapsed().as_secs_f64());
-    say("cinnabar demo: everything on 127.0.0.1, each process with its own folder")?;
+    say("cinnabar demo: everything on 127.0.0.1, each process with its own directory")?;
     say(
         "distances between cities are SIMULATED: a round trip takes 13.4 ms + 0.01726 ms/km, below 1000 km 0.3 ms + 0.0157 ms/km\n",
     )?;
@@ -111,7 +111,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     world.save()?;
     world.make_contexts()?;
     console::start(&mut world)?;
-    let visitor = Visitor::new(&world.rig.shop_ca(), curl)?;
+    let visitor = Visitor::new(&world.fixture.shop_ca(), curl)?;
     steps::upload(&world, &visitor, curl)?;
     steps::visits(&world, &visitor, false)?;
     steps::visits(&world, &visitor, true)?;

@@ -1,4 +1,4 @@
-//! A visitor: real HTTPS requests to a data centre, with measured times. Uses `curl` if it is installed, otherwise the
+//! A visitor: real HTTPS requests to a data center, with measured times. Uses `curl` if it is installed, otherwise the
 //! client in this file.
 
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 /// Result of a visit.
 #[derive(Debug, Clone, Default)]
 pub struct Visit {
-    /// Data centre that signed; empty when the session was resumed.
+    /// Data center that signed; empty when the session was resumed.
     pub signed_by: String,
     /// Duration of the signature, as measured by the terminator, in milliseconds.
     pub signature_ms: f64,
@@ -72,7 +72,7 @@ fn visit(head: &str, handshake_ms: f64) -> Result<Visit, String> {
     }
     let signed_by = header(head, "x-cinnabar-signed-by").ok_or("no x-cinnabar-signed-by")?;
     let micros = header(head, "x-cinnabar-signature-us").and_then(|text| text.parse::<f64>().ok());
-    // `data centre/machine`.
+    // `data center/machine`.
     let data_center = signed_by.split('/').next().unwrap_or_default();
     let signed_by = if signed_by == "resumed" { String::new() } else { data_center.to_owned() };
     Ok(Visit { signed_by, signature_ms: micros.unwrap_or(0.0) / 1000.0, handshake_ms })

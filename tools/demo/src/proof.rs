@@ -1,4 +1,4 @@
-//! Step 4: attacks the key from inside the excluded data centre.
+//! Step 4: attacks the key from inside the excluded data center.
 //!
 //! The attacker has the machine's own attribute key, unsealed, and the policy's ciphertext from the machine's copy of
 //! the store. The attack skips the check whether the key satisfies the policy, and tries to decrypt with every choice
@@ -21,7 +21,7 @@ use crate::customer::POLICY;
 use crate::world::World;
 use crate::{mark, say};
 
-/// The data centre that the policy excludes, and one that it does not exclude: the same attack must succeed there.
+/// The data center that the policy excludes, and one that it does not exclude: the same attack must succeed there.
 const ATTACKED: &str = "cdg";
 const CONTROL: &str = "fra";
 /// Time limit of a list of keys.
@@ -29,16 +29,16 @@ const LIST_MAX: Duration = Duration::from_secs(30);
 
 /// The attribute key that an intruder finds on a machine, running or not.
 pub fn stolen_key(world: &World, id: &str) -> Fallible<AttributeKey> {
-    let data = world.rig.edge(id).dir.join("data");
+    let data = world.fixture.edge(id).dir.join("data");
     let pins = Pins::load(&data.join("trust.toml"))?;
-    let sealing = Sealing::load(&world.rig.sealing_key(id))?;
+    let sealing = Sealing::load(&world.fixture.sealing_key(id))?;
     let keys = KeyFile::new(&data, sealing, Env::system().rng).load(&pins.cluster)?;
     Ok(keys.into_iter().next_back().ok_or("no attribute key")?.1)
 }
 
 /// The newest ciphertext of a policy's key, from a running machine's copy of the store.
 pub fn ciphertext(world: &World, id: &str, policy: &str) -> Fallible<Ciphertext> {
-    let edge = world.rig.edge(id);
+    let edge = world.fixture.edge(id);
     let mut list = Command::new(BINARY);
     list.args(["kv", "list", &format!("policy/{policy}/"), "-o", "json", "--socket"]).arg(edge.dir.join("kv.sock"));
     let found: Value = serde_json::from_str(&run(&mut list, LIST_MAX)?)?;
@@ -56,10 +56,10 @@ pub fn ciphertext(world: &World, id: &str, policy: &str) -> Fallible<Ciphertext>
     Err("its store has no ciphertext of the policy".into())
 }
 
-/// Runs the attack at both data centres.
+/// Runs the attack at both data centers.
 pub fn cannot_open(world: &World) -> Fallible<()> {
     say(format!("4  Could {ATTACKED} open the key in spite of the policy?"))?;
-    let checked = world.rig.customer(&["policy", "check", POLICY])?;
+    let checked = world.fixture.customer(&["policy", "check", POLICY])?;
     let policy = checked["policy_id"].as_str().ok_or("the check names no policy id")?;
     let (key, ciphertext) = (stolen_key(world, ATTACKED)?, ciphertext(world, ATTACKED, policy)?);
     if ciphertext.could_be_decrypted_with(key.attributes()) {

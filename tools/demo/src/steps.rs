@@ -12,28 +12,28 @@ use crate::probe::{Visit, Visitor, block_on};
 use crate::world::World;
 use crate::{mark, say};
 
-/// Data centres whose machines satisfy [`POLICY`].
+/// Data centers whose machines satisfy [`POLICY`].
 pub const HOLDERS: [&str; 3] = ["fra", "ams", "mad"];
-/// The data centre that is stopped: one from which others request signatures.
+/// The data center that is stopped: one from which others request signatures.
 pub const LOST: &str = "ams";
 /// The machine that is revoked: one that must request its signatures.
 pub const REVOKED: &str = "gru";
-/// Maximum time until every data centre serves an upload.
+/// Maximum time until every data center serves an upload.
 const SERVED_MAX: Duration = Duration::from_secs(20);
 /// Maximum time until a revoked machine is refused.
 const REFUSED_MAX: Duration = Duration::from_secs(20);
-/// Duration of the visits after a data centre is stopped.
+/// Duration of the visits after a data center is stopped.
 const AFTER_LOSS: Duration = Duration::from_secs(1);
 /// Exit code of a command whose policy is refused.
 const EXIT_POLICY: i32 = 6;
-/// Time between two visits at one data centre in this period.
-const VISIT_EVERY: Duration = Duration::from_millis(50);
+/// Time between two visits at one data center in this period.
+const VISIT_INTERVAL: Duration = Duration::from_millis(50);
 
 fn visit(visitor: &Visitor, at: SocketAddr) -> Result<Visit, String> {
     block_on(visitor.fresh().once(HOST, at))
 }
 
-/// Step 1: uploads two certificates, which every data centre then serves.
+/// Step 1: uploads two certificates, which every data center then serves.
 pub fn upload(world: &World, visitor: &Visitor, curl: bool) -> Fallible<()> {
     say("1  Upload a certificate, as existing tools do it")?;
     say(format!("   $ {}", customer::shown(world)))?;
@@ -56,11 +56,11 @@ pub fn upload(world: &World, visitor: &Visitor, curl: bool) -> Fallible<()> {
         let waiting = SITES.each_ref().map(|site| threads.spawn(|| served(site.id)));
         waiting.into_iter().try_for_each(|thread| thread.join().expect("a visit does not panic"))
     })?;
-    let held = world.rig.customer(&["policy", "check", POLICY])?;
+    let held = world.fixture.customer(&["policy", "check", POLICY])?;
     let names: Vec<&str> =
         held["holders"]["data_centers"].as_array().into_iter().flatten().filter_map(|name| name.as_str()).collect();
     say(format!(
-        "   ✔ all {} data centres answer {:.1} s later; by the policy {POLICY}",
+        "   ✔ all {} data centers answer {:.1} s later; by the policy {POLICY}",
         SITES.len(),
         begun.elapsed().as_secs_f64()
     ))?;
@@ -75,19 +75,19 @@ pub fn upload(world: &World, visitor: &Visitor, curl: bool) -> Fallible<()> {
     Ok(())
 }
 
-/// Step 2: visits every data centre.
+/// Step 2: visits every data center.
 pub fn visits(world: &World, visitor: &Visitor, rsa: bool) -> Fallible<()> {
     if !rsa {
-        say("2  Real HTTPS at every data centre: a first connection, and a second one that resumes its session")?;
+        say("2  Real HTTPS at every data center: a first connection, and a second one that resumes its session")?;
         say(format!("   $ {}", visitor.shown(HOST, world.at(SITES[0].id))))?;
     } else {
         say("   The same with the RSA certificate, in TLS 1.2, where curl takes no tickets and so resumes nothing")?;
     }
-    say("   data centre  country  key here?  signed by  signature ms  handshake ms  resumed ms")?;
+    say("   data center  country  key here?  signed by  signature ms  handshake ms  resumed ms")?;
     // Distances take most of the time, so visits overlap. They do not begin together, which would show in their times.
     let visited = std::thread::scope(|threads| {
         let visits = SITES.each_ref().map(|site| {
-            std::thread::sleep(VISIT_EVERY);
+            std::thread::sleep(VISIT_INTERVAL);
             threads.spawn(move || visitor.twice(HOST, world.at(site.id), rsa))
         });
         visits.map(|thread| thread.join().expect("a visit does not panic"))
@@ -129,13 +129,13 @@ fn excluded(site: &Site) -> &'static str {
 pub fn mistakes(world: &World) -> Fallible<()> {
     say("3  Mistakes are caught before anything is stored")?;
     let cases = [
-        ("(country: US) and (region: EU)", "error[no-data-centre]", "did you mean `or`?", EXIT_POLICY),
+        ("(country: US) and (region: EU)", "error[no-data-center]", "did you mean `or`?", EXIT_POLICY),
         ("(region: EU) (not country: FR)", "error[left-over]", "^ join the two parts", EXIT_POLICY),
-        ("country: DE", "[few-holders]", "Only 1 data centre would hold this key.", 0),
+        ("country: DE", "[few-holders]", "Only 1 data center would hold this key.", 0),
     ];
     for (policy, code, hint, exit) in cases {
         say(format!("   $ cinnabar policy check '{policy}'"))?;
-        let output = world.rig.rig.customer(&["policy", "check", policy], &world.rig.token).output()?;
+        let output = world.fixture.core.customer(&["policy", "check", policy], &world.fixture.token).output()?;
         let ended = output.status.code();
         let text = [output.stdout, output.stderr].concat();
         let text = String::from_utf8_lossy(&text);
@@ -149,11 +149,11 @@ pub fn mistakes(world: &World) -> Fallible<()> {
     say("")
 }
 
-/// Step 5: stops a data centre.
+/// Step 5: stops a data center.
 pub fn lose(world: &mut World, visitor: &Visitor) -> Fallible<()> {
     say(format!("5  {LOST} is lost: its processes are killed"))?;
     let before = signers(world, visitor, LOST)?;
-    world.rig.edge_mut(LOST).kill_9();
+    world.fixture.edge_mut(LOST).kill_9();
     let lost = |site: &&Site| site.id != LOST;
     let visitor = visitor.fresh();
     let survivors: Vec<(&str, SocketAddr)> =
@@ -171,7 +171,7 @@ pub fn lose(world: &mut World, visitor: &Visitor) -> Fallible<()> {
                         Ok(_) => visits += 1,
                         Err(problem) => problems.push(format!("{id}: {problem}")),
                     }
-                    tokio::time::sleep(VISIT_EVERY).await;
+                    tokio::time::sleep(VISIT_INTERVAL).await;
                 }
                 (visits, problems)
             });
@@ -201,14 +201,14 @@ pub fn lose(world: &mut World, visitor: &Visitor) -> Fallible<()> {
     }
 }
 
-/// The data centre that signs for another one, and the duration of a handshake there.
+/// The data center that signs for another one, and the duration of a handshake there.
 struct RemoteSigner {
     id: &'static str,
     by: String,
     handshake_ms: f64,
 }
 
-/// Visits every data centre except one, to find the signers.
+/// Visits every data center except one, to find the signers.
 fn signers(world: &World, visitor: &Visitor, without: &str) -> Fallible<Vec<RemoteSigner>> {
     let sites = SITES.iter().filter(|site| site.id != without);
     let asked = sites.map(|site| {
@@ -224,7 +224,7 @@ pub fn revoke(world: &World, visitor: &Visitor) -> Fallible<()> {
     say(format!("   $ cinnabar machine revoke {REVOKED}-1 --reason 'left the network'"))?;
     visit(visitor, world.at(REVOKED)).map_err(|problem| format!("{REVOKED} before: {problem}"))?;
     let begun = Stopwatch::start();
-    world.rig.rig.operate(&["machine", "revoke", &format!("{REVOKED}-1"), "--reason", "left the network"])?;
+    world.fixture.core.operate(&["machine", "revoke", &format!("{REVOKED}-1"), "--reason", "left the network"])?;
     let refused = loop {
         match visit(visitor, world.at(REVOKED)) {
             Err(problem) => break problem,

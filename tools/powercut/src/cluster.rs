@@ -1,4 +1,4 @@
-//! Three voters and a replica as real processes, with their folders on one disk.
+//! Three voters and a replica as real processes, with their directories on one disk.
 //!
 //! Invariant: no power cut makes a voter's term decrease, gives a term two leaders, or makes the replica's newest
 //! checkpoint on disk older.
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cinnabar_harness::cluster::Cluster as Processes;
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_kv_api::proto::{GetRequest, ScanRequest, StatusResponse};
 use cinnabar_kv_api::{Client, SignedCheckpoint};
 use rustix::process::Signal;
@@ -30,7 +30,7 @@ const ELECTIONS: [(&str, &str); 3] = [
     ("CINNABAR_RAFT__ELECTION_MAX", "500ms"),
 ];
 /// Time limit of one question.
-const ASK: Duration = Duration::from_millis(700);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// Number of log lines that are printed when a process ended too early.
 const TAIL_LINES: usize = 12;
 
@@ -58,14 +58,14 @@ pub struct Cluster {
     /// The replica's checkpoints: the last one seen, and the one before it, which is certainly synced.
     checkpoints: [(u64, u64); 2],
     /// Maximum wait for a leader and for equal states.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Cluster {
     /// Writes certificates and configuration into `dir`; the data will be on `disk`. `preload` is a library that
     /// disables the sync calls, for the control.
     pub fn new(preload: Option<&Path>, dir: &Path, disk: &Path) -> Self {
-        let mut processes = Processes::prepared(VOTERS, Folder::within(dir).kept());
+        let mut processes = Processes::prepared(VOTERS, Directory::within(dir).kept());
         let voters = processes.names_of(true);
         processes.prepare(REPLICA, Some(&voters.iter().map(String::as_str).collect::<Vec<_>>()));
         for name in processes.names() {
@@ -84,13 +84,13 @@ impl Cluster {
             name: name.to_owned(),
             role,
             log_seen: 0,
-            client: processes.client_of(&[name], ASK),
+            client: processes.client_of(&[name], REQUEST_TIMEOUT),
             term: 0,
             first_log_index: 1,
         };
         let nodes = nodes.map(node).collect();
-        let (leaders, checkpoints, patience) = (BTreeMap::new(), [(0, 0); 2], Duration::from_secs(60));
-        Self { nodes, processes, disk: disk.to_owned(), leaders, purges: 0, checkpoints, patience }
+        let (leaders, checkpoints, timeout) = (BTreeMap::new(), [(0, 0); 2], Duration::from_secs(60));
+        Self { nodes, processes, disk: disk.to_owned(), leaders, purges: 0, checkpoints, timeout }
     }
 
     /// Makes the voters one cluster.
@@ -236,8 +236,8 @@ impl Cluster {
                     return Ok(answer.stamp.unwrap_or_default().applied_index);
                 }
             }
-            if begun.elapsed() > self.patience {
-                return Err(problem(format!("no leader within {:?}", self.patience)));
+            if begun.elapsed() > self.timeout {
+                return Err(problem(format!("no leader within {:?}", self.timeout)));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -263,10 +263,10 @@ impl Cluster {
             if statuses.len() == self.nodes.len() && seen.len() == 1 {
                 return Ok(statuses[0].applied_index);
             }
-            if begun.elapsed() > self.patience {
+            if begun.elapsed() > self.timeout {
                 let at: Vec<_> =
                     statuses.iter().map(|s| format!("{} {} {}", s.node, s.health, s.applied_index)).collect();
-                return Err(problem(format!("not equal within {:?}: {}", self.patience, at.join(", "))));
+                return Err(problem(format!("not equal within {:?}: {}", self.timeout, at.join(", "))));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -276,7 +276,7 @@ impl Cluster {
     pub async fn scan(&self, n: usize, at_least: u64) -> Step<BTreeMap<String, Slot>> {
         let node = &self.nodes[n];
         let mut request = ScanRequest { prefix: PREFIX.into(), at_least, wait_ms: 30_000, ..ScanRequest::default() };
-        let client = self.processes.client_of(&[&node.name], self.patience);
+        let client = self.processes.client_of(&[&node.name], self.timeout);
         let mut found = BTreeMap::new();
         loop {
             let page = client.scan(request.clone()).await;

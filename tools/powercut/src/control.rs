@@ -81,21 +81,21 @@ fn child(verb: &str, dir: &Path) -> Step<Child> {
 }
 
 /// Runs the control with this number of cuts.
-pub fn run(dir: &Path, cuts: u64, rng: &mut Rng, tell: &mut impl FnMut(String)) -> Step<Lost> {
+pub fn run(dir: &Path, cuts: u64, rng: &mut Rng, report: &mut impl FnMut(String)) -> Step<Lost> {
     let mut disk = Disk::new(dir, "control", DISK_MIB)?;
     let mut sum = Lost::default();
     for cut in 1..=cuts {
         disk.mount("defaults")?;
-        let place: PathBuf = disk.folder().join(cut.to_string());
+        let place: PathBuf = disk.directory().join(cut.to_string());
         let mut writer = child("store", &place)?;
-        let told = writer.stdout.take().ok_or_else(|| problem("no standard output"))?;
+        let output = writer.stdout.take().ok_or_else(|| problem("no standard output"))?;
         let last = thread::spawn(move || {
-            let lines = BufReader::new(told).lines().map_while(Result::ok);
+            let lines = BufReader::new(output).lines().map_while(Result::ok);
             lines.filter_map(|line| line.parse::<u64>().ok()).last().unwrap_or_default()
         });
         // The database itself is synced first: only data that `flush()` left in the kernel is lost then.
         thread::sleep(Duration::from_millis(RUN_MS.0));
-        must(Command::new("sync").arg("-f").arg(disk.folder()))?;
+        must(Command::new("sync").arg("-f").arg(disk.directory()))?;
         thread::sleep(Duration::from_millis(rng.below(RUN_MS.1)));
         disk.cut(Cut::Shutdown).or_else(|_| disk.cut(Cut::Copy))?;
         let _ = writer.kill();
@@ -106,12 +106,12 @@ pub fn run(dir: &Path, cuts: u64, rng: &mut Rng, tell: &mut impl FnMut(String)) 
         let out = child("read", &place)?.wait_with_output()?;
         let found = String::from_utf8_lossy(&out.stdout).trim().parse::<u64>().ok();
         let lost = acked.saturating_sub(found.unwrap_or_default());
-        tell(format!("control {cut:3}: {acked} acknowledged by plain sled, found {found:?}, lost {lost}"));
+        report(format!("control {cut:3}: {acked} acknowledged by plain sled, found {found:?}, lost {lost}"));
         sum.cuts += 1;
         sum.acked += acked;
         sum.lost += lost;
         sum.closed += u64::from(found.is_none());
-        // This run's folder would only take space from the next run.
+        // This run's directory would only take space from the next run.
         let _ = fs::remove_dir_all(&place);
         disk.settle(Cut::Shutdown)?;
     }

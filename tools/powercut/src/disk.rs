@@ -15,17 +15,17 @@ use crate::{Rng, Step, problem};
 
 /// Maximum number of attempts to unmount a busy file system.
 const UNMOUNT_TRIES: usize = 250;
-/// Python program that calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for each folder that it reads, one
-/// per line.
+/// Python program that calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for each directory that it reads,
+/// one per line.
 const SHUTDOWN: &str = "
 import fcntl, os, struct, sys
 for line in sys.stdin:
     try:
-        folder = os.open(line.rstrip('\\n'), os.O_RDONLY)
+        directory = os.open(line.rstrip('\\n'), os.O_RDONLY)
         try:
-            fcntl.ioctl(folder, 0x8004587d, struct.pack('I', 2))
+            fcntl.ioctl(directory, 0x8004587d, struct.pack('I', 2))
         finally:
-            os.close(folder)
+            os.close(directory)
         print('cut', flush=True)
     except OSError as error:
         print(error, flush=True)
@@ -43,7 +43,7 @@ pub enum Cut {
 /// The disk.
 pub struct Disk {
     image: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     mounted: bool,
     helper: Child,
     ask: ChildStdin,
@@ -62,8 +62,8 @@ pub fn must(command: &mut Command) -> Step<String> {
 impl Disk {
     /// Creates an empty disk of at most `mib` MiB.
     pub fn new(dir: &Path, name: &str, mib: u64) -> Step<Self> {
-        let (image, folder) = (dir.join(format!("{name}.img")), dir.join(name));
-        fs::create_dir_all(&folder)?;
+        let (image, directory) = (dir.join(format!("{name}.img")), dir.join(name));
+        fs::create_dir_all(&directory)?;
         fs::File::create(&image)?.set_len(mib * 1024 * 1024)?;
         must(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))?;
         let mut helper = Command::new("python3")
@@ -74,12 +74,12 @@ impl Disk {
             .map_err(|error| problem(format!("python3: {error}")))?;
         let ask = helper.stdin.take().ok_or_else(|| problem("python3 has no standard input"))?;
         let answer = helper.stdout.take().ok_or_else(|| problem("python3 has no standard output"))?;
-        Ok(Self { image, folder, mounted: false, helper, ask, answer: BufReader::new(answer) })
+        Ok(Self { image, directory, mounted: false, helper, ask, answer: BufReader::new(answer) })
     }
 
     /// Its mount point.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Options for the next mount: mostly ext4's defaults; sometimes without ext4's protection for programs that forget
@@ -94,7 +94,7 @@ impl Disk {
 
     /// Turns the power on: mounts the disk, which replays the journal.
     pub fn mount(&mut self, options: &str) -> Step<()> {
-        must(Command::new("mount").args(["-o", &format!("loop,{options}")]).arg(&self.image).arg(&self.folder))?;
+        must(Command::new("mount").args(["-o", &format!("loop,{options}")]).arg(&self.image).arg(&self.directory))?;
         self.mounted = true;
         Ok(())
     }
@@ -103,7 +103,7 @@ impl Disk {
     pub fn cut(&mut self, how: Cut) -> Step<()> {
         match how {
             Cut::Shutdown => {
-                writeln!(self.ask, "{}", self.folder.display())?;
+                writeln!(self.ask, "{}", self.directory.display())?;
                 let mut line = String::new();
                 self.answer.read_line(&mut line)?;
                 if line.trim() == "cut" { Ok(()) } else { Err(problem(format!("the shutdown ioctl: {}", line.trim()))) }
@@ -132,7 +132,7 @@ impl Disk {
         }
         let mut last = Ok(String::new());
         for _ in 0..UNMOUNT_TRIES {
-            last = must(Command::new("umount").arg(&self.folder));
+            last = must(Command::new("umount").arg(&self.directory));
             if last.is_ok() {
                 self.mounted = false;
                 return Ok(());

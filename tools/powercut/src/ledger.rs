@@ -115,7 +115,7 @@ impl Ledger {
     /// Compares linearizable reads of touched keys with acknowledged writes. Returns the reads that were too old, one
     /// line each, and the number of reads after which a write without an answer took effect. The latter break no
     /// promise, because the client of such a write no longer exists.
-    pub fn judge(&self, reads: &BTreeMap<String, Slot>) -> (Vec<String>, u64) {
+    pub fn evaluate(&self, reads: &BTreeMap<String, Slot>) -> (Vec<String>, u64) {
         let (mut stale, mut late) = (Vec::new(), 0);
         for entry in self.shares.iter().flatten() {
             let Some(read) = reads.get(&entry.key).filter(|read| **read != entry.acked) else { continue };

@@ -23,7 +23,7 @@ const NEVER: u64 = 1 << 40;
 
 /// Running writers.
 pub struct Load {
-    told: Arc<LoadProgress>,
+    progress: Arc<LoadProgress>,
     stop: watch::Sender<bool>,
     writers: Vec<JoinHandle<(Share, Vec<String>)>>,
 }
@@ -38,7 +38,7 @@ struct LoadProgress {
 
 struct Writer {
     client: Client,
-    told: Arc<LoadProgress>,
+    progress: Arc<LoadProgress>,
     share: Share,
     rng: Rng,
     wrong: Vec<String>,
@@ -49,27 +49,27 @@ impl Load {
     /// it can, always to all its keys at once; with 0 it does nothing.
     pub fn start(client: &Client, ledger: &mut Ledger, fill: u64, rng: &mut Rng) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let told = Arc::new(LoadProgress::default());
+        let progress = Arc::new(LoadProgress::default());
         let mut shares = std::mem::take(&mut ledger.shares);
         let last = shares.pop();
         let mut writer = |share| {
-            let (client, told, rng) = (client.clone(), told.clone(), Rng::new(rng.draw()));
-            Writer { client, told, share, rng, wrong: Vec::new() }
+            let (client, progress, rng) = (client.clone(), progress.clone(), Rng::new(rng.draw()));
+            Writer { client, progress, share, rng, wrong: Vec::new() }
         };
         let mut writers: Vec<_> =
             shares.into_iter().map(|share| tokio::spawn(writer(share).run(stopped.clone()))).collect();
         writers.extend(last.map(|share| tokio::spawn(writer(share).fill(fill, stopped))));
-        Self { told, stop, writers }
+        Self { progress, stop, writers }
     }
 
     /// Number of acknowledged writes.
     pub fn acks(&self) -> u64 {
-        self.told.acks.load(Ordering::Relaxed)
+        self.progress.acks.load(Ordering::Relaxed)
     }
 
     /// Has the last share's writer finished its `fill` bytes?
     pub fn filled(&self) -> bool {
-        self.told.filled.load(Ordering::Relaxed)
+        self.progress.filled.load(Ordering::Relaxed)
     }
 
     /// Waits for this many acknowledged writes.
@@ -92,7 +92,7 @@ impl Load {
             ledger.shares.push(share);
             all.extend(wrong);
         }
-        Ok((self.told.acks.load(Ordering::Relaxed), all))
+        Ok((self.progress.acks.load(Ordering::Relaxed), all))
     }
 }
 
@@ -120,7 +120,7 @@ impl Writer {
                 return (self.share, self.wrong);
             }
         }
-        self.told.filled.store(true, Ordering::Relaxed);
+        self.progress.filled.store(true, Ordering::Relaxed);
         (self.share, self.wrong)
     }
 
@@ -165,7 +165,7 @@ impl Writer {
     }
 
     async fn write(&mut self, places: &[usize], values: Vec<Option<Vec<u8>>>, stopped: &mut watch::Receiver<bool>) {
-        let write = self.told.writes.fetch_add(1, Ordering::Relaxed);
+        let write = self.progress.writes.fetch_add(1, Ordering::Relaxed);
         let mut ops = Vec::new();
         for (place, value) in places.iter().zip(values) {
             let key = key(&self.share[*place].key);
@@ -215,10 +215,10 @@ impl Writer {
             }
             (entry.acked, entry.acked_at) = (attempt.slot.at(index), index);
         }
-        if !self.told.indexes.lock().insert(index) {
+        if !self.progress.indexes.lock().insert(index) {
             self.wrong.push(format!("two writes were acknowledged at entry {index}"));
         }
-        self.told.acks.fetch_add(1, Ordering::Relaxed);
+        self.progress.acks.fetch_add(1, Ordering::Relaxed);
     }
 
     fn unmet(&mut self, places: &[usize], index: u64, actual: u64, must_fail: bool) {

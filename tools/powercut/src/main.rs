@@ -1,19 +1,19 @@
-//! The power-cut rig: three voters and a replica on one disk lose power together, again and again, and no acknowledged
-//! write may be lost. `make powercut CUTS=200` runs it; it needs root for the loop device.
+//! The power-cut fixture: three voters and a replica on one disk lose power together, again and again, and no
+//! acknowledged write may be lost. `make powercut CUTS=200` runs it; it needs root for the loop device.
 //!
-//! Flow of a cut: `rig` starts the store (`cluster`), lets clients write (`load`), cuts the power (`disk`), starts the
-//! store again, and compares it with the acknowledged writes (`ledger`). Two controls must lose writes, or the rig
-//! proves nothing: plain sled as a log (`control`), and our voters without their sync calls.
+//! Flow of a cut: `fixture` starts the store (`cluster`), lets clients write (`load`), cuts the power (`disk`), starts
+//! the store again, and compares it with the acknowledged writes (`ledger`). Two controls must lose writes, or the
+//! fixture proves nothing: plain sled as a log (`control`), and our voters without their sync calls.
 //!
-//! Usage: `powercut run FOLDER LOG CUTS SEED [LIBRARY]`; the library disables the sync calls. The store is the binary
+//! Usage: `powercut run DIR LOG CUTS SEED [LIBRARY]`; the library disables the sync calls. The store is the binary
 //! next to this one.
 
 mod cluster;
 mod control;
 mod disk;
+mod fixture;
 mod ledger;
 mod load;
-mod rig;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use cinnabar_harness::random::Random;
 use disk::Cut;
-use rig::{Kind, Rig};
+use fixture::{Fixture, Kind};
 use tokio::time::Instant;
 
 /// An error that ends a run.
@@ -32,7 +32,7 @@ use tokio::time::Instant;
 #[error("{0}")]
 pub struct Problem(String);
 
-/// Result of a step of the rig.
+/// Result of a step of the fixture.
 pub type Step<T> = Result<T, Problem>;
 
 /// A [`Problem`] with this message.
@@ -93,7 +93,7 @@ struct Sum {
 }
 
 impl Run {
-    fn tell(&mut self, line: &str) {
+    fn report(&mut self, line: &str) {
         println!("{}", line.chars().take(400).collect::<String>());
         let _ = writeln!(self.log, "{line}");
     }
@@ -112,13 +112,13 @@ fn kind(rng: &mut Rng) -> Kind {
 /// Cuts the power of the real store.
 async fn cut_store(run: &mut Run, rng: &mut Rng) -> Step<Sum> {
     let mut sum = Sum::default();
-    let mut rig = Rig::new(None, &run.dir, rng).await?;
+    let mut fixture = Fixture::new(None, &run.dir, rng).await?;
     let mut now = Kind::Plain;
     for cut in 1..=run.cuts {
         let begun = Instant::now();
         let next = kind(rng);
-        let outcome = match rig.round(now).await {
-            Ok(round) => rig.restore(now, next).await.map(|found| (round, found)),
+        let outcome = match fixture.round(now).await {
+            Ok(round) => fixture.restore(now, next).await.map(|found| (round, found)),
             Err(error) => Err(error),
         };
         let took = begun.elapsed().as_millis();
@@ -135,14 +135,14 @@ async fn cut_store(run: &mut Run, rng: &mut Rng) -> Step<Sum> {
                     found.stale.len(),
                     found.late
                 );
-                run.tell(&line);
+                run.report(&line);
                 sum.cuts += 1;
                 sum.acks += round.acks;
                 sum.copies += u64::from(round.cut == Cut::Copy);
                 sum.starts += u64::from(now == Kind::Start);
                 *sum.kinds.entry(round.kind).or_default() += 1;
                 *sum.stages.entry(round.stage).or_default() += 1;
-                found.stale.iter().for_each(|stale| run.tell(&format!("STALE: {stale}")));
+                found.stale.iter().for_each(|stale| run.report(&format!("STALE: {stale}")));
                 sum.stale += found.stale.len();
                 sum.late += found.late;
                 sum.wrong = found.lost;
@@ -151,30 +151,30 @@ async fn cut_store(run: &mut Run, rng: &mut Rng) -> Step<Sum> {
         }
         if !sum.wrong.is_empty() {
             let kept = run.dir.join("failed.img");
-            rig.cluster.kill_all();
-            let _ = rig.disk.keep(&kept);
-            run.tell(&format!("the image after the failure: {}", kept.display()));
+            fixture.cluster.kill_all();
+            let _ = fixture.disk.keep(&kept);
+            run.report(&format!("the image after the failure: {}", kept.display()));
             break;
         }
         now = next;
     }
-    (sum.purges, sum.terms) = (rig.cluster.purges, rig.cluster.terms());
+    (sum.purges, sum.terms) = (fixture.cluster.purges, fixture.cluster.terms());
     Ok(sum)
 }
 
 /// Cuts the power of our voters without their sync calls; returns the fault that this caused.
 async fn cut_planted(run: &mut Run, library: &Path, rng: &mut Rng) -> Step<Option<String>> {
-    let mut rig = Rig::new(Some(library), &run.dir, rng).await?;
-    rig.cluster.patience = Duration::from_secs(15);
+    let mut fixture = Fixture::new(Some(library), &run.dir, rng).await?;
+    fixture.cluster.timeout = Duration::from_secs(15);
     for cut in 1..=PLANTED_CUTS_MAX {
-        let round = rig.round(Kind::Plain).await?;
-        let found = match rig.restore(Kind::Plain, Kind::Plain).await {
+        let round = fixture.round(Kind::Plain).await?;
+        let found = match fixture.restore(Kind::Plain, Kind::Plain).await {
             Ok(found) if found.lost.is_empty() => None,
             Ok(found) => Some(format!("{} times a node lacked what was acknowledged", found.lost.len())),
             Err(error) => Some(error.to_string().lines().next().unwrap_or_default().to_owned()),
         };
-        let told = found.as_deref().unwrap_or("nothing lost");
-        run.tell(&format!("planted {cut:3}: no sync calls, {} acknowledged: {told}", round.acks));
+        let message = found.as_deref().unwrap_or("nothing lost");
+        run.report(&format!("planted {cut:3}: no sync calls, {} acknowledged: {message}", round.acks));
         if found.is_some() {
             return Ok(found);
         }
@@ -185,32 +185,32 @@ async fn cut_planted(run: &mut Run, library: &Path, rng: &mut Rng) -> Step<Optio
 async fn run(mut run: Run) -> Step<bool> {
     let mut rng = Rng::new(run.seed);
     let begun = Instant::now();
-    run.tell(&format!("powercut: {} cuts, seed {}", run.cuts, run.seed));
+    run.report(&format!("powercut: {} cuts, seed {}", run.cuts, run.seed));
     let controls = (run.cuts / 10).clamp(5, 20);
     let mut lines = Vec::new();
     let control = control::run(&run.dir, controls, &mut rng, &mut |line| lines.push(line))?;
-    lines.iter().for_each(|line| run.tell(line));
+    lines.iter().for_each(|line| run.report(line));
     let planted = match run.library.clone() {
         Some(library) => Some(cut_planted(&mut run, &library, &mut rng).await?),
         None => None,
     };
     let sum = cut_store(&mut run, &mut rng).await?;
     for wrong in &sum.wrong {
-        run.tell(&format!("WRONG: {wrong}"));
+        run.report(&format!("WRONG: {wrong}"));
     }
     let blind = control.lost == 0 || planted == Some(None);
-    let few = sum.cuts < run.cuts || sum.acks < sum.cuts * rig::ACKS_MIN;
+    let few = sum.cuts < run.cuts || sum.acks < sum.cuts * fixture::ACKS_MIN;
     let bound = 3.0 / sum.cuts.max(1) as f64 * 100.0;
     let (cuts, acks, wrong, seconds) = (sum.cuts, sum.acks, sum.wrong.len(), begun.elapsed().as_secs());
-    run.tell(&format!(
+    run.report(&format!(
         "cuts {cuts} of {} (and {} in a start), {} by copy; {acks} acknowledged writes, {wrong} lost; {seconds} s",
         run.cuts, sum.starts, sum.copies
     ));
-    run.tell(&format!(
+    run.report(&format!(
         "linearizable reads right after a start: {} stale, {} before a write without an answer came to be",
         sum.stale, sum.late
     ));
-    run.tell(&format!(
+    run.report(&format!(
         "kinds {:?}; snapshots at the cut {:?}; {} logs purged; {} terms seen, one leader each",
         sum.kinds, sum.stages, sum.purges, sum.terms
     ));
@@ -218,12 +218,12 @@ async fn run(mut run: Run) -> Step<bool> {
         "{} of {} acknowledged writes in {} cuts, {} times it did not open",
         control.lost, control.acked, control.cuts, control.closed
     );
-    run.tell(&format!("control, plain sled: lost {control}"));
-    run.tell(&format!(
+    run.report(&format!("control, plain sled: lost {control}"));
+    run.report(&format!(
         "control, our voters without syncs: {}",
         planted.map_or("not run".to_owned(), |found| found.unwrap_or("LOST NOTHING".to_owned()))
     ));
-    run.tell(&format!(
+    run.report(&format!(
         "seed {}; with 0 failures the chance that a cut loses something is under {bound:.2} % (95 %, 3/n)",
         run.seed
     ));
@@ -233,13 +233,13 @@ async fn run(mut run: Run) -> Step<bool> {
         (false, true) => "FAILED: a control lost nothing, so this proves nothing",
         (false, false) => "FAILED",
     };
-    run.tell(&format!("powercut: {verdict}"));
+    run.report(&format!("powercut: {verdict}"));
     Ok(passed)
 }
 
 fn parse(args: &[String]) -> Step<Run> {
     let [dir, log, cuts, seed, rest @ ..] = args else {
-        return Err(problem("usage: powercut run FOLDER LOG CUTS SEED [LIBRARY]"));
+        return Err(problem("usage: powercut run DIR LOG CUTS SEED [LIBRARY]"));
     };
     let number = |text: &String| text.parse::<u64>().map_err(|error| problem(format!("{text}: {error}")));
     Ok(Run {
@@ -260,7 +260,7 @@ fn main() -> ExitCode {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
             runtime.block_on(run(conf))
         }),
-        _ => Err(problem("usage: powercut run FOLDER LOG CUTS SEED [LIBRARY]")),
+        _ => Err(problem("usage: powercut run DIR LOG CUTS SEED [LIBRARY]")),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,

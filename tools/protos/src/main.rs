@@ -9,10 +9,10 @@ use std::{fs, io};
 /// Each generated file: its place in the project, and its content.
 fn generated() -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
-    for folder in env!("FOLDERS").split(' ') {
-        for entry in fs::read_dir(Path::new(env!("OUT_DIR")).join(folder))? {
+    for directory in env!("DIRECTORIES").split(' ') {
+        for entry in fs::read_dir(Path::new(env!("OUT_DIR")).join(directory))? {
             let entry = entry?;
-            let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(folder).join(entry.file_name());
+            let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(directory).join(entry.file_name());
             files.push((place, fs::read(entry.path())?));
         }
     }

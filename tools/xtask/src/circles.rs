@@ -1,6 +1,6 @@
-//! Files of one folder use each other in one direction only. In a circle, none of them can be understood alone.
+//! Files of one directory use each other in one direction only. In a circle, none of them can be understood alone.
 //!
-//! A file and its own folder (`router.rs`, `router/pool.rs`) are one part here. Tests may use anything.
+//! A file and its own directory (`router.rs`, `router/pool.rs`) are one part here. Tests may use anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -70,10 +70,10 @@ impl<'ast> Visit<'ast> for Names {
     }
 }
 
-/// Names that each file of a folder uses.
-fn read(folder: &str) -> BTreeMap<Module, Names> {
+/// Names that each file of a directory uses.
+fn read(directory: &str) -> BTreeMap<Module, Names> {
     let sources = super::sources().into_iter().filter_map(|(path, text)| {
-        let path = path.strip_prefix(folder).ok()?.with_extension("");
+        let path = path.strip_prefix(directory).ok()?.with_extension("");
         let own: Module = path.iter().map(|part| part.to_string_lossy().into_owned()).collect();
         let file: File = syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let mut names = Names { own: own.clone(), ..Names::default() };
@@ -86,7 +86,7 @@ fn read(folder: &str) -> BTreeMap<Module, Names> {
     files
 }
 
-/// Dependencies between the parts of each folder.
+/// Dependencies between the parts of each directory.
 fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> {
     let mut arrows: BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for (from, names) in files {
@@ -97,8 +97,8 @@ fn arrows(files: &BTreeMap<Module, Names>) -> BTreeMap<Module, BTreeMap<String, 
             };
             let shared = from.iter().zip(to).take_while(|(one, other)| one == other).count();
             if let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) {
-                let folder = arrows.entry(from[..shared].to_vec()).or_default();
-                folder.entry(user.clone()).or_default().insert(used.clone());
+                let directory = arrows.entry(from[..shared].to_vec()).or_default();
+                directory.entry(user.clone()).or_default().insert(used.clone());
             }
         }
     }
@@ -109,16 +109,16 @@ pub fn files_have_no_circular_dependencies(found: &mut Vec<String>) {
     // The services and the runtime: contracts, commands and the encryption have no layers inside.
     for (path, _) in super::ARROWS.iter().filter(|(path, _)| !["abe", "cli"].contains(path) && !path.ends_with("/api"))
     {
-        let folder = format!("{path}/src");
-        let files = read(&folder);
-        require!(found, !files.is_empty(), "{folder} has no files");
+        let directory = format!("{path}/src");
+        let files = read(&directory);
+        require!(found, !files.is_empty(), "{directory} has no files");
         for (place, mut left) in arrows(&files) {
             // A file that uses none of the remaining ones is in no circle.
             while let Some(free) = left.iter().find(|(_, used)| !used.iter().any(|one| left.contains_key(one))) {
                 let free = free.0.clone();
                 left.remove(&free);
             }
-            require!(found, left.is_empty(), "{folder}/{}: these use each other: {left:?}", place.join("/"));
+            require!(found, left.is_empty(), "{directory}/{}: these use each other: {left:?}", place.join("/"));
         }
     }
 }

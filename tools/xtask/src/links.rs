@@ -11,8 +11,9 @@ const README_LINES_MAX: usize = 120;
 
 /// Every page, by path from the project's root.
 fn pages() -> BTreeMap<PathBuf, String> {
-    let folders = ["", "docs", "docs/adr"].map(|folder| root().join(folder));
-    let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap()).map(|entry| entry.unwrap().path());
+    let directories = ["", "docs", "docs/adr"].map(|directory| root().join(directory));
+    let files =
+        directories.iter().flat_map(|directory| fs::read_dir(directory).unwrap()).map(|entry| entry.unwrap().path());
     let pages = files.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
     pages.map(|path| (path.strip_prefix(root()).unwrap().to_owned(), fs::read_to_string(&path).unwrap())).collect()
 }

@@ -63,13 +63,13 @@ fn sources() -> Vec<(PathBuf, String)> {
 /// Path and text of every file with this ending, except generated ones.
 fn files(ending: &str) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    let mut folders = vec![root().to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
+    let mut directories = vec![root().to_path_buf()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             if path.is_dir() && !["target", "var", ".git", "corpus", "artifacts", "proto"].contains(&name.as_str()) {
-                folders.push(path);
+                directories.push(path);
             } else if name.ends_with(ending) {
                 let text = fs::read_to_string(&path).unwrap();
                 found.push((path.strip_prefix(root()).unwrap().to_path_buf(), text));

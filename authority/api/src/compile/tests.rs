@@ -106,7 +106,7 @@ fn an_error_points_at_the_unknown_word() {
             "region: FR",
             "error[unknown-value]: `region` has no member `FR`\n  region: FR\n          ^^ did you mean `country: FR`?",
         ),
-        ("dc: fro", "error[unknown-value]: there is no data centre `fro`\n  dc: fro\n      ^^^ did you mean `fra`?"),
+        ("dc: fro", "error[unknown-value]: there is no data center `fro`\n  dc: fro\n      ^^^ did you mean `fra`?"),
         (
             "cluster: acme_prod",
             "error[reserved-label]: `cluster` is reserved\n  cluster: acme_prod\n  ^^^^^^^ leave the policy out to have a key everywhere",
@@ -130,20 +130,20 @@ fn a_policy_that_no_machine_satisfies_is_refused_with_position_and_reason() {
     let why = |text: &str| compiled(text).unwrap().unsatisfied(&machines()).map(|problem| problem.to_string());
     assert_eq!(
         why("(country: US) and (region: EU)").unwrap(),
-        "error[no-data-centre]: no data centre satisfies this policy\n  (country: US) and (region: EU)\n                \
-         ^^^ a data centre cannot be in two countries: did you mean `or`?"
+        "error[no-data-center]: no data center satisfies this policy\n  (country: US) and (region: EU)\n                \
+         ^^^ a data center cannot be in two countries: did you mean `or`?"
     );
     assert!(why("country: DE and country: NL or dc: nrt and country: US").unwrap().contains("did you mean `or`?"));
     assert_eq!(
         why("country: ES").unwrap(),
-        "error[no-data-centre]: no data centre satisfies this policy\n  country: ES\n  ^^^^^^^^^^^ no data centre that is up meets this"
+        "error[no-data-center]: no data center satisfies this policy\n  country: ES\n  ^^^^^^^^^^^ no data center that is up meets this"
     );
-    assert!(why("region: EU and standard: pci").unwrap().contains("no data centre that is up meets this"));
+    assert!(why("region: EU and standard: pci").unwrap().contains("no data center that is up meets this"));
     for met in ["(country: US) or (region: EU)", "region: EU and (not country: FR)", "not region: EU"] {
         assert_eq!(why(met), None, "{met}");
     }
     let nobody = compiled("region: EU").unwrap().unsatisfied(&[]);
-    assert_eq!(nobody.unwrap().code, "no-data-centre");
+    assert_eq!(nobody.unwrap().code, "no-data-center");
 }
 
 /// Policy texts of real words, some levels deep.

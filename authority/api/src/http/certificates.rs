@@ -114,7 +114,7 @@ pub struct Uploaded {
     pub placement: Placement,
     /// The log entry; 0 for a dry run.
     pub index: u64,
-    /// The data centres that could open the key under the previous policy.
+    /// The data centers that could open the key under the previous policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<PreviousAccess>,
 }
@@ -122,7 +122,7 @@ pub struct Uploaded {
 /// Access to the key before a change.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PreviousAccess {
-    /// Data centres with a machine that could open the key.
+    /// Data centers with a machine that could open the key.
     pub could_open: Vec<DataCenterId>,
     /// Explanation for the customer.
     pub note: String,
@@ -181,7 +181,7 @@ pub struct Deleted {
     pub deleted: bool,
     /// The log entry.
     pub index: u64,
-    /// The data centres that could open the key.
+    /// The data centers that could open the key.
     pub before: PreviousAccess,
 }
 

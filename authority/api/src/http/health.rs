@@ -25,9 +25,9 @@ pub struct AlarmsAnswer {
 /// Alarms for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Alarms {
-    /// Policies in use that no data centre holds.
+    /// Policies in use that no data center holds.
     pub without_holders: usize,
-    /// Policies in use that fewer data centres hold than a zone's minimum.
+    /// Policies in use that fewer data centers hold than a zone's minimum.
     pub below_minimum: usize,
     /// Policies that lost holders, the worst first; at most 100.
     pub policies: Vec<WeakPolicy>,
@@ -83,7 +83,7 @@ impl Alarms {
     }
 }
 
-/// A policy in use that lost holders: fewer data centres hold it than its zone wants or has accepted.
+/// A policy in use that lost holders: fewer data centers hold it than its zone wants or has accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WeakPolicy {
     /// Its id, hexadecimal.
@@ -92,9 +92,9 @@ pub struct WeakPolicy {
     pub canonical: String,
     /// The zone that uses it.
     pub zone: ZoneId,
-    /// Data centres that hold it.
+    /// Data centers that hold it.
     pub holders: usize,
-    /// Data centres that should hold it.
+    /// Data centers that should hold it.
     #[schemars(range(min = 1))]
     pub least: usize,
     /// Number of the zone's certificates and secrets under it.
@@ -106,9 +106,9 @@ impl WeakPolicy {
         let Self { canonical, zone, holders, least, .. } = self;
         let keys = count(self.keys, "key", "keys");
         match holders {
-            0 => format!("No data centre holds `{canonical}`: {keys} of zone {zone} cannot be used."),
+            0 => format!("No data center holds `{canonical}`: {keys} of zone {zone} cannot be used."),
             _ => {
-                let holding = count(*holders, "data centre holds", "data centres hold");
+                let holding = count(*holders, "data center", "data centers");
                 format!("Only {holding} `{canonical}`, with {keys} of zone {zone}; the zone wants {least} holders.")
             }
         }
@@ -166,7 +166,7 @@ pub struct Shares {
     pub machines: usize,
     /// Those among them that have not reported to this process of the authority for a minute.
     pub silent: usize,
-    /// The data centres of the silent machines.
+    /// The data centers of the silent machines.
     pub silent_data_centers: BTreeSet<DataCenterId>,
 }
 
@@ -180,14 +180,14 @@ pub struct ProfileShare {
     /// The counts of all machines.
     #[serde(flatten)]
     pub counts: ProbeCounts,
-    /// Data centres with failed probes, the worst first; at most three.
+    /// Data centers with failed probes, the worst first; at most three.
     pub worst: Vec<DataCenterShare>,
 }
 
-/// Results of the probes of one canary from one data centre.
+/// Results of the probes of one canary from one data center.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DataCenterShare {
-    /// The data centre whose machines requested the signatures.
+    /// The data center whose machines requested the signatures.
     pub data_center: DataCenterId,
     /// The counts of its machines.
     #[serde(flatten)]

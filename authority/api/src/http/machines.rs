@@ -53,7 +53,7 @@ pub struct MachineToken {
 pub struct MachineView {
     /// Its id.
     pub id: MachineId,
-    /// Its data centre: from its record, otherwise from the inventory.
+    /// Its data center: from its record, otherwise from the inventory.
     pub data_center: Option<DataCenterId>,
     /// `revoked`, `not-enrolled`, `live` or `draining`.
     #[schemars(extend("enum" = ["revoked", "not-enrolled", "live", "draining"]))]
@@ -165,14 +165,14 @@ pub struct OpenSecret {
     pub name: SecretName,
 }
 
-/// All data centres of the inventory.
+/// All data centers of the inventory.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DataCenterList {
     /// The data centers.
     pub data_centers: Vec<DataCenterView>,
 }
 
-/// A data centre and the number of its machines.
+/// A data center and the number of its machines.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DataCenterView {
     /// Its id.
@@ -192,7 +192,7 @@ pub struct DataCenterView {
 pub struct Drained {
     /// Machines whose state it changes.
     pub machines: usize,
-    /// Policies that gain or lose the data centre.
+    /// Policies that gain or lose the data center.
     pub effects: Vec<Effect>,
     /// Log index of the last write; 0 for a dry run, and when there was nothing to do.
     pub index: u64,
@@ -205,9 +205,9 @@ pub struct Effect {
     pub policy: String,
     /// Its canonical text.
     pub canonical: String,
-    /// Data centres that hold it now.
+    /// Data centers that hold it now.
     pub before: usize,
-    /// Data centres that will hold it.
+    /// Data centers that will hold it.
     pub after: usize,
     /// Smallest number of holders that its zones require; the largest of their values.
     pub least: u16,

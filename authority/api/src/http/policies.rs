@@ -24,7 +24,7 @@ pub struct PolicyCheck {
     pub holders: Holders,
     /// Holders whose machines do not report.
     pub silent: Vec<DataCenterId>,
-    /// Recommended minimum number of data centres that hold a key of this zone.
+    /// Recommended minimum number of data centers that hold a key of this zone.
     pub advised: u16,
     /// Warnings and notes.
     pub warnings: Vec<Warning>,
@@ -32,9 +32,9 @@ pub struct PolicyCheck {
     pub latency: Latency,
     /// Outages that leave a holder.
     pub survives: Survives,
-    /// The data centres that it matches today, as a policy that names them.
+    /// The data centers that it matches today, as a policy that names them.
     pub equivalent_today: String,
-    /// Would a new data centre hold the key if it has the same attributes as a current holder?
+    /// Would a new data center hold the key if it has the same attributes as a current holder?
     pub matches_new_data_centers: bool,
     /// Only if the request has `"details": true`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,12 +88,12 @@ pub struct Preview {
     pub latency: Latency,
 }
 
-/// The data centres that hold a key.
+/// The data centers that hold a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Holders {
     /// Number of holders.
     pub count: usize,
-    /// Number of all data centres with live machines.
+    /// Number of all data centers with live machines.
     pub of: usize,
     /// Their countries.
     pub countries: Vec<String>,
@@ -104,7 +104,7 @@ pub struct Holders {
 /// Failures after which the key is still held somewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Survives {
-    /// The loss of any single data centre.
+    /// The loss of any single data center.
     pub any_one_data_center: bool,
     /// The loss of any single country.
     pub any_one_country: bool,
@@ -118,9 +118,9 @@ pub struct Latency {
     pub basis: String,
     /// By region.
     pub regions: Vec<RegionWait>,
-    /// Over all data centres.
+    /// Over all data centers.
     pub global: Option<Wait>,
-    /// Number of data centres without coordinates and reports, which are not counted.
+    /// Number of data centers without coordinates and reports, which are not counted.
     pub unknown: usize,
 }
 
@@ -129,9 +129,9 @@ pub struct Latency {
 pub struct RegionWait {
     /// The region.
     pub region: String,
-    /// Number of data centres in it that hold the key.
+    /// Number of data centers in it that hold the key.
     pub local: usize,
-    /// Number of data centres in it.
+    /// Number of data centers in it.
     pub of: usize,
     /// Additional wait.
     pub extra_ms: Wait,
@@ -140,25 +140,25 @@ pub struct RegionWait {
 /// Additional wait of a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Wait {
-    /// Half of the data centres wait at most this long, in ms.
+    /// Half of the data centers wait at most this long, in ms.
     pub p50: f64,
-    /// 95 % of the data centres wait at most this long, in ms.
+    /// 95 % of the data centers wait at most this long, in ms.
     pub p95: f64,
 }
 
 /// Routes and losses under a policy.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Details {
-    /// One for each data centre that does not hold the key, if its distance to a holder is known.
+    /// One for each data center that does not hold the key, if its distance to a holder is known.
     pub routes: Vec<SigningRoute>,
     /// One for each holder, then one for each country of a holder.
     pub losses: Vec<Loss>,
 }
 
-/// A data centre and its nearest holder.
+/// A data center and its nearest holder.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SigningRoute {
-    /// The data centre that asks.
+    /// The data center that asks.
     pub from: DataCenterId,
     /// The holder.
     pub to: DataCenterId,
@@ -168,17 +168,17 @@ pub struct SigningRoute {
     pub measured: bool,
 }
 
-/// The effect of losing a data centre, or all those of a country.
+/// The effect of losing a data center, or all those of a country.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Loss {
     /// `data_center` or `country`.
     #[schemars(extend("enum" = ["data_center", "country"]))]
     pub kind: String,
-    /// The data centre's name, or the country's code.
+    /// The data center's name, or the country's code.
     pub name: String,
     /// Number of holders that remain; with 0, the key cannot be used.
     pub holders_left: usize,
-    /// Number of remaining data centres that asked a lost holder.
+    /// Number of remaining data centers that asked a lost holder.
     pub moved: usize,
     /// The longest additional wait among these afterwards, in ms; none if there is no such wait.
     pub worst_ms: Option<f64>,

@@ -35,7 +35,7 @@ pub struct UploadRequest {
     pub acknowledge: Vec<String>,
     /// The key, wrapped by its owner, in place of `private_key`.
     #[serde(default, deserialize_with = "object")]
-    pub sealed_key: Option<SealedKeyUpload>,
+    pub prewrapped_key: Option<PrewrappedKeyUpload>,
     /// Key servers that have the key, as host:port, in place of `private_key`.
     #[serde(default)]
     pub key_servers: Vec<String>,
@@ -53,7 +53,7 @@ pub struct UploadRequest {
 /// A private key that its owner has wrapped for an offer.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SealedKeyUpload {
+pub struct PrewrappedKeyUpload {
     /// As in the offer.
     pub ticket: String,
     /// As in the offer.
@@ -66,10 +66,10 @@ pub struct SealedKeyUpload {
     pub proof: String,
 }
 
-/// Requests the public key to which an upload is sealed.
+/// Requests the public key to which an upload is prewrapped.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SealingRequest {
+pub struct PrewrapRequest {
     /// PEM chain, the leaf first.
     pub certificate: Option<String>,
     /// Such as `(region: EU) and (not country: FR)`; empty or absent for everywhere.

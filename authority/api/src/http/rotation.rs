@@ -219,9 +219,9 @@ pub struct Restricted {
     pub few_holders: Vec<Effect>,
     /// Regions in which new connections wait longer, the slowest first.
     pub slower: Vec<SlowerRegion>,
-    /// Machines that lose their keys, by data centre.
+    /// Machines that lose their keys, by data center.
     pub loses_keys: BTreeMap<DataCenterId, usize>,
-    /// Machines that get their keys back, by data centre.
+    /// Machines that get their keys back, by data center.
     pub regains_keys: BTreeMap<DataCenterId, usize>,
     /// Log index of the change; 0 for a dry run, and when nothing changed.
     pub index: u64,
@@ -324,7 +324,7 @@ pub struct LostChange {
     /// The actor, as in the audit log.
     pub actor: String,
     /// The action.
-    pub act: String,
+    pub action: String,
     /// The object that was changed.
     pub subject: String,
     /// Names of hosts or domains, the token's name, or the condition of a restriction.

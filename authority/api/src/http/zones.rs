@@ -78,7 +78,7 @@ pub struct Removed {
     pub deleted: bool,
 }
 
-/// A client of the Keyless door.
+/// A client of the Keyless listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientView {
     /// The first half of its certificate's SHA-256 fingerprint.
@@ -87,7 +87,7 @@ pub struct ClientView {
     pub name: ClientName,
     /// The zones whose keys it may use.
     pub zones: BTreeSet<ZoneId>,
-    /// The data centres whose doors it may use.
+    /// The data centers whose Keyless listeners it may use.
     pub data_centers: BTreeSet<DataCenterId>,
     /// Last valid moment of its certificate, RFC 3339.
     pub expires_on: String,
@@ -100,7 +100,7 @@ impl From<&Client> for ClientView {
     }
 }
 
-/// All clients of the Keyless door.
+/// All clients of the Keyless listener.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ClientList {
     /// The clients.

@@ -122,7 +122,7 @@ pub struct EchoedOptions {
     pub policy_by_label: bool,
 }
 
-/// Chain bundling method of the API that the facade imitates; it has no effect here.
+/// Chain bundling method of Cloudflare's API; it has no effect here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BundleMethod {

@@ -1,4 +1,4 @@
-//! Clients of the Keyless door.
+//! Clients of the Keyless listener.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{CERT_ID_BYTES, CLIENT_DATA_CENTERS_MAX, CLIENT_ZONES_MAX};
 use crate::names::{CertId, ClientName, DataCenterId, ZoneId};
 
-/// A client of the Keyless door: one certificate, which may request signatures of any digest with its zones' keys.
+/// A client of the Keyless listener: one certificate, which may request signatures of any digest with its zones' keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Client {
     /// SHA-256 of its certificate, DER.
@@ -19,7 +19,7 @@ pub struct Client {
     pub name: ClientName,
     /// The zones whose keys it may use.
     pub zones: BTreeSet<ZoneId>,
-    /// The data centres whose machines may be its door. A holder refuses its requests from all others.
+    /// The data centers whose machines may be its listener. A holder refuses its requests from all others.
     pub data_centers: BTreeSet<DataCenterId>,
     /// Last valid second of its certificate, since 1970.
     pub not_after_s: u64,

@@ -14,7 +14,7 @@ use crate::names::{DataCenterId, Generation, MachineId};
 pub enum MachineState {
     /// It accepts new requests.
     Live,
-    /// It keeps its keys but gets no new requests: its data centre is drained.
+    /// It keeps its keys but gets no new requests: its data center is drained.
     Draining,
 }
 
@@ -53,7 +53,7 @@ impl Issued {
 pub struct Machine {
     /// Id of the machine.
     pub id: MachineId,
-    /// Its data centre.
+    /// Its data center.
     pub data_center: DataCenterId,
     /// Attributes in its keys, one entry for each live generation, in ascending order.
     pub issued: Vec<Issued>,

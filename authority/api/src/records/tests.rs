@@ -29,16 +29,16 @@ fn sign<T: Content>(content: T, previous: u64) -> Bytes {
     Signer { cluster: &cluster(), key: &authority() }.sign(content, previous, 1_800_000_000_000).unwrap()
 }
 
-fn testdata(folder: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(folder)
+fn testdata(directory: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(directory)
 }
 
-fn golden(folder: &str) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
-    records_in(&testdata(folder))
+fn golden(directory: &str) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
+    records_in(&testdata(directory))
 }
 
-fn records_in(folder: &Path) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
-    let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
+fn records_in(directory: &Path) -> BTreeMap<String, (Vec<u8>, Vec<u8>)> {
+    let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     let mut found = BTreeMap::new();
     for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "record")) {
         let text = fs::read_to_string(&path).unwrap();
@@ -115,9 +115,9 @@ fn every_kind_has_a_golden_file_that_is_read_and_written_alike() {
     check_every_kind(&testdata("records/1"), 1);
 }
 
-fn check_every_kind(folder: &Path, format: u8) {
+fn check_every_kind(directory: &Path, format: u8) {
     let mut kinds = BTreeSet::new();
-    for (name, (key, record)) in records_in(folder) {
+    for (name, (key, record)) in records_in(directory) {
         let found = verifier().read_any(&key, &record).unwrap_or_else(|error| panic!("{name}: {error}"));
         kinds.insert(found.key().kind());
         assert_eq!((found.format(), signed_again(&found)), (format, record.into()), "{name}");
@@ -130,8 +130,8 @@ fn every_bad_golden_file_is_refused_for_its_reason() {
     check_every_reason(&testdata("records/bad"));
 }
 
-fn check_every_reason(folder: &Path) {
-    let files = records_in(folder);
+fn check_every_reason(directory: &Path) {
+    let files = records_in(directory);
     let mut reasons = BTreeSet::new();
     for (name, (key, record)) in &files {
         let (_, expected) = name.rsplit_once('.').unwrap();
@@ -238,8 +238,8 @@ fn records_of_another_cluster_or_authority_are_refused() {
     verifier().read::<Revoked>(&key, &record).unwrap();
     let elsewhere = Verifier::new("other".parse().unwrap(), authority().verifying_key());
     assert_eq!(elsewhere.read::<Revoked>(&key, &record), Err(RecordError::Cluster(cluster())));
-    let stranger = RecordSigningKey::from_bytes(&[8; 32]).verifying_key();
-    assert_eq!(Verifier::new(cluster(), stranger).read::<Revoked>(&key, &record), Err(RecordError::Signature));
+    let untrusted = RecordSigningKey::from_bytes(&[8; 32]).verifying_key();
+    assert_eq!(Verifier::new(cluster(), untrusted).read::<Revoked>(&key, &record), Err(RecordError::Signature));
     // A signature of the same key over the same bytes in another domain.
     let body = &record[..record.len() - cinnabar_abe::signature::SIGNATURE_BYTES];
     let other = [body, &authority().sign("cinnabar head v1", body).unwrap()].concat();

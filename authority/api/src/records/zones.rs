@@ -27,7 +27,7 @@ pub struct Zone {
 /// Limits of a zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ZoneLimits {
-    /// Fewest data centres that a key of it should be held by; fewer must be acknowledged.
+    /// Fewest data centers that a key of it should be held by; fewer must be acknowledged.
     pub data_centers_min: u16,
     /// Most certificates and secrets.
     pub keys_max: u32,
@@ -191,9 +191,9 @@ pub struct Accepted {
     pub zone: ZoneId,
     /// The policy.
     pub policy: PolicyIdField,
-    /// Data centres that held its key.
+    /// Data centers that held its key.
     pub holders: u16,
-    /// Added wait of new connections by region, in ms: the 95th percentile of a region's data centres. Regions
+    /// Added wait of new connections by region, in ms: the 95th percentile of a region's data centers. Regions
     /// ascend; one whose wait was not known is left out.
     pub waits_ms: Vec<(String, u32)>,
 }

@@ -14,7 +14,7 @@ struct World {
     cluster: ClusterId,
     ca: CertificateAuthority,
     records: RecordSigningKey,
-    folder: TempDir,
+    directory: TempDir,
     follower: CaFollower,
 }
 
@@ -28,27 +28,27 @@ fn days(env: &Env, days: u32) -> Validity {
 }
 
 /// A CA of the cluster that nobody trusts yet: whoever knows the cluster's name can make one.
-fn stranger() -> CertificateAuthority {
+fn untrusted() -> CertificateAuthority {
     let env = Env::system();
     CertificateAuthority::create(&"prod".parse().unwrap(), days(&env, 30), &*env.rng).unwrap()
 }
 
 impl World {
     fn new() -> Self {
-        Self::of(stranger())
+        Self::of(untrusted())
     }
 
     fn of(ca: CertificateAuthority) -> Self {
-        let (env, folder) = (Env::system(), tempfile::tempdir().unwrap());
+        let (env, directory) = (Env::system(), tempfile::tempdir().unwrap());
         let cluster: ClusterId = "prod".parse().unwrap();
-        let place = |name: &str| folder.path().join(name);
+        let place = |name: &str| directory.path().join(name);
         let files = TlsFiles { ca: place("ca.pem"), cert: place("us.pem"), key: place("us.key") };
         ca.write(&files.ca, &place("ca.key"), false).unwrap();
         let us = "spiffe://prod/voter/v1".parse().unwrap();
         ca.issue(&us, &[], days(&env, 7), &*env.rng).unwrap().write(&files.cert, &files.key, false).unwrap();
         let tls = Tls::load(&files, &cluster, env.clock.clone()).unwrap();
-        let follower = CaFollower::new(tls, folder.path().join(TRUST_FILE)).unwrap();
-        Self { env, cluster, ca, records: RecordSigningKey::from_bytes(&[7; 32]), folder, follower }
+        let follower = CaFollower::new(tls, directory.path().join(TRUST_FILE)).unwrap();
+        Self { env, cluster, ca, records: RecordSigningKey::from_bytes(&[7; 32]), directory, follower }
     }
 
     /// A change to a CA that `by` made and vouches for, and the new CA.
@@ -96,13 +96,13 @@ fn both_cas_are_trusted_until_the_change_ends_and_our_certificate_is_new() {
     assert!(world.trusts(&change.last), "our own certificate is still of the old one");
     let us = world.follower.tls.identity().clone();
     let issued = next.issue(&us, &[], days(&world.env, 7), &*world.env.rng).unwrap();
-    issued.write(&world.folder.path().join("us.pem"), &world.folder.path().join("us.key"), true).unwrap();
+    issued.write(&world.directory.path().join("us.pem"), &world.directory.path().join("us.key"), true).unwrap();
     world.follower.tls.reload().unwrap();
     assert_eq!(world.follower.believe(&ended), Ok(false));
     assert!(world.trusts(&change.next) && !world.trusts(&change.last));
     // A replay would bring the old CA back; also after a restart.
     assert!(world.follower.believe(&early).unwrap_err().contains("older change"));
-    let again = CaFollower::new(world.follower.tls.clone(), world.folder.path().join(TRUST_FILE)).unwrap();
+    let again = CaFollower::new(world.follower.tls.clone(), world.directory.path().join(TRUST_FILE)).unwrap();
     assert!(again.believe(&early).unwrap_err().contains("older change") && !world.trusts(&change.last));
 }
 
@@ -129,9 +129,9 @@ fn a_stolen_key_of_the_old_ca_makes_nobody_trust_another_ca() {
 #[test]
 fn a_ca_that_the_old_key_did_not_sign_is_refused() {
     let world = World::new();
-    let stranger = stranger();
+    let untrusted = untrusted();
     // Signed by the record-signing key: somebody took that process over, and made a CA.
-    let (theirs, _) = world.change(&stranger, 5);
+    let (theirs, _) = world.change(&untrusted, 5);
     let refused = world.follower.believe(&world.answer(&theirs, &world.records)).unwrap_err();
     assert!(refused.contains("neither of them is trusted"), "{refused}");
     let (honest, _) = world.change(&world.ca, 5);
@@ -150,7 +150,7 @@ fn a_ca_that_the_old_key_did_not_sign_is_refused() {
 fn a_ca_that_vouches_for_the_trusted_one_is_not_trusted_for_it() {
     // An attacker with the record-signing key certifies the cluster's CA with their own, and claims that theirs was the
     // last one.
-    let (theirs, env) = (stranger(), Env::system());
+    let (theirs, env) = (untrusted(), Env::system());
     let (ca, link) = theirs.successor(days(&env, 30), &*env.rng).unwrap();
     let world = World::of(ca);
     let trusted = world.follower.tls.authorities();
@@ -231,7 +231,7 @@ fn a_record_signing_key_that_was_replaced_is_not_believed_again() {
     world.follower.believe(&answer).unwrap();
     // Somebody who once had the old key, and has the CA's now.
     let (theirs, _) = world.change(&world.ca, 7);
-    let restarted = CaFollower::new(world.follower.tls.clone(), world.folder.path().join(TRUST_FILE)).unwrap();
+    let restarted = CaFollower::new(world.follower.tls.clone(), world.directory.path().join(TRUST_FILE)).unwrap();
     for follower in [&world.follower, &restarted] {
         let refused = follower.believe(&world.answer(&theirs, old)).unwrap_err();
         assert!(refused.contains("signature") && !world.trusts(&theirs.next), "{refused}");
@@ -239,7 +239,7 @@ fn a_record_signing_key_that_was_replaced_is_not_believed_again() {
     }
     // An edge machine begins with the key that its enrolment pinned, and forgets it as well.
     let pinned = |name| {
-        let follower = CaFollower::new(world.follower.tls.clone(), world.folder.path().join(name)).unwrap();
+        let follower = CaFollower::new(world.follower.tls.clone(), world.directory.path().join(name)).unwrap();
         follower.pinned(old.verifying_key(), Box::new(|_, _| Ok(())))
     };
     pinned("edge").believe(&answer).unwrap();

@@ -1,6 +1,6 @@
 //! Requests to the CA, over verified TLS: one connection for each.
 //!
-//! Invariant: only the host and port of the configured directory are dialled, whatever addresses the CA names. The time
+//! Invariant: only the host and port of the configured directory are dialed, whatever addresses the CA names. The time
 //! of a request and the length of its answer are bounded.
 
 use std::error::Error as StdError;

@@ -19,7 +19,7 @@ use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::Uploads;
 use crate::limits::CANARY_LEAD_PERCENT;
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// A canary that should be in the store.
 pub struct Wanted {
@@ -45,22 +45,21 @@ pub fn wanted(uploads: &Uploads) -> Result<Vec<Wanted>, Problem> {
             Err(_) => {}
         }
     }
-    let directory = uploads.publisher.directory().read();
+    let record_index = uploads.publisher.record_index().read();
     // A policy that is too large with the restriction has no key, and so no canary.
     let want = |profile, own| {
-        let policy = Effective::of(own, directory.rotations().restriction(), &uploads.cluster).ok()?;
+        let policy = Effective::of(own, record_index.rotations().restriction(), &uploads.cluster).ok()?;
         Some(Wanted { profile, id: id_of(&policy.own), policy })
     };
-    let mut used = used(&directory);
+    let mut used = used(&record_index);
     let mut all: Vec<Wanted> = standard.into_iter().filter_map(|(profile, own)| want(profile, own)).collect();
-    all.retain(|one| used.remove(&one.policy.own).is_some() || has_holder(&directory, &one.policy.policy));
-    let present = directory
-        .canaries()
-        .values()
-        .filter_map(|info| Some((directory.rotations().own(&info.policy.id.0), Profile::of(info.hostnames.first()?)?)));
+    all.retain(|one| used.remove(&one.policy.own).is_some() || has_holder(&record_index, &one.policy.policy));
+    let present = record_index.canaries().values().filter_map(|info| {
+        Some((record_index.rotations().own(&info.policy.id.0), Profile::of(info.hostnames.first()?)?))
+    });
     let counts = used.iter().map(|(id, (_, keys))| (*id, *keys)).collect();
     for (profile, id) in most_used(counts, present.collect()) {
-        all.extend(OwnPolicy::of(&directory, &used[&id].0).and_then(|own| want(profile, own)));
+        all.extend(OwnPolicy::of(&record_index, &used[&id].0).and_then(|own| want(profile, own)));
     }
     Ok(all)
 }
@@ -71,17 +70,17 @@ fn id_of(policy: &PolicyId) -> CertId {
 }
 
 /// The customers' own policies in use, each with one of its policy keys and the number of keys under it.
-fn used(directory: &Directory) -> BTreeMap<PolicyId, (PolicyRef, usize)> {
+fn used(record_index: &RecordIndex) -> BTreeMap<PolicyId, (PolicyRef, usize)> {
     let mut used = BTreeMap::new();
-    for (policy, keys) in directory.uses().counts() {
-        used.entry(directory.rotations().own(&policy.id.0)).or_insert((*policy, 0)).1 += keys;
+    for (policy, keys) in record_index.uses().counts() {
+        used.entry(record_index.rotations().own(&policy.id.0)).or_insert((*policy, 0)).1 += keys;
     }
     used
 }
 
 /// Can others ask a live machine that satisfies this policy?
-fn has_holder(directory: &Directory, policy: &Policy) -> bool {
-    let reachable = directory.live().filter(|(_, machine)| !machine.address.is_empty());
+fn has_holder(record_index: &RecordIndex, policy: &Policy) -> bool {
+    let reachable = record_index.live().filter(|(_, machine)| !machine.address.is_empty());
     // Machines of one kind share their attributes.
     let mut seen = HashSet::new();
     let mut sets = reachable.filter_map(|(_, machine)| machine.issued.last());

@@ -1,4 +1,4 @@
-//! The state that a customer accepts with an upload: the number of data centres that hold the key, and the waits of new
+//! The state that a customer accepts with an upload: the number of data centers that hold the key, and the waits of new
 //! connections. It is recorded for each zone and policy, so that later warnings can compare.
 
 use cinnabar_authority_api::ZoneId;
@@ -54,9 +54,9 @@ pub async fn accept(publisher: &Publisher, zone: &ZoneId, decision: &Decision) {
     };
     // Written separately, so that no upload fails because of it.
     // Most uploads under a policy find the record of the previous upload and write nothing.
-    let written = publisher.transact(|directory| {
+    let written = publisher.transact(|record_index| {
         let mut plan = Plan::new();
-        if !directory.accepted(zone, &decision.id).is_some_and(|known| is_alike(known, &now)) {
+        if !record_index.accepted(zone, &decision.id).is_some_and(|known| is_alike(known, &now)) {
             plan.put(now.clone());
         }
         Ok::<_, PublishError>((plan, ()))

@@ -33,12 +33,12 @@ pub use self::key::{PolicyKey, has_room};
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::RoundTrips;
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// Additional wait from which on a warning names the region, in ms.
 const SLOW_REGION_MS: f64 = 100.0;
 
-/// A value that no schema and no data centre has: their words are in lower case or consist of two capitals.
+/// A value that no schema and no data center has: their words are in lower case or consist of two capitals.
 pub(crate) const OF_NO_POLICY: &str = "OF_NO_POLICY";
 
 /// A policy that passed every check, and its present effect.
@@ -54,42 +54,42 @@ pub struct Decision {
     pub preview: Preview,
     /// The restriction in force, in canonical form.
     restriction: Option<String>,
-    /// Number of data centres that would hold the key without the restriction.
+    /// Number of data centers that would hold the key without the restriction.
     own_count: usize,
 }
 
 /// Decides about policies, and finds or creates their keys.
 pub struct Policies {
     cluster: ClusterId,
-    directory: Arc<RwLock<Directory>>,
+    record_index: Arc<RwLock<RecordIndex>>,
     inventory: Arc<ArcSwap<Inventory>>,
     measured: Arc<ArcSwap<RoundTrips>>,
     rng: Arc<dyn Rng>,
-    /// The fleet of the newest directory state, with its [`Directory::changes`]; building it iterates over all
+    /// The fleet of the newest record index state, with its [`RecordIndex::changes`]; building it iterates over all
     /// machines.
     newest: Mutex<Option<(u64, Arc<Fleet>)>>,
 }
 
 impl Policies {
-    /// Decides with this directory and this inventory.
+    /// Decides with this record index and this inventory.
     pub fn new(
         cluster: ClusterId,
-        directory: Arc<RwLock<Directory>>,
+        record_index: Arc<RwLock<RecordIndex>>,
         inventory: Arc<ArcSwap<Inventory>>,
         measured: Arc<ArcSwap<RoundTrips>>,
         rng: Arc<dyn Rng>,
     ) -> Self {
-        Self { cluster, directory, inventory, measured, rng, newest: Mutex::default() }
+        Self { cluster, record_index, inventory, measured, rng, newest: Mutex::default() }
     }
 
     fn fleet(&self) -> Result<Arc<Fleet>, Problem> {
-        let directory = self.directory.read();
+        let record_index = self.record_index.read();
         let mut newest = self.newest.lock();
-        if let Some((_, fleet)) = newest.as_ref().filter(|(changes, _)| *changes == directory.changes()) {
+        if let Some((_, fleet)) = newest.as_ref().filter(|(changes, _)| *changes == record_index.changes()) {
             return Ok(fleet.clone());
         }
-        let fleet = Arc::new(Fleet::of(&directory)?);
-        *newest = Some((directory.changes(), fleet.clone()));
+        let fleet = Arc::new(Fleet::of(&record_index)?);
+        *newest = Some((record_index.changes(), fleet.clone()));
         Ok(fleet)
     }
 
@@ -113,7 +113,7 @@ impl Policies {
     /// milliseconds.
     ///
     /// # Errors
-    /// The codes of policies, and `no-data-centre`.
+    /// The codes of policies, and `no-data-center`.
     pub fn decide(&self, text: &str, pointer: &'static str) -> Result<Decision, Problem> {
         let (fleet, inventory) = (self.fleet()?, self.inventory.load());
         let compiled = fleet.compile_held(text, &self.cluster, &inventory);
@@ -135,7 +135,7 @@ impl Policies {
     /// Compiles an operator's restriction, which at least one live machine satisfies.
     ///
     /// # Errors
-    /// The codes of policies, and `no-data-centre`.
+    /// The codes of policies, and `no-data-center`.
     pub fn restriction(&self, text: &str, now_ms: u64) -> Result<Restriction, Problem> {
         if text.trim().is_empty() {
             let detail = "An empty restriction would restrict nothing.";
@@ -163,7 +163,7 @@ impl Policies {
         Ok(policies.map(preview).collect())
     }
 
-    /// Would a new data centre hold a key under this policy if it equals an existing one in everything but its name?
+    /// Would a new data center hold a key under this policy if it equals an existing one in everything but its name?
     ///
     /// # Errors
     /// `unavailable` without schema or generation; `internal`.
@@ -196,11 +196,11 @@ impl Policies {
         Ok((&compiled.policy).into())
     }
 
-    /// Data centres with a machine that could already open a key under this policy: all that are not revoked, draining
+    /// Data centers with a machine that could already open a key under this policy: all that are not revoked, draining
     /// or not.
     pub fn could_open(&self, compiled: &cinnabar_abe::Policy) -> Vec<DataCenterId> {
-        let directory = self.directory.read();
-        let opens = directory
+        let record_index = self.record_index.read();
+        let opens = record_index
             .trusted()
             .filter(|(_, machine)| machine.issued.iter().any(|(_, attributes)| compiled.is_satisfied_by(attributes)));
         opens.map(|(_, machine)| machine.data_center.clone()).collect::<BTreeSet<_>>().into_iter().collect()
@@ -208,8 +208,8 @@ impl Policies {
 }
 
 impl Decision {
-    /// Refuses a policy that fewer than `least` data centres hold, unless the customer acknowledged that. A restriction
-    /// never causes a refusal: the customer cannot change it, and a renewal must not fail because of it.
+    /// Refuses a policy that fewer than `least` data centers hold, unless the customer acknowledged that. A restriction
+    /// never causes a rejection: the customer cannot change it, and a renewal must not fail because of it.
     ///
     /// # Errors
     /// `few-holders`.
@@ -223,7 +223,7 @@ impl Decision {
             .hint("Widen the policy, or send \"acknowledge\": [\"few-holders\"]."))
     }
 
-    /// Warnings for the customer, for a zone that wants at least `least` data centres.
+    /// Warnings for the customer, for a zone that wants at least `least` data centers.
     pub fn warnings(&self, least: u16) -> Vec<Warning> {
         let mut warnings = Vec::new();
         let count = self.preview.holders.count;
@@ -233,7 +233,7 @@ impl Decision {
         }
         if let Some(restriction) = self.restriction.as_ref().filter(|_| count < self.own_count) {
             let message = format!(
-                "The operators restrict all keys to `{restriction}` for now: {count} of {} data centres hold this one.",
+                "The operators restrict all keys to `{restriction}` for now: {count} of {} data centers hold this one.",
                 self.own_count
             );
             warnings.push(Warning::new("restricted", "info", message, Vec::new()));
@@ -259,8 +259,8 @@ impl Decision {
 
 fn few(count: usize) -> String {
     match count {
-        1 => "Only 1 data centre would hold this key.".to_owned(),
-        count => format!("Only {count} data centres would hold this key."),
+        1 => "Only 1 data center would hold this key.".to_owned(),
+        count => format!("Only {count} data centers would hold this key."),
     }
 }
 

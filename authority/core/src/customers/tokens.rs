@@ -3,10 +3,10 @@
 //! Flow: [`mint`] creates a text, which is handed out once, and the record with its digest; [`PresentedToken::parse`]
 //! reads a text that was sent, [`PresentedToken::record`] finds its record.
 //! Invariant: the text is never stored; a text has exactly one spelling and contains 256 random bits; digests are
-//! compared in constant time; the holder's permissions are in the record.
+//! compared in constant time; the token's permissions are in the record.
 //!
 //! Only an operator's certificate can create tokens; a provisioner's can create those for new machines of its data
-//! centres. A token is invalid once that certificate is revoked.
+//! centers. A token is invalid once that certificate is revoked.
 //!
 //! Text: `cin_`, id (32 hexadecimal digits), `_`, secret (64), `_`, CRC-32C of everything before the last `_` (8). The
 //! checksum distinguishes a mistyped token from a refused one, and lets scanners for leaked secrets recognise a token
@@ -33,8 +33,8 @@ use zeroize::Zeroizing;
 use crate::digest::sha256;
 use crate::limits::REVOKED_KEPT_MS;
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// Prefix of every token.
 pub const PREFIX: &str = "cin_";
@@ -94,9 +94,9 @@ pub fn mint(rng: &dyn Rng, scope: TokenScope, name: &str, expires_ms: u64) -> Re
 /// A certificate that can create tokens: an operator's, or a provisioner's within [`Provisioner`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenMaker {
-    /// The holder's role.
+    /// The subject's role.
     pub role: Role,
-    /// The holder's name.
+    /// The subject's name.
     pub name: NodeName,
     /// Time of issue, in milliseconds since 1970.
     pub issued_ms: u64,
@@ -118,7 +118,7 @@ impl TokenMaker {
         Some(Self { role, name, issued_ms: issued_ms(leaf).ok()?, expires_ms: expires_s.saturating_mul(1_000) })
     }
 
-    /// The holder's name in the audit log.
+    /// The subject's name in the audit log.
     pub fn actor(&self) -> String {
         format!("{} {}", self.role, self.name)
     }
@@ -131,12 +131,12 @@ impl TokenMaker {
     }
 }
 
-/// A provisioner's certificate: it can create the enrolment tokens for new machines of some data centres.
+/// A provisioner's certificate: it can create the enrolment tokens for new machines of some data centers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Provisioner {
     /// The certificate.
     pub certificate: TokenMaker,
-    /// The data centres that it names.
+    /// The data centers that it names.
     pub data_centers: BTreeSet<DataCenterId>,
 }
 
@@ -156,35 +156,35 @@ impl Provisioner {
 }
 
 /// Deletes a token.
-pub fn end(plan: &mut Plan, directory: &Directory, id: &CertId) {
+pub fn end(plan: &mut Plan, record_index: &RecordIndex, id: &CertId) {
     plan.end::<Token>(RecordKey::Token(id.clone()));
-    if directory.maker(id).is_some() {
+    if record_index.maker(id).is_some() {
         plan.end::<Maker>(RecordKey::Maker(id.clone()));
     }
 }
 
 /// The reason why a token is no longer valid; none while it is valid.
-pub fn fault(directory: &Directory, token: &Token, now_ms: u64) -> Option<&'static str> {
+pub fn fault(record_index: &RecordIndex, token: &Token, now_ms: u64) -> Option<&'static str> {
     if token.expires_ms != 0 && now_ms > token.expires_ms {
         return Some("The token has expired.");
     }
-    lost_its_maker(directory, token).then_some("The certificate that the token was made with was revoked.")
+    lost_its_maker(record_index, token).then_some("The certificate that the token was made with was revoked.")
 }
 
 /// Has the certificate that created the token been revoked?
-pub fn lost_its_maker(directory: &Directory, token: &Token) -> bool {
+pub fn lost_its_maker(record_index: &RecordIndex, token: &Token) -> bool {
     let role = token.scope.maker();
-    let revoked = |maker: &Maker| directory.revocations().is_revoked(role, &maker.operator, maker.issued_ms);
-    directory.maker(&token.id).is_some_and(revoked)
+    let revoked = |maker: &Maker| record_index.revocations().is_revoked(role, &maker.operator, maker.issued_ms);
+    record_index.maker(&token.id).is_some_and(revoked)
 }
 
 /// Was that certificate revoked so long ago that the revocation was no mistake? Never true for a revocation that cannot
 /// be read.
-pub fn lost_its_maker_for_good(directory: &Directory, token: &Token, now_ms: u64) -> bool {
+pub fn lost_its_maker_for_good(record_index: &RecordIndex, token: &Token, now_ms: u64) -> bool {
     let then_ms = now_ms.saturating_sub(REVOKED_KEPT_MS);
     let role = token.scope.maker();
-    let lately = |maker: &Maker| directory.revocations().is_revoked(role, &maker.operator, then_ms);
-    lost_its_maker(directory, token) && !directory.maker(&token.id).is_some_and(lately)
+    let lately = |maker: &Maker| record_index.revocations().is_revoked(role, &maker.operator, then_ms);
+    lost_its_maker(record_index, token) && !record_index.maker(&token.id).is_some_and(lately)
 }
 
 /// A token that somebody sent: its id and digest, without its secret.
@@ -234,22 +234,22 @@ impl PresentedToken {
     ///
     /// # Errors
     /// `unauthenticated`: unknown, revoked, expired, or created with a certificate that was revoked.
-    pub fn record<'a>(&self, directory: &'a Directory, now_ms: u64) -> Result<&'a Token, Problem> {
-        let found = directory.token(&self.id).filter(|token| self.is(token));
-        let token = found.ok_or_else(|| self.missing(directory))?;
-        match fault(directory, token, now_ms) {
+    pub fn record<'a>(&self, record_index: &'a RecordIndex, now_ms: u64) -> Result<&'a Token, Problem> {
+        let found = record_index.token(&self.id).filter(|token| self.is(token));
+        let token = found.ok_or_else(|| self.missing(record_index))?;
+        match fault(record_index, token, now_ms) {
             Some(fault) => Err(Problem::new(Code::Unauthenticated, fault).hint("Ask for a new one.")),
             None => Ok(token),
         }
     }
 
     /// The problem for a token without a record. A machine's token is deleted by the log entry that enrols the machine.
-    fn missing(&self, directory: &Directory) -> Problem {
-        let standing = directory.standing(&RecordKey::Token(self.id.clone()));
-        let enrolled = |machine: &MachineId| directory.standing(&RecordKey::Enrolled(machine.clone())).mod_index;
+    fn missing(&self, record_index: &RecordIndex) -> Problem {
+        let standing = record_index.standing(&RecordKey::Token(self.id.clone()));
+        let enrolled = |machine: &MachineId| record_index.standing(&RecordKey::Enrolled(machine.clone())).mod_index;
         let detail = match standing.mod_index {
             at if at == 0 || standing.live => "The token is unknown.",
-            at if directory.machines().keys().any(|machine| enrolled(machine) == at) => {
+            at if record_index.machines().keys().any(|machine| enrolled(machine) == at) => {
                 "The token was used before: it enrols a machine once."
             }
             _ => "The token was replaced by a newer one, or withdrawn.",
@@ -257,29 +257,33 @@ impl PresentedToken {
         Problem::new(Code::Unauthenticated, detail).hint("Ask for a new one.")
     }
 
-    /// The zone whose keys its holder may change.
+    /// The zone whose keys the token may change.
     ///
     /// # Errors
     /// As [`PresentedToken::record`]; `forbidden` for a machine's token.
-    pub fn zone(&self, directory: &Directory, now_ms: u64) -> Result<ZoneId, Problem> {
-        match &self.record(directory, now_ms)?.scope {
+    pub fn zone(&self, record_index: &RecordIndex, now_ms: u64) -> Result<ZoneId, Problem> {
+        match &self.record(record_index, now_ms)?.scope {
             TokenScope::Zone(zone) => Ok(zone.clone()),
             TokenScope::Machine(_) | TokenScope::NewMachine(_) => {
                 Err(Problem::new(Code::Forbidden, "This token is for enrolling a machine."))
             }
-            TokenScope::Operator => Err(Problem::new(Code::Forbidden, "This token is an operator's.")),
+            TokenScope::Operator => {
+                Err(Problem::new(Code::Forbidden, "Operator tokens cannot be used for this request."))
+            }
         }
     }
 
-    /// The machine that its holder may enrol.
+    /// The machine that the token may enrol.
     ///
     /// # Errors
     /// As [`PresentedToken::record`]; `forbidden` for a zone's token.
-    pub fn machine(&self, directory: &Directory, now_ms: u64) -> Result<MachineId, Problem> {
-        match &self.record(directory, now_ms)?.scope {
+    pub fn machine(&self, record_index: &RecordIndex, now_ms: u64) -> Result<MachineId, Problem> {
+        match &self.record(record_index, now_ms)?.scope {
             TokenScope::Machine(machine) | TokenScope::NewMachine(machine) => Ok(machine.clone()),
             TokenScope::Zone(_) => Err(Problem::new(Code::Forbidden, "This token is a zone's.")),
-            TokenScope::Operator => Err(Problem::new(Code::Forbidden, "This token is an operator's.")),
+            TokenScope::Operator => {
+                Err(Problem::new(Code::Forbidden, "Operator tokens cannot be used for this request."))
+            }
         }
     }
 }
@@ -333,14 +337,14 @@ mod tests {
         mint(&SystemRng, scope, "ci", expires_ms).unwrap()
     }
 
-    fn directory_with(tokens: &[&Token]) -> Directory {
+    fn record_index_with(tokens: &[&Token]) -> RecordIndex {
         let (cluster, key) = ("prod".parse().unwrap(), RecordSigningKey::from_bytes(&[7; 32]));
-        let mut directory = Directory::new(Verifier::new("prod".parse().unwrap(), key.verifying_key()));
+        let mut record_index = RecordIndex::new(Verifier::new("prod".parse().unwrap(), key.verifying_key()));
         for (n, token) in tokens.iter().enumerate() {
             let record = Signer { cluster: &cluster, key: &key }.sign((*token).clone(), 0, NOW).unwrap();
-            directory.take(&token.key().to_bytes(), &record, n as u64 + 1).unwrap();
+            record_index.take(&token.key().to_bytes(), &record, n as u64 + 1).unwrap();
         }
-        directory
+        record_index
     }
 
     #[test]
@@ -352,9 +356,9 @@ mod tests {
         assert!(presented.is(&first) && !presented.is(&second));
         // The digest under another id is not enough.
         assert!(!presented.is(&Token { id: second.id.clone(), ..first.clone() }));
-        let directory = directory_with(&[&first, &second]);
-        assert_eq!(presented.zone(&directory, NOW).unwrap().as_str(), "acme");
-        let without = directory_with(&[&second]);
+        let record_index = record_index_with(&[&first, &second]);
+        assert_eq!(presented.zone(&record_index, NOW).unwrap().as_str(), "acme");
+        let without = record_index_with(&[&second]);
         assert_eq!(presented.zone(&without, NOW).unwrap_err().code(), Code::Unauthenticated);
     }
 
@@ -365,27 +369,27 @@ mod tests {
         guess.push_str(&format!("_{:08x}", crc32c::crc32c(guess.as_bytes())));
         let presented = PresentedToken::parse(&guess).unwrap();
         assert_eq!(*presented.id(), first.id);
-        assert_eq!(presented.record(&directory_with(&[&first]), NOW).unwrap_err().code(), Code::Unauthenticated);
+        assert_eq!(presented.record(&record_index_with(&[&first]), NOW).unwrap_err().code(), Code::Unauthenticated);
     }
 
     #[test]
     fn a_token_ends_after_its_last_moment() {
         let (text, token) = minted(machine_scope(), NOW + ENROLMENT_MS);
-        let (presented, directory) = (PresentedToken::parse(text.expose()).unwrap(), directory_with(&[&token]));
-        assert!(presented.record(&directory, NOW + ENROLMENT_MS).is_ok());
-        let late = presented.record(&directory, NOW + ENROLMENT_MS + 1).unwrap_err();
+        let (presented, record_index) = (PresentedToken::parse(text.expose()).unwrap(), record_index_with(&[&token]));
+        assert!(presented.record(&record_index, NOW + ENROLMENT_MS).is_ok());
+        let late = presented.record(&record_index, NOW + ENROLMENT_MS + 1).unwrap_err();
         assert_eq!((late.code(), late.detail()), (Code::Unauthenticated, "The token has expired."));
     }
 
     #[test]
     fn a_zones_token_enrols_nothing_and_a_machines_token_opens_no_zone() {
         let [(zone_text, zone), (machine_text, machine)] = [minted(zone_scope(), 0), minted(machine_scope(), 0)];
-        let directory = directory_with(&[&zone, &machine]);
+        let record_index = record_index_with(&[&zone, &machine]);
         let [of_zone, of_machine] =
             [&zone_text, &machine_text].map(|text| PresentedToken::parse(text.expose()).unwrap());
-        assert_eq!(of_zone.machine(&directory, NOW).unwrap_err().code(), Code::Forbidden);
-        assert_eq!(of_machine.zone(&directory, NOW).unwrap_err().code(), Code::Forbidden);
-        assert_eq!(of_machine.machine(&directory, NOW).unwrap().as_str(), "fra-1");
+        assert_eq!(of_zone.machine(&record_index, NOW).unwrap_err().code(), Code::Forbidden);
+        assert_eq!(of_machine.zone(&record_index, NOW).unwrap_err().code(), Code::Forbidden);
+        assert_eq!(of_machine.machine(&record_index, NOW).unwrap().as_str(), "fra-1");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use cinnabar_abe::envelope::{PolicyPublicKey, wrap};
 use cinnabar_authority_api::http::{Placement, PreviousAccess, SecretText};
 use cinnabar_authority_api::records::{BundleMethod, PolicyRef, TlsVersion, Zone};
 use cinnabar_authority_api::{Kind, RecordKey, ZoneId};
-use cinnabar_custody::start::on_core;
+use cinnabar_key_storage::start::on_core;
 use cinnabar_kv_api::ClientError;
 use cinnabar_runtime::id::ClusterId;
 use cinnabar_runtime::random::generator;
@@ -27,10 +27,10 @@ use crate::audit::Audit;
 use crate::customers::policies::{Decision, Policies};
 use crate::limits::ENDED_PER_KEY;
 use crate::problem::{Code, Problem, internal, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::RecordIndex;
 
-/// Name of the customer's acknowledgement that few data centres will hold a key.
+/// Name of the customer's acknowledgement that few data centers will hold a key.
 pub const FEW_HOLDERS: &str = "few-holders";
 
 /// A customer's request. When a certificate is replaced, absent fields keep their values.
@@ -41,7 +41,7 @@ pub struct Upload {
     /// PEM key.
     pub private_key: Option<SecretText>,
     /// The key as its owner has wrapped it, in place of `private_key`.
-    pub sealed_key: Option<certificates::sealed::SealedKey>,
+    pub prewrapped_key: Option<certificates::prewrapped::PrewrappedKey>,
     /// The key server that has the key, in place of `private_key`.
     pub key_server: Option<certificates::key_servers::Registration>,
     /// The policy's text; an empty one means everywhere.
@@ -77,7 +77,7 @@ impl Decision {
     }
 }
 
-const NOTE: &str = "These data centres may have read the key already; this change takes nothing back. Replace the key \
+const NOTE: &str = "These data centers may have read the key already; this change takes nothing back. Replace the key \
                     at its issuer if one of them must not have it.";
 
 /// Stores, replaces and deletes certificates and other secrets.
@@ -138,8 +138,8 @@ impl Uploads {
     }
 
     fn zone(&self, id: &ZoneId) -> Result<Zone, Problem> {
-        let directory = self.publisher.directory().read();
-        directory.zones().get(id).cloned().ok_or_else(|| not_found("zone"))
+        let record_index = self.publisher.record_index().read();
+        record_index.zones().get(id).cloned().ok_or_else(|| not_found("zone"))
     }
 
     fn decide(&self, zone: &Zone, upload: &Upload, policy: &str) -> Result<Decision, Problem> {
@@ -150,14 +150,14 @@ impl Uploads {
     }
 
     fn before(&self, policy: &PolicyRef) -> PreviousAccess {
-        let info = self.publisher.directory().read().policy(policy).cloned();
+        let info = self.publisher.record_index().read().policy(policy).cloned();
         let compiled = info.and_then(|info| info.record.policy().ok());
         let could_open = compiled.map(|compiled| self.policies.could_open(&compiled)).unwrap_or_default();
         PreviousAccess { could_open, note: NOTE.to_owned() }
     }
 }
 
-/// Did the caller acknowledge that few data centres will hold a key?
+/// Did the caller acknowledge that few data centers will hold a key?
 ///
 /// # Errors
 /// `invalid-field` for any other word.
@@ -169,8 +169,8 @@ pub fn acknowledged(words: &[String]) -> Result<bool, Problem> {
     Ok(!words.is_empty())
 }
 
-fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
-    let held = directory.keys_of(&zone.id);
+fn check_quota(record_index: &RecordIndex, zone: &Zone) -> Result<(), Problem> {
+    let held = record_index.keys_of(&zone.id);
     if held < zone.limits.keys_max as usize {
         return Ok(());
     }
@@ -178,12 +178,12 @@ fn check_quota(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
 }
 
 /// Refuses new names to a zone that has reached its limit of deleted ones.
-fn check_ended(directory: &Directory, plan: &Plan, zone: &Zone) -> Result<(), Problem> {
+fn check_ended(record_index: &RecordIndex, plan: &Plan, zone: &Zone) -> Result<(), Problem> {
     let is_new = |key: &RecordKey| {
         matches!(key.kind(), Kind::Cert | Kind::Secret | Kind::Sni | Kind::Request | Kind::Challenge)
-            && directory.standing(key).version == 0
+            && record_index.standing(key).version == 0
     };
-    let ended = directory.ended_of(&zone.id);
+    let ended = record_index.ended_of(&zone.id);
     if ended < zone.limits.keys_max.saturating_mul(ENDED_PER_KEY) as usize || !plan.keys().any(is_new) {
         return Ok(());
     }

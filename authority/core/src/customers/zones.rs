@@ -18,19 +18,19 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId, canary};
 use cinnabar_runtime::Env;
 
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::tokens as texts;
 use crate::customers::tokens::PresentedToken;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
 use crate::problem::{Code, Problem, echo, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, Publisher};
+use crate::records::record_index::RecordIndex;
 
 /// Changes to a zone's limits; absent fields keep their values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LimitsChange {
-    /// Minimum number of data centres that should hold a key.
+    /// Minimum number of data centers that should hold a key.
     pub data_centers_min: Option<u16>,
     /// Maximum number of certificates and secrets.
     pub keys_max: Option<u32>,
@@ -57,9 +57,9 @@ pub const LIMITS_DEFAULT: ZoneLimits = ZoneLimits {
     changes_per_minute: ZONE_CHANGES_DEFAULT,
 };
 
-/// The holder of a zone's token.
+/// A caller with a zone's token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct ZoneCaller {
     /// The zone that it acts for.
     pub zone: ZoneId,
     /// The token's public id.
@@ -72,14 +72,14 @@ pub struct Holder {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenOwner {
     /// A zone's program.
-    Zone(Holder),
+    Zone(ZoneCaller),
     /// An operator's program: the operator who created the token, its public id and its name.
     Operator(String),
 }
 
 /// Manages zones and their tokens.
 pub struct Zones {
-    /// Writes records, and has the directory.
+    /// Writes records, and has the record index.
     pub publisher: Arc<Publisher>,
     /// The audit log, which contains each change before it is stored.
     pub audit: Arc<Audit>,
@@ -100,18 +100,18 @@ impl Zones {
         limits: LimitsChange,
     ) -> Result<ZoneView, Problem> {
         let zone = Zone { id, domains: read_domains(domains)?, limits: limits.over(LIMITS_DEFAULT) };
-        let check = |directory: &Directory| {
-            if directory.standing(&zone.key()).live {
+        let check = |record_index: &RecordIndex| {
+            if record_index.standing(&zone.key()).live {
                 return Err(Problem::new(Code::Conflict, format!("Zone {} already exists.", zone.id)).at("/id"));
             }
-            check_overlap(directory, &zone)
+            check_overlap(record_index, &zone)
         };
-        check(&self.publisher.directory().read())?;
-        self.tell_zone(actor, "add zone", &zone).await?;
-        let written = self.publisher.transact(|directory| {
-            check(directory)?;
+        check(&self.publisher.record_index().read())?;
+        self.record_zone(actor, "add zone", &zone).await?;
+        let written = self.publisher.transact(|record_index| {
+            check(record_index)?;
             let mut plan = Plan::new();
-            meet_others(directory, &mut plan)?;
+            meet_others(record_index, &mut plan)?;
             plan.put(zone.clone());
             Ok::<_, Problem>((plan, ()))
         });
@@ -132,26 +132,26 @@ impl Zones {
         limits: LimitsChange,
     ) -> Result<ZoneView, Problem> {
         let domains = domains.map(read_domains).transpose()?;
-        let change = |directory: &Directory| {
-            let mut zone = directory.zones().get(id).cloned().ok_or_else(|| not_found("zone"))?;
+        let change = |record_index: &RecordIndex| {
+            let mut zone = record_index.zones().get(id).cloned().ok_or_else(|| not_found("zone"))?;
             zone.limits = limits.over(zone.limits);
             if let Some(domains) = &domains {
                 zone.domains.clone_from(domains);
-                check_overlap(directory, &zone)?;
-                check_stays(directory, &zone)?;
+                check_overlap(record_index, &zone)?;
+                check_stays(record_index, &zone)?;
             }
             Ok::<_, Problem>(zone)
         };
-        let planned = change(&self.publisher.directory().read())?;
-        self.tell_zone(actor, "change zone", &planned).await?;
-        let written = self.publisher.transact(|directory| {
-            let zone = change(directory)?;
+        let planned = change(&self.publisher.record_index().read())?;
+        self.record_zone(actor, "change zone", &planned).await?;
+        let written = self.publisher.transact(|record_index| {
+            let zone = change(record_index)?;
             let mut plan = Plan::new();
             if domains.is_some() {
-                meet_others(directory, &mut plan)?;
+                meet_others(record_index, &mut plan)?;
             }
             plan.put(zone.clone());
-            Ok::<_, Problem>((plan, view(directory, &zone)))
+            Ok::<_, Problem>((plan, view(record_index, &zone)))
         });
         Ok(written.await?.0)
     }
@@ -161,42 +161,42 @@ impl Zones {
     /// # Errors
     /// `not-found`, `zone-in-use`, `unavailable`.
     pub async fn remove(&self, actor: &str, id: &ZoneId) -> Result<(), Problem> {
-        let check = |directory: &Directory| {
-            let zone = directory.zones().get(id).ok_or_else(|| not_found("zone"))?;
-            match view(directory, zone).keys {
+        let check = |record_index: &RecordIndex| {
+            let zone = record_index.zones().get(id).ok_or_else(|| not_found("zone"))?;
+            match view(record_index, zone).keys {
                 // A later owner of this id must not get them.
-                0 if directory.requests().ids_in(id).next().is_some() => {
+                0 if record_index.requests().ids_in(id).next().is_some() => {
                     Err(Problem::new(Code::ZoneInUse, format!("Zone {id} still has requests for certificates.")))
                 }
-                0 => clients::check_unused(directory, id),
+                0 => clients::check_unused(record_index, id),
                 keys => Err(Problem::new(Code::ZoneInUse, format!("Zone {id} still holds {keys} keys."))),
             }
         };
-        check(&self.publisher.directory().read())?;
-        tell(&self.audit, actor, "remove zone", &RecordKey::Zone(id.clone()), &[]).await?;
-        let written = self.publisher.transact(|directory| {
-            check(directory)?;
+        check(&self.publisher.record_index().read())?;
+        record_action(&self.audit, actor, "remove zone", &RecordKey::Zone(id.clone()), &[]).await?;
+        let written = self.publisher.transact(|record_index| {
+            check(record_index)?;
             let mut plan = Plan::new();
             plan.end::<Zone>(RecordKey::Zone(id.clone()));
             // A zone of the same name may be added later, for another owner: no token of this one may work for it.
-            for token in tokens::of_scope(directory, &TokenScope::Zone(id.clone())) {
-                texts::end(&mut plan, directory, &token.id);
+            for token in tokens::of_scope(record_index, &TokenScope::Zone(id.clone())) {
+                texts::end(&mut plan, record_index, &token.id);
             }
             Ok::<_, Problem>((plan, ()))
         });
         written.await.map(drop)
     }
 
-    async fn tell_zone(&self, actor: &str, act: &'static str, zone: &Zone) -> Result<(), Problem> {
+    async fn record_zone(&self, actor: &str, action: &'static str, zone: &Zone) -> Result<(), Problem> {
         let domains = zone.domains.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("domains", domains.as_str()), ("limits", &format!("{:?}", zone.limits))];
-        tell(&self.audit, actor, act, &zone.key(), &details).await
+        record_action(&self.audit, actor, action, &zone.key(), &details).await
     }
 
     /// All zones, in the order of their ids.
     pub fn list(&self) -> Vec<ZoneView> {
-        let directory = self.publisher.directory().read();
-        directory.zones().values().map(|zone| view(&directory, zone)).collect()
+        let record_index = self.publisher.record_index().read();
+        record_index.zones().values().map(|zone| view(&record_index, zone)).collect()
     }
 
     /// One zone.
@@ -204,8 +204,8 @@ impl Zones {
     /// # Errors
     /// `not-found`.
     pub fn get(&self, id: &ZoneId) -> Result<ZoneView, Problem> {
-        let directory = self.publisher.directory().read();
-        directory.zones().get(id).map(|zone| view(&directory, zone)).ok_or_else(|| not_found("zone"))
+        let record_index = self.publisher.record_index().read();
+        record_index.zones().get(id).map(|zone| view(&record_index, zone)).ok_or_else(|| not_found("zone"))
     }
 
     /// The caller that this text identifies; none if it is not a token, or a machine's, revoked or expired.
@@ -215,24 +215,28 @@ impl Zones {
 
     /// As [`Zones::authenticate`], for a token that was presented earlier.
     pub fn owner(&self, presented: &PresentedToken) -> Option<TokenOwner> {
-        let directory = self.publisher.directory().read();
-        let token = presented.record(&directory, self.env.clock.unix_ms()).ok()?;
+        let record_index = self.publisher.record_index().read();
+        let token = presented.record(&record_index, self.env.clock.unix_ms()).ok()?;
         match &token.scope {
             TokenScope::Machine(_) | TokenScope::NewMachine(_) => None,
             // The token's name is free text, so the responsible operator comes first.
             TokenScope::Operator => {
-                let maker = directory.maker(&token.id).map_or("?", |maker| maker.operator.as_str());
+                let maker = record_index.maker(&token.id).map_or("?", |maker| maker.operator.as_str());
                 Some(TokenOwner::Operator(format!("{maker} by token {} ({})", token.id, token.name)))
             }
-            TokenScope::Zone(zone) => directory.zones().contains_key(zone).then(|| {
-                TokenOwner::Zone(Holder { zone: zone.clone(), token: token.id.clone(), expires_ms: token.expires_ms })
+            TokenScope::Zone(zone) => record_index.zones().contains_key(zone).then(|| {
+                TokenOwner::Zone(ZoneCaller {
+                    zone: zone.clone(),
+                    token: token.id.clone(),
+                    expires_ms: token.expires_ms,
+                })
             }),
         }
     }
 }
 
-fn view(directory: &Directory, zone: &Zone) -> ZoneView {
-    let keys = directory.keys_of(&zone.id);
+fn view(record_index: &RecordIndex, zone: &Zone) -> ZoneView {
+    let keys = record_index.keys_of(&zone.id);
     ZoneView { id: zone.id.clone(), domains: zone.domains.clone(), limits: zone.limits, keys }
 }
 
@@ -257,9 +261,9 @@ fn read_domains(texts: &[String]) -> Result<Vec<Hostname>, Problem> {
 /// Writes the signed head again, unchanged, together with a change of the owners of names. Two zones have no record in
 /// common, so two processes could add overlapping zones at the same time without seeing each other's. With the head,
 /// both write one common record: one of them finds that it has changed, and plans again with the other's zone in its
-/// directory.
-fn meet_others(directory: &Directory, plan: &mut Plan) -> Result<(), Problem> {
-    let head = directory.head().cloned().ok_or_else(|| {
+/// record index.
+fn meet_others(record_index: &RecordIndex, plan: &mut Plan) -> Result<(), Problem> {
+    let head = record_index.head().cloned().ok_or_else(|| {
         Problem::new(Code::Unavailable, "The authority has signed no head yet.").hint("Try again in a few seconds.")
     })?;
     plan.put(head);
@@ -267,7 +271,7 @@ fn meet_others(directory: &Directory, plan: &mut Plan) -> Result<(), Problem> {
 }
 
 /// Compares every domain with those of all other zones. Two domains also overlap if one is below the other.
-fn check_overlap(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
+fn check_overlap(record_index: &RecordIndex, zone: &Zone) -> Result<(), Problem> {
     if canary::is_zone(&zone.id) {
         let detail = format!("The id {} is reserved for the authority's canaries.", zone.id);
         return Err(Problem::new(Code::Conflict, detail).at("/id").hint("Choose another id."));
@@ -276,7 +280,7 @@ fn check_overlap(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
         let detail = format!("`{}` is reserved for the authority's canaries.", zone.domains[n]);
         return Err(Problem::new(Code::ZoneOverlap, detail).at(format!("/domains/{n}")).hint("Choose another domain."));
     }
-    for other in directory.zones().values().filter(|other| other.id != zone.id) {
+    for other in record_index.zones().values().filter(|other| other.id != zone.id) {
         for theirs in &other.domains {
             if let Some(n) = zone.domains.iter().position(|ours| overlap(ours, theirs)) {
                 let detail = format!("`{}` overlaps with `{theirs}` of zone {}.", zone.domains[n], other.id);
@@ -288,8 +292,8 @@ fn check_overlap(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
 }
 
 /// Checks that every name of the zone's certificates stays inside it.
-fn check_stays(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
-    for (id, info) in directory.certs_of(&zone.id) {
+fn check_stays(record_index: &RecordIndex, zone: &Zone) -> Result<(), Problem> {
+    for (id, info) in record_index.certs_of(&zone.id) {
         if let Some(name) = crate::input::hostname::first_outside(&info.hostnames, &zone.domains) {
             let detail = format!("`{name}` of certificate {id} would be outside the zone.");
             return Err(Problem::new(Code::ZoneInUse, detail).at("/domains"));

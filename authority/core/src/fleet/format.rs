@@ -14,30 +14,30 @@ use parking_lot::RwLock;
 
 use crate::fleet::reports::Reports;
 use crate::metrics;
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// Interval between two checks: the same as between two reports of a machine.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks until records are written in `newest`, the newest format that this build knows.
-pub async fn run(directory: Arc<RwLock<Directory>>, reports: Arc<Reports>, newest: u8) {
-    while look(&directory, &reports, newest) < newest {
-        tokio::time::sleep(LOOK_EVERY).await;
+pub async fn run(record_index: Arc<RwLock<RecordIndex>>, reports: Arc<Reports>, newest: u8) {
+    while look(&record_index, &reports, newest) < newest {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Raises the format to the newest one that all machines can read; returns the present format.
-pub fn look(directory: &RwLock<Directory>, reports: &Reports, newest: u8) -> u8 {
-    let before = directory.read().format();
+pub fn look(record_index: &RwLock<RecordIndex>, reports: &Reports, newest: u8) -> u8 {
+    let before = record_index.read().format();
     if before >= newest {
         metrics::format(before, 0);
         return before;
     }
-    let mut directory = directory.write();
+    let mut record_index = record_index.write();
     let behind: Vec<u8> =
-        directory.trusted().map(|(id, _)| reports.record_format(id)).filter(|format| *format < newest).collect();
-    directory.raise_format(behind.iter().copied().min().unwrap_or(newest));
-    let now = directory.format();
+        record_index.trusted().map(|(id, _)| reports.record_format(id)).filter(|format| *format < newest).collect();
+    record_index.raise_format(behind.iter().copied().min().unwrap_or(newest));
+    let now = record_index.format();
     if now > before {
         tracing::info!(format = now, "records are written in a newer format: every machine reads it");
     }

@@ -1,4 +1,4 @@
-//! The operator's inventory: data centres, machines and their properties. It is the only source of attributes.
+//! The operator's inventory: data centers, machines and their properties. It is the only source of attributes.
 //!
 //! A machine's attributes come from the inventory, never from the machine itself.
 //! Invariant: the whole file must fit the schema, otherwise nothing of it is used.
@@ -20,7 +20,7 @@ use toml::Value;
 pub use self::regions::RegionCountries;
 use crate::limits::{MACHINES_MAX, UPSTREAMS_MAX};
 
-/// Maximum number of data centres in an inventory.
+/// Maximum number of data centers in an inventory.
 pub const DATA_CENTERS_MAX: usize = 4_096;
 /// Largest inventory file, in bytes.
 pub const INVENTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -32,10 +32,10 @@ pub enum InventoryError {
     /// The file has an invalid format.
     #[error("inventory: {0}")]
     Syntax(String),
-    /// A data centre or machine is invalid.
+    /// A data center or machine is invalid.
     #[error("inventory: {kind} `{id}`: {problem}")]
     Entry {
-        /// `data centre` or `machine`.
+        /// `data center` or `machine`.
         kind: &'static str,
         /// Its id.
         id: String,
@@ -44,7 +44,7 @@ pub enum InventoryError {
     },
 }
 
-/// A data centre.
+/// A data center.
 #[derive(Debug, Clone)]
 pub struct DataCenter {
     /// Its name.
@@ -63,7 +63,7 @@ pub struct DataCenter {
 /// The whole inventory.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
-    /// The data centres by name.
+    /// The data centers by name.
     pub data_centers: BTreeMap<DataCenterId, DataCenter>,
     machines: BTreeMap<MachineId, Facts>,
     addresses: BTreeMap<MachineId, String>,
@@ -76,7 +76,7 @@ pub struct File {
     /// Countries of each region that is determined by the country.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub regions: BTreeMap<String, BTreeSet<String>>,
-    /// Data centres.
+    /// Data centers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data_center: Vec<FileCenter>,
     /// Machines.
@@ -147,14 +147,14 @@ impl Inventory {
     /// [`InventoryError`] for the first problem.
     pub fn new(file: File, schema: &Schema, cluster: &ClusterId) -> Result<Self, InventoryError> {
         if file.data_center.len() > DATA_CENTERS_MAX || file.machine.len() > MACHINES_MAX {
-            let most = format!("at most {DATA_CENTERS_MAX} data centres and {MACHINES_MAX} machines");
+            let most = format!("at most {DATA_CENTERS_MAX} data centers and {MACHINES_MAX} machines");
             return Err(InventoryError::Syntax(most));
         }
         let regions = RegionCountries::new(file.regions, schema).map_err(InventoryError::Syntax)?;
         let mut inventory = Self::default();
         for entry in file.data_center {
             let id = entry.id.clone();
-            let refused = |problem| InventoryError::Entry { kind: "data centre", id: id.to_string(), problem };
+            let refused = |problem| InventoryError::Entry { kind: "data center", id: id.to_string(), problem };
             let center = entry.read(schema, &regions).map_err(refused)?;
             schema.attributes(cluster, &center.facts).map_err(|error| refused(error.to_string()))?;
             if inventory.data_centers.insert(center.id.clone(), center).is_some() {
@@ -165,7 +165,7 @@ impl Inventory {
             let id = entry.id.clone();
             let refused = |problem| InventoryError::Entry { kind: "machine", id: id.to_string(), problem };
             let Some(center) = inventory.data_centers.get(&entry.data_center) else {
-                return Err(refused(format!("there is no data centre `{}`", entry.data_center)));
+                return Err(refused(format!("there is no data center `{}`", entry.data_center)));
             };
             let mut facts = center.facts.clone();
             lay(&mut facts, &entry.attributes, schema).map_err(refused)?;
@@ -184,12 +184,12 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// Names of all data centres.
+    /// Names of all data centers.
     pub fn names(&self) -> BTreeSet<DataCenterId> {
         self.data_centers.keys().cloned().collect()
     }
 
-    /// Nodes of the store that machines of this machine's data centre use as upstreams before any voter.
+    /// Nodes of the store that machines of this machine's data center use as upstreams before any voter.
     pub fn upstreams(&self, id: &MachineId) -> &[String] {
         let center = self.machines.get(id).and_then(|facts| self.data_centers.get(&facts.data_center));
         center.map_or(&[], |center| &center.upstreams)
@@ -210,7 +210,7 @@ impl Inventory {
         self.machines.iter()
     }
 
-    /// Reviews that are out of date: data centre and `set.member`.
+    /// Reviews that are out of date: data center and `set.member`.
     pub fn lapsed(&self, today: Date) -> Vec<(&DataCenterId, &str)> {
         self.data_centers
             .values()
@@ -257,7 +257,7 @@ impl FileCenter {
 fn lay(facts: &mut Facts, attributes: &BTreeMap<String, Value>, schema: &Schema) -> Result<(), String> {
     for (name, value) in attributes {
         if [COUNTRY, DATA_CENTER, CLUSTER].contains(&name.as_str()) {
-            return Err(format!("attributes: `{name}` comes from the data centre and cannot be set here"));
+            return Err(format!("attributes: `{name}` comes from the data center and cannot be set here"));
         }
         match (schema.labels().get(name), value) {
             (Some(Label::Listed { .. }), Value::String(value)) => {
@@ -292,7 +292,7 @@ mod tests {
         "[[data_center]]\nid = \"fra\"\ncountry = \"DE\"\nattributes = { region = [\"WEUR\"], standard = [\"pci\"] }\n";
 
     #[test]
-    fn a_machine_inherits_from_its_data_centre_unless_overridden() {
+    fn a_machine_inherits_from_its_data_center_unless_overridden() {
         let text = format!(
             "{FRA}[[machine]]\nid = \"fra-1\"\ndata_center = \"fra\"\n[[machine]]\nid = \"fra-2\"\ndata_center = \"fra\"\n\
              attributes = {{ tier = \"highest\", standard = [] }}\n"
@@ -311,9 +311,9 @@ mod tests {
     fn faults_are_named_with_their_entry() {
         let machine = |rest: &str| format!("{FRA}[[machine]]\nid = \"fra-1\"\n{rest}");
         for (text, problem) in [
-            (format!("{FRA}{FRA}"), "data centre `fra`: it is listed twice"),
+            (format!("{FRA}{FRA}"), "data center `fra`: it is listed twice"),
             ("[[data_center]]\nid = \"fra\"\ncountry = \"XX\"\n".to_owned(), "country `XX` is not in ISO 3166-1"),
-            ("[[data_center]]\nid = \"FRA\"\ncountry = \"DE\"\n".to_owned(), "data centre `FRA`"),
+            ("[[data_center]]\nid = \"FRA\"\ncountry = \"DE\"\n".to_owned(), "data center `FRA`"),
             (format!("{FRA}place = {{ latitude = 91.0, longitude = 0.0 }}\n"), "latitude is -90 to 90"),
             (format!("{FRA}colour = 1\n"), "unknown field"),
             (format!("{FRA}upstreams = [\"relay\"]\n"), "`relay` is not `host:port`"),
@@ -325,8 +325,8 @@ mod tests {
             ),
             (format!("{FRA}reviewed_until = {{ \"standard.pci\" = \"soon\" }}\n"), "not a date such as"),
             (machine("data_center = \"fra\"\naddress = \"fra-1\""), "address: `fra-1` is not `host:port`"),
-            (machine("data_center = \"ams\""), "machine `fra-1`: there is no data centre `ams`"),
-            (machine("data_center = \"fra\"\nattributes = { country = \"FR\" }"), "comes from the data centre"),
+            (machine("data_center = \"ams\""), "machine `fra-1`: there is no data center `ams`"),
+            (machine("data_center = \"fra\"\nattributes = { country = \"FR\" }"), "comes from the data center"),
             (machine("data_center = \"fra\"\nattributes = { colour = \"red\" }"), "`colour` is not in the schema"),
             (machine("data_center = \"fra\"\nattributes = { region = \"EU\" }"), "`region` must be a list of words"),
             (machine("data_center = \"fra\"\nattributes = { tier = [\"highest\"] }"), "`tier` must be one word"),

@@ -1,6 +1,6 @@
-//! A policy in detail: the holder that each data centre asks, and the effect of losing a holder or a country.
+//! A policy in detail: the holder that each data center asks, and the effect of losing a holder or a country.
 //!
-//! Invariant: the routes are those of the [preview](super::preview). After a loss, only the data centres that asked a
+//! Invariant: the routes are those of the [preview](super::preview). After a loss, only the data centers that asked a
 //! lost holder choose again, so all losses together cost about two previews.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ pub fn tenths(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }
 
-/// The details if `holders` hold a key, among `all` data centres.
+/// The details if `holders` hold a key, among `all` data centers.
 pub fn details<'a>(
     all: &BTreeSet<&'a DataCenterId>,
     holders: &BTreeSet<&'a DataCenterId>,
@@ -24,15 +24,15 @@ pub fn details<'a>(
     measured: &RoundTrips,
 ) -> Details {
     let country = |id: &DataCenterId| inventory.data_centers.get(id).map(|center| center.country.as_str());
-    let mut askers: BTreeMap<&DataCenterId, Vec<&DataCenterId>> = BTreeMap::new();
+    let mut requesters: BTreeMap<&DataCenterId, Vec<&DataCenterId>> = BTreeMap::new();
     let mut routes = Vec::new();
     for (from, service) in services(&(all - holders), holders, inventory, measured) {
-        askers.entry(service.by).or_default().push(from);
+        requesters.entry(service.by).or_default().push(from);
         let (from, to) = (from.clone(), service.by.clone());
         routes.push(SigningRoute { from, to, ms: tenths(service.ms), measured: service.measured });
     }
     let loss = |kind: &str, name: &str, lost: &[&'a DataCenterId]| {
-        let asked = lost.iter().filter_map(|id| askers.get(id)).flatten().copied();
+        let asked = lost.iter().filter_map(|id| requesters.get(id)).flatten().copied();
         let moved: BTreeSet<_> = asked.filter(|id| kind != "country" || country(id) != Some(name)).collect();
         let mut worst_ms = None;
         if !moved.is_empty() {
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_moves_the_data_centres_that_asked_a_lost_holder() {
+    fn a_loss_moves_the_data_centers_that_asked_a_lost_holder() {
         let centers = [("ams", "NL"), ("ber", "DE"), ("fra", "DE"), ("muc", "DE"), ("waw", "PL")];
         let text = centers.map(|(id, country)| format!("[[data_center]]\nid = \"{id}\"\ncountry = \"{country}\"\n"));
         let inventory = Inventory::from_toml(&text.concat(), &Schema::default(), &"acme".parse().unwrap()).unwrap();

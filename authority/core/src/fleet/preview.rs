@@ -15,13 +15,13 @@ use cinnabar_authority_api::schema::{REGION, compiled_label};
 use cinnabar_authority_api::{DataCenterId, Generation};
 
 use crate::fleet::inventory::Inventory;
-use crate::records::directory::{Directory, MachineInfo};
 use crate::records::holders::Regions;
+use crate::records::record_index::{MachineInfo, RecordIndex};
 
-/// Measured round trips in ms, from a data centre to others.
+/// Measured round trips in ms, from a data center to others.
 pub type RoundTrips = HashMap<DataCenterId, HashMap<DataCenterId, f64>>;
 
-/// The data centre that makes the signatures for new connections of another one.
+/// The data center that makes the signatures for new connections of another one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Service<'a> {
     /// The nearest holder; a holder uses itself.
@@ -36,20 +36,20 @@ pub struct Service<'a> {
 /// otherwise of its newest earlier key that can still decrypt. So a machine does not disappear from previews at a
 /// switch, before it has its new key.
 pub fn counted<'a>(
-    directory: &Directory,
+    record_index: &RecordIndex,
     machine: &'a MachineInfo,
     generation: Generation,
 ) -> Option<&'a Arc<Attributes>> {
-    let opens = |held: &Generation| directory.systems().get(held).is_some_and(|system| system.state.decrypts());
+    let opens = |held: &Generation| record_index.systems().get(held).is_some_and(|system| system.state.decrypts());
     let mut held = machine.issued.iter().rev().filter(|(held, _)| *held <= generation);
     held.find(|(held, _)| opens(held)).map(|(_, attributes)| attributes)
 }
 
-/// The attribute sets of live machines while a generation is active, each with its data centres.
-pub fn live_sets(directory: &Directory, generation: Generation) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
+/// The attribute sets of live machines while a generation is active, each with its data centers.
+pub fn live_sets(record_index: &RecordIndex, generation: Generation) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
     let mut sets: HashMap<*const Attributes, (Arc<Attributes>, BTreeSet<DataCenterId>)> = HashMap::new();
-    for (_, machine) in directory.live() {
-        if let Some(attributes) = counted(directory, machine, generation) {
+    for (_, machine) in record_index.live() {
+        if let Some(attributes) = counted(record_index, machine, generation) {
             let entry = sets.entry(Arc::as_ptr(attributes)).or_insert_with(|| (attributes.clone(), BTreeSet::new()));
             if !entry.1.contains(&machine.data_center) {
                 entry.1.insert(machine.data_center.clone());
@@ -109,7 +109,7 @@ pub fn preview_in(
     }
 }
 
-/// The latency for new connections if only these data centres hold a key.
+/// The latency for new connections if only these data centers hold a key.
 pub fn latency(
     regions: &Regions,
     all: &BTreeSet<&DataCenterId>,
@@ -134,7 +134,7 @@ pub fn latency(
     }
 }
 
-/// The data centre that signs for each of these while `holders` hold the key. Data centres without coordinates and
+/// The data center that signs for each of these while `holders` hold the key. Data centers without coordinates and
 /// reports are left out.
 pub fn services<'a>(
     all: &BTreeSet<&'a DataCenterId>,
@@ -151,7 +151,7 @@ pub fn services<'a>(
     all.iter().filter_map(|&id| Some((id, service(id)?))).collect()
 }
 
-/// The nearest of these data centres; none if no distance is known.
+/// The nearest of these data centers; none if no distance is known.
 fn nearest<'a>(
     from: Option<Point>,
     measured: Option<&HashMap<DataCenterId, f64>>,
@@ -216,7 +216,7 @@ mod tests {
         let row = |ms: f64| HashMap::from([(ids[1].clone(), ms)]);
         let found = nearest(Some(fra), Some(&row(1.0)), &holding);
         assert_eq!(found, Some(Service { by: &ids[1], ms: 1.0, measured: true }));
-        // A nearer data centre without a measurement still has its estimate.
+        // A nearer data center without a measurement still has its estimate.
         let found = nearest(Some(fra), Some(&row(290.0)), &holding).unwrap();
         assert!(found.by == &ids[0] && found.ms < 7.0 && !found.measured);
         assert_eq!(nearest(None, None, &holding), None);

@@ -1,7 +1,7 @@
 //! Machines' reports: kept in memory, for `status` and for estimates of latency.
 //!
 //! Flow: [`Reports::take`] keeps a machine's newest report and one sample of each round trip that it measured; every
-//! [`PUBLISH_MS`], the medians of each pair of data centres replace the previous ones. [`Sharing`] adds the reports to
+//! [`PUBLISH_MS`], the medians of each pair of data centers replace the previous ones. [`Sharing`] adds the reports to
 //! other processes of the authority.
 //! Invariant: all data here is bounded, whatever machines report; each machine has one sample in a median, and old
 //! samples expire.
@@ -38,11 +38,11 @@ pub const ISSUE_INTERVAL_MS: u64 = 60_000;
 pub const PUBLISH_MS: u64 = 10_000;
 /// Age at which a sample expires, in ms.
 pub const SAMPLE_AGE_MS: u64 = 10 * 60 * 1000;
-/// Maximum number of samples for a pair of data centres, each from a different machine.
+/// Maximum number of samples for a pair of data centers, each from a different machine.
 pub const SAMPLES_MAX: usize = 15;
-/// Maximum number of pairs of data centres; further ones are estimated, not measured.
+/// Maximum number of pairs of data centers; further ones are estimated, not measured.
 pub const PAIRS_MAX: usize = 100_000;
-/// Time without a report after which a data centre counts as silent, in ms: six reports.
+/// Time without a report after which a data center counts as silent, in ms: six reports.
 pub const SILENT_MS: u64 = 60_000;
 
 /// A machine's newest report.
@@ -110,7 +110,7 @@ struct Sample {
 /// Recent reports of machines to other processes of the authority.
 struct RemoteReports {
     said: HashMap<MachineId, SharedReport>,
-    /// The machines' data centres.
+    /// The machines' data centers.
     centers: HashSet<DataCenterId>,
     read_at: Instant,
 }
@@ -119,8 +119,8 @@ struct RemoteReports {
 struct Inner {
     machines: HashMap<MachineId, MachineEntry>,
     pairs: HashMap<(DataCenterId, DataCenterId), Vec<Sample>>,
-    /// Time of the newest report from each data centre.
-    heard: HashMap<DataCenterId, Instant>,
+    /// Time of the newest report from each data center.
+    last_seen: HashMap<DataCenterId, Instant>,
     elsewhere: Option<RemoteReports>,
     published: Option<Instant>,
 }
@@ -143,7 +143,7 @@ impl Reports {
         Self { started: clock.now(), clock, measured, inner: Mutex::default() }
     }
 
-    /// Accepts a machine's report. `is_known` is true for the data centres of the inventory; round trips to others are
+    /// Accepts a machine's report. `is_known` is true for the data centers of the inventory; round trips to others are
     /// dropped.
     ///
     /// # Errors
@@ -163,7 +163,7 @@ impl Reports {
         }
         let report = Arc::new(report);
         held.reported = Some((Reported { report: report.clone(), at_ms: self.clock.unix_ms() }, now));
-        inner.heard.insert(data_center.clone(), now);
+        inner.last_seen.insert(data_center.clone(), now);
         for (other, micros) in report.round_trips() {
             if other != data_center && is_known(other) {
                 let pair = (data_center.clone(), other.clone());
@@ -223,14 +223,14 @@ impl Reports {
         machines.into_iter().map(|machine| said(machine).unwrap_or(0)).collect()
     }
 
-    /// The data centres among these from which no process of the authority has received a report for [`SILENT_MS`]. The
+    /// The data centers among these from which no process of the authority has received a report for [`SILENT_MS`]. The
     /// time starts at the earliest with this process.
     pub fn silent(&self, among: &[DataCenterId]) -> Vec<DataCenterId> {
         let (now, inner) = (self.clock.now(), self.inner.lock());
         let elsewhere = inner.elsewhere(now);
         let is_silent = |center: &&DataCenterId| {
-            let heard = inner.heard.get(*center).copied().unwrap_or(self.started);
-            let is_old = now.duration_since(heard) >= Duration::from_millis(SILENT_MS);
+            let last_seen = inner.last_seen.get(*center).copied().unwrap_or(self.started);
+            let is_old = now.duration_since(last_seen) >= Duration::from_millis(SILENT_MS);
             is_old && !elsewhere.is_some_and(|elsewhere| elsewhere.centers.contains(*center))
         };
         among.iter().filter(is_silent).cloned().collect()
@@ -239,13 +239,13 @@ impl Reports {
     /// All machines' last reports about the system's generations.
     pub fn hearing(&self) -> GenerationReports {
         let (now, inner) = (self.clock.now(), self.inner.lock());
-        let heard = inner.machines.iter().filter_map(|(machine, held)| {
+        let last_seen = inner.machines.iter().filter_map(|(machine, held)| {
             let (Reported { report, .. }, at) = held.reported.as_ref()?;
             let (generation, proven) = (report.generation(), report.proven_generation());
             Some((machine.clone(), GenerationReport { generation, proven, ago: now.duration_since(*at) }))
         });
         let elsewhere = inner.elsewhere(now).map(|elsewhere| elsewhere.said.clone()).unwrap_or_default();
-        GenerationReports { machines: heard.collect(), elsewhere, since: now.duration_since(self.started) }
+        GenerationReports { machines: last_seen.collect(), elsewhere, since: now.duration_since(self.started) }
     }
 
     /// Reports to this process within [`SILENT_MS`], in the order of the machines' ids.
@@ -275,7 +275,7 @@ impl Reports {
     }
 
     /// Replaces the known reports to other processes of the authority with these. `centers` are the machines' data
-    /// centres.
+    /// centers.
     pub fn hear_elsewhere(&self, said: HashMap<MachineId, SharedReport>, centers: HashSet<DataCenterId>) {
         let read_at = self.clock.now();
         self.inner.lock().elsewhere = Some(RemoteReports { said, centers, read_at });
@@ -300,8 +300,8 @@ impl Reports {
     pub fn silent_machines<'a>(&self, among: impl Iterator<Item = &'a MachineId>) -> HashSet<MachineId> {
         let (now, inner) = (self.clock.now(), self.inner.lock());
         let is_silent = |machine: &&MachineId| {
-            let heard = inner.machines.get(*machine).and_then(|held| held.reported.as_ref()).map(|(_, at)| *at);
-            let is_old = now.duration_since(heard.unwrap_or(self.started)) >= Duration::from_millis(SILENT_MS);
+            let last_seen = inner.machines.get(*machine).and_then(|held| held.reported.as_ref()).map(|(_, at)| *at);
+            let is_old = now.duration_since(last_seen.unwrap_or(self.started)) >= Duration::from_millis(SILENT_MS);
             is_old && inner.said_elsewhere(machine, now).is_none()
         };
         among.filter(is_silent).cloned().collect()
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_data_centre_is_silent_once_no_machine_of_it_reports() {
+    async fn a_data_center_is_silent_once_no_machine_of_it_reports() {
         let (reports, _) = reports();
         let all = [dc("ams"), dc("fra")];
         assert_eq!(reports.silent(&all), []);
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn samples_have_a_bound_and_unknown_data_centres_none() {
+    async fn samples_have_a_bound_and_unknown_data_centers_none() {
         let (reports, measured) = reports();
         for n in 0..100 {
             reports.take(&id(&format!("fra-{n}")), &dc("fra"), report("ams", n + 1), |_| true).unwrap();

@@ -89,7 +89,7 @@ pub struct CheckedClient {
     pub key_pkcs8: SecretBytes,
 }
 
-/// Checks a client certificate and its key. Its names and purposes are for the key server to judge.
+/// Checks a client certificate and its key. Its names and purposes are for the key server to check.
 ///
 /// # Errors
 /// As [`check`].

@@ -56,7 +56,7 @@ impl JsonBody {
             let message = Zeroizing::new(error.inner().to_string());
             // serde accepts `null` only for an `Option`. Each repetition has one known field fewer.
             if !(message.starts_with("invalid type: null") && self.remove_null(&path)) {
-                return Err(refusal(&path, &message, path.len() < error.path().iter().len()));
+                return Err(rejection(&path, &message, path.len() < error.path().iter().len()));
             }
         }
     }
@@ -111,7 +111,7 @@ fn wrong(path: &[&str], expected: &str) -> Problem {
 }
 
 /// The problem for a message of serde. The message itself is never shown: it quotes the value.
-fn refusal(path: &[&str], message: &str, in_list: bool) -> Problem {
+fn rejection(path: &[&str], message: &str, in_list: bool) -> Problem {
     if let Some(name) = message.strip_prefix("missing field `").and_then(|rest| rest.strip_suffix('`')) {
         return missing(name).at(pointer_to(path) + &pointer(name));
     }
@@ -216,9 +216,19 @@ mod tests {
         for (body, expected, pointer, detail) in [
             (r#"{"polciy":"region: EU"}"#, Code::UnknownField, "/polciy", "There is no field `polciy` here."),
             (r#"{"polciy":null}"#, Code::UnknownField, "/polciy", "There is no field `polciy` here."),
-            (r#"{"sealed_key":{"a/b":1}}"#, Code::UnknownField, "/sealed_key/a~1b", "There is no field `a/b` here."),
-            (r#"{"sealed_key":{"ticket":null}}"#, Code::MissingField, "/sealed_key/ticket", "`ticket` is missing."),
-            (r#"{"sealed_key":["a","b","c","d"]}"#, Code::InvalidField, "/sealed_key", "must be an object."),
+            (
+                r#"{"prewrapped_key":{"a/b":1}}"#,
+                Code::UnknownField,
+                "/prewrapped_key/a~1b",
+                "There is no field `a/b` here.",
+            ),
+            (
+                r#"{"prewrapped_key":{"ticket":null}}"#,
+                Code::MissingField,
+                "/prewrapped_key/ticket",
+                "`ticket` is missing.",
+            ),
+            (r#"{"prewrapped_key":["a","b","c","d"]}"#, Code::InvalidField, "/prewrapped_key", "must be an object."),
             (r#"{"policy":1}"#, Code::InvalidField, "/policy", "`policy` must be a text."),
             (r#"{"private_key":[]}"#, Code::InvalidField, "/private_key", "must be a text."),
             (r#"{"http2":"x"}"#, Code::InvalidField, "/http2", "must be true or false."),
@@ -251,7 +261,7 @@ mod tests {
             r#""c4nary""#,
             r#"{"k":c4nary}"#,
             r#"{"k":"c4nary"}"#,
-            r#"{"sealed_key":"c4nary"}"#,
+            r#"{"prewrapped_key":"c4nary"}"#,
             r#"{"http2":"x, expected c4nary"}"#,
         ] {
             let problem = decode::<UploadRequest>(body).unwrap_err();

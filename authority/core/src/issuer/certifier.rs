@@ -5,9 +5,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::client::Certificate;
-use cinnabar_custody::calls::{CaAct, NextCa};
-use cinnabar_custody::directory::{CustodyError, KeyDirectory};
-use cinnabar_custody::remote::Remote;
+use cinnabar_key_storage::calls::{CaAction, NextCa};
+use cinnabar_key_storage::directory::{KeyDirectory, KeyStorageError};
+use cinnabar_key_storage::remote::Remote;
 use cinnabar_runtime::ClusterId;
 use cinnabar_runtime::threads::blocking;
 
@@ -25,7 +25,7 @@ impl Certifier {
     ///
     /// # Errors
     /// As [`KeyDirectory::ca_certificate_pem`].
-    pub fn new(remote: Arc<Remote>, directory: Arc<KeyDirectory>) -> Result<Self, CustodyError> {
+    pub fn new(remote: Arc<Remote>, directory: Arc<KeyDirectory>) -> Result<Self, KeyStorageError> {
         Ok(Self { remote, ca_pem: ArcSwap::from_pointee(directory.ca_certificate_pem()?), directory })
     }
 
@@ -50,10 +50,10 @@ impl Certifier {
     /// Checks that this CA is available, starts to issue with it, or deletes it.
     ///
     /// # Errors
-    /// `unavailable`, also when it is in another issuer's folder; `internal`.
-    pub async fn with_next(&self, certificate_pem: &str, act: CaAct) -> Result<(), Problem> {
-        self.remote.use_ca(certificate_pem, act).await?;
-        if !matches!(act, CaAct::Use { .. }) {
+    /// `unavailable`, also when it is in another issuer's directory; `internal`.
+    pub async fn with_next(&self, certificate_pem: &str, action: CaAction) -> Result<(), Problem> {
+        self.remote.use_ca(certificate_pem, action).await?;
+        if !matches!(action, CaAction::Use { .. }) {
             return Ok(());
         }
         let (directory, pem) = (self.directory.clone(), certificate_pem.to_owned());

@@ -11,7 +11,7 @@ use cinnabar_authority_api::http::ActiveOn;
 use tokio::time::Instant;
 
 use crate::fleet::reports::Reports;
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// Shortest time between two passes over all machines.
 pub const WALK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,8 +31,8 @@ struct MachineGroup {
 
 impl Arrivals {
     /// Makes one pass over all machines.
-    pub fn new(directory: &Directory, reports: &Reports, at: Instant) -> Self {
-        let machines: Vec<_> = directory.live().collect();
+    pub fn new(record_index: &RecordIndex, reports: &Reports, at: Instant) -> Self {
+        let machines: Vec<_> = record_index.live().collect();
         let applied = reports.applied(machines.iter().map(|(id, _)| *id));
         // Equal sets share one allocation, so their addresses are enough to compare them.
         let mut alike: HashMap<Vec<*const Attributes>, MachineGroup> = HashMap::new();

@@ -19,8 +19,8 @@ use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
 use super::Inventory;
 use super::drain::effect;
 use crate::machines::drain::uses;
-use crate::records::directory::{Directory, MachineInfo};
 use crate::records::holders::{AttributeIndex, AttributePairs, HolderIndex};
+use crate::records::record_index::{MachineInfo, RecordIndex};
 
 /// A machine that is not revoked, with the attributes that its keys have and those that they should have.
 pub struct AttributeDiff<'a> {
@@ -29,7 +29,7 @@ pub struct AttributeDiff<'a> {
     machine: &'a MachineInfo,
     /// Attributes of its newest key; none before it has one.
     held: Option<&'a AttributePairs>,
-    /// Its data centre, and the attributes that its keys should have; none if the inventory does not list it.
+    /// Its data center, and the attributes that its keys should have; none if the inventory does not list it.
     due: Option<(&'a DataCenterId, AttributePairs)>,
 }
 
@@ -56,15 +56,15 @@ fn is_within(held: &AttributePairs, due: &AttributePairs) -> bool {
 }
 
 /// Compares every machine that is not revoked.
-pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inventory) -> Vec<AttributeDiff<'a>> {
-    let cluster = directory.verifier().cluster();
-    // Machines of a data centre are mostly alike: the attributes of the last one are kept.
+pub fn compare<'a>(record_index: &'a RecordIndex, schema: &Schema, inventory: &'a Inventory) -> Vec<AttributeDiff<'a>> {
+    let cluster = record_index.verifier().cluster();
+    // Machines of a data center are mostly alike: the attributes of the last one are kept.
     let mut last: HashMap<&DataCenterId, (&Facts, AttributePairs)> = HashMap::new();
     let mut due = |facts: &'a Facts| {
         if let Some((_, words)) = last.get(&facts.data_center).filter(|(other, _)| *other == facts) {
             return Some(words.clone());
         }
-        let words = directory.words_like(schema.attributes(cluster, facts).ok()?);
+        let words = record_index.words_like(schema.attributes(cluster, facts).ok()?);
         last.insert(&facts.data_center, (facts, words.clone()));
         Some(words)
     };
@@ -74,16 +74,19 @@ pub fn compare<'a>(directory: &'a Directory, schema: &Schema, inventory: &'a Inv
             Some(facts) => Some((&facts.data_center, due(facts)?)),
             None => None,
         };
-        Some(AttributeDiff { id, machine, held: directory.newest_words(machine), due })
+        Some(AttributeDiff { id, machine, held: record_index.newest_words(machine), due })
     };
-    directory.trusted().filter_map(compared).collect()
+    record_index.trusted().filter_map(compared).collect()
 }
 
 /// Revoked machines that had keys, and that no later rotation excludes; as many as one rotation allows.
-pub fn unrotated(directory: &Directory) -> Vec<MachineId> {
-    let rotations: Vec<_> = directory.rotations().all().filter(|rotation| !directory.is_cancelled(rotation)).collect();
+pub fn unrotated(record_index: &RecordIndex) -> Vec<MachineId> {
+    let rotations: Vec<_> =
+        record_index.rotations().all().filter(|rotation| !record_index.is_cancelled(rotation)).collect();
     let needs_rotation = |id: &&MachineId| {
-        let Some(newest) = directory.ever_issued_in(id).map(|(generation, _)| generation).max() else { return false };
+        let Some(newest) = record_index.ever_issued_in(id).map(|(generation, _)| generation).max() else {
+            return false;
+        };
         let excludes = |rotation: &Rotation| match &rotation.because {
             Because::Routine => false,
             Because::Machines(machines) => machines.binary_search(id).is_ok(),
@@ -91,16 +94,16 @@ pub fn unrotated(directory: &Directory) -> Vec<MachineId> {
         };
         !rotations.iter().any(|rotation| rotation.generation > newest && excludes(rotation))
     };
-    directory.revoked().keys().filter(needs_rotation).take(ROTATION_MACHINES_MAX).cloned().collect()
+    record_index.revoked().keys().filter(needs_rotation).take(ROTATION_MACHINES_MAX).cloned().collect()
 }
 
 /// Finds keys that machines may know but may no longer use.
-pub fn lost(directory: &Directory, machines: &[AttributeDiff<'_>]) -> LostAccess {
+pub fn lost(record_index: &RecordIndex, machines: &[AttributeDiff<'_>]) -> LostAccess {
     // Machines that lost the same attributes are checked once.
     let (mut seen, mut cases) = (HashSet::new(), Vec::new());
     for machine in machines {
         let Some((_, due)) = &machine.due else { continue };
-        for (generation, held) in directory.ever_issued_words(machine.id) {
+        for (generation, held) in record_index.ever_issued_words(machine.id) {
             if !is_within(held, due) && seen.insert((generation, Arc::as_ptr(held), Arc::as_ptr(due))) {
                 cases.push((machine.id, generation, held, due));
             }
@@ -112,14 +115,14 @@ pub fn lost(directory: &Directory, machines: &[AttributeDiff<'_>]) -> LostAccess
     let could = AttributeIndex::new(cases.iter().map(|(_, _, held, _)| *held));
     let may = AttributeIndex::new(cases.iter().map(|(_, _, _, due)| *due));
     let (mut policies, mut named) = (0, BTreeSet::new());
-    for reference in directory.uses().policies() {
-        let Some(circuit) = directory.policy(reference).and_then(|info| info.circuit()) else { continue };
+    for reference in record_index.uses().policies() {
+        let Some(circuit) = record_index.policy(reference).and_then(|info| info.circuit()) else { continue };
         // A policy key that was never encrypted for the generation cannot be opened by that generation's attribute
         // keys.
         let was_open = |case: &usize| {
             let generation: Generation = cases[*case].1;
             let ciphertext = RecordKey::PolicyCiphertext(reference.id.0, reference.version, generation);
-            directory.standing(&ciphertext).version > 0
+            record_index.standing(&ciphertext).version > 0
         };
         let open = could.satisfying(circuit).without(&may.satisfying(circuit));
         let open: Vec<usize> = open.iter().filter(was_open).collect();
@@ -135,7 +138,7 @@ pub fn lost(directory: &Directory, machines: &[AttributeDiff<'_>]) -> LostAccess
 }
 
 /// Lists the changes that `new` causes, without those that `current` causes already.
-pub fn changes(directory: &Directory, current: &[AttributeDiff<'_>], new: &[AttributeDiff<'_>]) -> Changes {
+pub fn changes(record_index: &RecordIndex, current: &[AttributeDiff<'_>], new: &[AttributeDiff<'_>]) -> Changes {
     let known: HashMap<&MachineId, &AttributeDiff<'_>> = current.iter().map(|machine| (machine.id, machine)).collect();
     let is_new = |machine: &&AttributeDiff<'_>| {
         let due = known.get(machine.id).map(|known| known.due.as_ref().map(|(_, words)| words));
@@ -145,8 +148,8 @@ pub fn changes(directory: &Directory, current: &[AttributeDiff<'_>], new: &[Attr
     if machines.is_empty() {
         return Changes::default();
     }
-    let (effects, policies) = effects(directory, new);
-    let certs = directory.certs().iter().filter(|(_, info)| policies.contains(&info.policy.id.0));
+    let (effects, policies) = effects(record_index, new);
+    let certs = record_index.certs().iter().filter(|(_, info)| policies.contains(&info.policy.id.0));
     let certificates = certs.map(|((zone, id), info)| {
         let (zone, id, hostnames) = (zone.clone(), id.clone(), info.hostnames.clone());
         OpenCert { zone, id, hostnames }
@@ -171,19 +174,19 @@ impl From<&AttributeDiff<'_>> for ChangedMachine {
 }
 
 /// Policies in use whose holders change once every machine's keys have the attributes that they should have.
-fn effects(directory: &Directory, machines: &[AttributeDiff<'_>]) -> (Vec<Effect>, BTreeSet<PolicyId>) {
+fn effects(record_index: &RecordIndex, machines: &[AttributeDiff<'_>]) -> (Vec<Effect>, BTreeSet<PolicyId>) {
     let live = || machines.iter().filter(|machine| machine.machine.state == MachineState::Live);
     let before = HolderIndex::new(live().filter_map(|machine| Some((&machine.machine.data_center, machine.held?))));
     let after = live().filter(|machine| machine.held.is_some()).filter_map(|machine| machine.due.as_ref());
     let after = HolderIndex::new(after.map(|(center, words)| (*center, words)));
-    let uses = uses(directory);
+    let uses = uses(record_index);
     let (mut effects, mut changed) = (Vec::new(), BTreeSet::new());
     for id in uses.keys() {
-        let Some(info) = directory.newest_policy(id) else { continue };
+        let Some(info) = record_index.newest_policy(id) else { continue };
         let Some(circuit) = info.circuit() else { continue };
         let (held, due) = (before.holders(circuit), after.holders(circuit));
         if !before.names(&held).eq(after.names(&due)) {
-            effects.push(effect(directory, &uses, info, held.len(), due.len()));
+            effects.push(effect(record_index, &uses, info, held.len(), due.len()));
             changed.insert(*id);
         }
     }

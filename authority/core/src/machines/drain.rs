@@ -1,6 +1,6 @@
-//! Effects of a drained data centre on policies, determined from the records before anything is changed.
+//! Effects of a drained data center on policies, determined from the records before anything is changed.
 //!
-//! Invariant: a policy's holders are counted as uploads count them: data centres with a live machine whose *issued*
+//! Invariant: a policy's holders are counted as uploads count them: data centers with a live machine whose *issued*
 //! attributes satisfy it in the generation that encrypts. Draining the last holder of a key in use is refused without
 //! force.
 
@@ -12,11 +12,11 @@ use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
 
 use crate::fleet::preview::{counted, live_sets};
-use crate::records::directory::{Directory, PolicyInfo};
+use crate::records::record_index::{PolicyInfo, RecordIndex};
 
 /// Describes the effect on a policy.
 pub(super) fn effect(
-    directory: &Directory,
+    record_index: &RecordIndex,
     uses: &PolicyUses,
     info: &PolicyInfo,
     before: usize,
@@ -24,7 +24,7 @@ pub(super) fn effect(
 ) -> Effect {
     let used = uses.get(&info.record.id.0);
     let zones = used.map(|used| used.zones.clone()).unwrap_or_default();
-    let wanted = zones.iter().filter_map(|zone| directory.zones().get(zone));
+    let wanted = zones.iter().filter_map(|zone| record_index.zones().get(zone));
     Effect {
         policy: info.record.id.0.to_string(),
         canonical: info.record.canonical.clone(),
@@ -46,16 +46,16 @@ pub struct Use {
 /// Policies in use, with the certificates and secrets under them.
 pub type PolicyUses = BTreeMap<PolicyId, Use>;
 
-/// Policies that gain or lose a holder when all machines of a data centre get this state.
-pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineState) -> Vec<Effect> {
-    let Some(generation) = directory.active_system().map(|system| system.generation) else { return Vec::new() };
-    let sets = live_sets(directory, generation);
-    // Live machines of the data centre after the change: none, or all that are not revoked.
-    let there = directory.trusted().filter(|(_, machine)| machine.data_center == *data_center);
-    let there: Vec<_> = there.filter_map(|(_, machine)| counted(directory, machine, generation)).collect();
-    let uses = uses(directory);
+/// Policies that gain or lose a holder when all machines of a data center get this state.
+pub fn effects(record_index: &RecordIndex, data_center: &DataCenterId, to: MachineState) -> Vec<Effect> {
+    let Some(generation) = record_index.active_system().map(|system| system.generation) else { return Vec::new() };
+    let sets = live_sets(record_index, generation);
+    // Live machines of the data center after the change: none, or all that are not revoked.
+    let there = record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center);
+    let there: Vec<_> = there.filter_map(|(_, machine)| counted(record_index, machine, generation)).collect();
+    let uses = uses(record_index);
     let mut found: BTreeMap<PolicyId, Effect> = BTreeMap::new();
-    for info in directory.policies() {
+    for info in record_index.policies() {
         let id = info.record.id.0;
         let (false, Ok(policy)) = (found.contains_key(&id), info.record.policy()) else { continue };
         let satisfied = sets.iter().filter(|(set, _)| policy.is_satisfied_by(set));
@@ -68,7 +68,7 @@ pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineSta
             holders.remove(data_center)
         };
         if holders.len() != before {
-            let effect = effect(directory, &uses, info, before, holders.len());
+            let effect = effect(record_index, &uses, info, before, holders.len());
             found.insert(id, effect);
         }
     }
@@ -76,10 +76,10 @@ pub fn effects(directory: &Directory, data_center: &DataCenterId, to: MachineSta
 }
 
 /// Policies in use.
-pub fn uses(directory: &Directory) -> PolicyUses {
+pub fn uses(record_index: &RecordIndex) -> PolicyUses {
     let mut uses = PolicyUses::new();
-    let certs = directory.certs().iter().map(|((zone, _), info)| (zone, info.policy.id.0));
-    let secrets = directory.secrets().iter().map(|((zone, _), policy)| (zone, policy.id.0));
+    let certs = record_index.certs().iter().map(|((zone, _), info)| (zone, info.policy.id.0));
+    let secrets = record_index.secrets().iter().map(|((zone, _), policy)| (zone, policy.id.0));
     for (zone, policy) in certs.chain(secrets) {
         let used = uses.entry(policy).or_default();
         used.keys += 1;
@@ -88,9 +88,9 @@ pub fn uses(directory: &Directory) -> PolicyUses {
     uses
 }
 
-/// The machines of a data centre that have another state, in pieces that fit into one write.
+/// The machines of a data center that have another state, in pieces that fit into one write.
 pub fn pieces(
-    directory: &Directory,
+    record_index: &RecordIndex,
     data_center: &DataCenterId,
     to: MachineState,
     ops_max: usize,
@@ -98,7 +98,8 @@ pub fn pieces(
 ) -> Vec<Vec<MachineId>> {
     let mut pieces: Vec<Vec<MachineId>> = Vec::new();
     let mut bytes = 0;
-    let other = directory.trusted().filter(|(_, machine)| machine.data_center == *data_center && machine.state != to);
+    let other =
+        record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center && machine.state != to);
     for (id, machine) in other {
         let size = size(&machine.record(id));
         match pieces.last_mut().filter(|piece| piece.len() < ops_max && bytes + size <= bytes_max) {

@@ -23,28 +23,28 @@ use cinnabar_kv_api::ClientError;
 use cinnabar_runtime::Clock;
 
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::fleet::inventory::Inventory;
 use crate::limits::HEALED_AT_ONCE;
 use crate::machines::issue::World;
 use crate::metrics;
 use crate::problem::Problem;
-use crate::records::directory::{Directory, Requests};
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::{RecordIndex, Requests};
 use crate::records::serving;
 
 /// Longest time between two checks.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two checks: an attacker who replaces records again and again cannot fill the log or the audit
 /// log.
-const LOOK_GAP: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Plans a record as the store has it.
 type RecordRepair = Box<dyn Fn(&mut Plan) + Send + Sync>;
 
 /// Service that puts back missing records.
 pub struct Healer {
-    /// Writes records, and has the directory of all records.
+    /// Writes records, and has the record index of all records.
     pub publisher: Arc<Publisher>,
     /// Gets a line before each change.
     pub audit: Arc<Audit>,
@@ -57,12 +57,12 @@ pub struct Healer {
 impl Healer {
     /// Puts back missing records until the future is dropped.
     pub async fn run(self) {
-        let losses = self.publisher.directory().read().losses();
+        let losses = self.publisher.record_index().read().losses();
         let (mut whole, mut waiting, mut due) = (0, BTreeSet::<RecordKey>::new(), self.clock.now());
         loop {
             let (readings, is_lost) = {
-                let directory = self.publisher.directory().read();
-                (directory.readings(), directory.lost().next().is_some())
+                let record_index = self.publisher.record_index().read();
+                (record_index.readings(), record_index.lost().next().is_some())
             };
             let is_due = self.clock.now() >= due;
             if readings != whole || is_lost {
@@ -81,9 +81,9 @@ impl Healer {
                 }
             }
             if is_due {
-                due = self.clock.now() + LOOK_EVERY;
+                due = self.clock.now() + POLL_INTERVAL;
             }
-            tokio::time::sleep(LOOK_GAP).await;
+            tokio::time::sleep(POLL_INTERVAL_MIN).await;
             let left = due.saturating_duration_since(self.clock.now());
             let _ = tokio::time::timeout(left, losses.notified()).await;
         }
@@ -107,7 +107,7 @@ impl Healer {
         }
         let names = missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         let subject = format!("{} records", missing.len());
-        tell(&self.audit, "authority", "replace missing records", &subject, &[("records", &names)]).await?;
+        record_action(&self.audit, "authority", "replace missing records", &subject, &[("records", &names)]).await?;
         let mut failed = None;
         for key in missing {
             // One at a time: putting back one record may also restore another.
@@ -124,19 +124,19 @@ impl Healer {
     }
 
     async fn mend_one(&self, key: &RecordKey) -> Result<(), PublishError> {
-        let was_there = is_there(&self.publisher.directory().read(), key);
+        let was_there = is_there(&self.publisher.record_index().read(), key);
         let again = self.again(key).await?;
-        let written = self.publisher.transact(|directory| {
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             // A record that somebody put back meanwhile is left to the next check: it was not read yet.
-            let is_back = is_there(directory, key) == was_there
-                && self.is_missing(directory, key)
-                && match again.as_ref().filter(|_| is_there(directory, key)) {
+            let is_back = is_there(record_index, key) == was_there
+                && self.is_missing(record_index, key)
+                && match again.as_ref().filter(|_| is_there(record_index, key)) {
                     Some(again) => {
                         again(&mut plan);
                         true
                     }
-                    None => self.mend(directory, &mut plan, key),
+                    None => self.mend(record_index, &mut plan, key),
                 };
             Ok::<_, PublishError>((plan, is_back))
         });
@@ -151,7 +151,7 @@ impl Healer {
 
     /// Reads a record that came back unchanged and that the authority does not know completely, to write it once more.
     async fn again(&self, key: &RecordKey) -> Result<Option<RecordRepair>, PublishError> {
-        if !is_there(&self.publisher.directory().read(), key) {
+        if !is_there(&self.publisher.record_index().read(), key) {
             return Ok(None);
         }
         match key.kind() {
@@ -178,65 +178,68 @@ impl Healer {
     /// Records that were deleted or replaced while this process followed the store, and missing ones to which others
     /// refer.
     fn missing(&self) -> Vec<RecordKey> {
-        let directory = self.publisher.directory().read();
-        let machines = directory.enrolled_machines().map(|id| RecordKey::Machine(id.clone()));
-        let policies = directory.policies().map(|info| info.record.key());
-        let nameless = directory.names().all().filter(|hostname| directory.sni(hostname).is_none());
-        let referred = machines.chain(policies).filter(|key| self.is_unfounded(&directory, key));
+        let record_index = self.publisher.record_index().read();
+        let machines = record_index.enrolled_machines().map(|id| RecordKey::Machine(id.clone()));
+        let policies = record_index.policies().map(|info| info.record.key());
+        let nameless = record_index.names().all().filter(|hostname| record_index.sni(hostname).is_none());
+        let referred = machines.chain(policies).filter(|key| self.is_unfounded(&record_index, key));
         let referred = referred.chain(nameless.map(|hostname| RecordKey::Sni(hostname.clone())));
-        directory.lost().cloned().chain(referred).take(HEALED_AT_ONCE).collect()
+        record_index.lost().cloned().chain(referred).take(HEALED_AT_ONCE).collect()
     }
 
-    fn is_missing(&self, directory: &Directory, key: &RecordKey) -> bool {
-        directory.lost().any(|lost| lost == key) || self.is_unfounded(directory, key)
+    fn is_missing(&self, record_index: &RecordIndex, key: &RecordKey) -> bool {
+        record_index.lost().any(|lost| lost == key) || self.is_unfounded(record_index, key)
     }
 
     /// Is this a name or a machine without its record, or a policy key that encrypts and has no private half?
-    fn is_unfounded(&self, directory: &Directory, key: &RecordKey) -> bool {
+    fn is_unfounded(&self, record_index: &RecordIndex, key: &RecordKey) -> bool {
         match key {
-            RecordKey::Sni(hostname) => directory.sni(hostname).is_none() && directory.is_referred_to(key),
-            RecordKey::Machine(id) => directory.standing(key).version == 0 && self.newcomer(directory, id).is_some(),
+            RecordKey::Sni(hostname) => record_index.sni(hostname).is_none() && record_index.is_referred_to(key),
+            RecordKey::Machine(id) => {
+                record_index.standing(key).version == 0 && self.newcomer(record_index, id).is_some()
+            }
             RecordKey::Policy(id, version) => {
-                let opens =
-                    |generation: &_| directory.standing(&RecordKey::PolicyCiphertext(*id, *version, *generation)).live;
-                let encrypts = directory.active_policy(id).is_some_and(|info| info.record.version == *version);
-                encrypts && !directory.systems().keys().any(opens)
+                let opens = |generation: &_| {
+                    record_index.standing(&RecordKey::PolicyCiphertext(*id, *version, *generation)).live
+                };
+                let encrypts = record_index.active_policy(id).is_some_and(|info| info.record.version == *version);
+                encrypts && !record_index.systems().keys().any(opens)
             }
             _ => false,
         }
     }
 
     /// New record for a machine whose record is lost.
-    fn newcomer(&self, directory: &Directory, id: &MachineId) -> Option<Machine> {
-        let (cluster, inventory) = (directory.verifier().cluster(), self.inventory.load());
-        World { cluster, directory, inventory: &inventory }.enrolled_again(id)
+    fn newcomer(&self, record_index: &RecordIndex, id: &MachineId) -> Option<Machine> {
+        let (cluster, inventory) = (record_index.verifier().cluster(), self.inventory.load());
+        World { cluster, record_index, inventory: &inventory }.enrolled_again(id)
     }
 
     /// Plans a certificate's tombstone, and gives its names to other certificates.
-    fn end_certificate(&self, directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
-        let known = directory.certs().get(&(zone.clone(), id.clone()));
+    fn end_certificate(&self, record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+        let known = record_index.certs().get(&(zone.clone(), id.clone()));
         let hostnames = known.map(|info| info.hostnames.as_slice()).unwrap_or_default();
-        serving::end(directory, plan, id, hostnames);
+        serving::end(record_index, plan, id, hostnames);
         plan.end::<Cert>(RecordKey::Cert(zone.clone(), id.clone()));
     }
 
     /// Plans the replacement of a missing record; returns true if its content is restored.
-    fn mend(&self, directory: &Directory, plan: &mut Plan, key: &RecordKey) -> bool {
-        let Requests { orders, challenges, .. } = directory.requests();
+    fn mend(&self, record_index: &RecordIndex, plan: &mut Plan, key: &RecordKey) -> bool {
+        let Requests { orders, challenges, .. } = record_index.requests();
         match key {
-            RecordKey::Signers => put(plan, Some(directory.verifier().signers())),
-            RecordKey::Ca => put(plan, directory.ca()),
-            RecordKey::System(generation) => put(plan, directory.systems().get(generation)),
+            RecordKey::Signers => put(plan, Some(record_index.verifier().signers())),
+            RecordKey::Ca => put(plan, record_index.ca()),
+            RecordKey::System(generation) => put(plan, record_index.systems().get(generation)),
             RecordKey::Schema(version) => {
-                let schema = directory.schemas().get(version).cloned();
+                let schema = record_index.schemas().get(version).cloned();
                 put(plan, schema.map(|schema| SchemaRecord { version: *version, schema }).as_ref())
             }
-            RecordKey::Zone(id) => put_or_end::<Zone>(plan, key, directory.zones().get(id)),
+            RecordKey::Zone(id) => put_or_end::<Zone>(plan, key, record_index.zones().get(id)),
             RecordKey::Policy(id, version) => {
-                let known = directory.policies_of(id).and_then(|versions| versions.get(version));
+                let known = record_index.policies_of(id).and_then(|versions| versions.get(version));
                 let Some(mut record) = known.map(|info| info.record.clone()) else { return false };
                 // Nobody can open secrets that are wrapped to this key from now on: the next upload gets another key.
-                let is_back = !self.is_unfounded(directory, key);
+                let is_back = !self.is_unfounded(record_index, key);
                 if !is_back {
                     record.state = State::Retiring;
                 }
@@ -244,7 +247,7 @@ impl Healer {
             }
             RecordKey::PolicyCiphertext(..) => put_or_end::<PolicyCiphertext>(plan, key, None),
             RecordKey::Cert(zone, id) => {
-                self.end_certificate(directory, plan, zone, id);
+                self.end_certificate(record_index, plan, zone, id);
                 false
             }
             RecordKey::Secret(..) => put_or_end::<Secret>(plan, key, None),
@@ -253,39 +256,39 @@ impl Healer {
             RecordKey::Challenge(name) => put_or_end::<Challenge>(plan, key, challenges.get(name)),
             RecordKey::KeyServer(zone, id) => {
                 // Without its key server a certificate cannot sign, and would hide others that can.
-                if directory.standing(key).live && directory.certs().contains_key(&(zone.clone(), id.clone())) {
-                    self.end_certificate(directory, plan, zone, id);
+                if record_index.standing(key).live && record_index.certs().contains_key(&(zone.clone(), id.clone())) {
+                    self.end_certificate(record_index, plan, zone, id);
                 }
                 put_or_end::<KeyServer>(plan, key, None)
             }
             RecordKey::Undo(..) => put_or_end::<Undo>(plan, key, None),
-            RecordKey::Rotation(generation) => put(plan, directory.rotations().of(*generation)),
-            RecordKey::Restriction => put_or_end::<Restriction>(plan, key, directory.rotations().restriction()),
-            RecordKey::Narrowed(id) => put(plan, directory.rotations().narrowed(id)),
-            RecordKey::Sni(hostname) => match directory.sni(hostname) {
-                None if directory.is_referred_to(key) => {
-                    serving::again(directory, plan, hostname);
+            RecordKey::Rotation(generation) => put(plan, record_index.rotations().of(*generation)),
+            RecordKey::Restriction => put_or_end::<Restriction>(plan, key, record_index.rotations().restriction()),
+            RecordKey::Narrowed(id) => put(plan, record_index.rotations().narrowed(id)),
+            RecordKey::Sni(hostname) => match record_index.sni(hostname) {
+                None if record_index.is_referred_to(key) => {
+                    serving::again(record_index, plan, hostname);
                     true
                 }
                 known => put_or_end::<Sni>(plan, key, known),
             },
             RecordKey::Machine(id) => {
-                let known = directory.machines().get(id).map(|info| info.record(id));
-                let record = known.or_else(|| self.newcomer(directory, id));
+                let known = record_index.machines().get(id).map(|info| info.record(id));
+                let record = known.or_else(|| self.newcomer(record_index, id));
                 put_or_end::<Machine>(plan, key, record.as_ref())
             }
-            RecordKey::PastIssued(id, generation) => put(plan, directory.past_issued(id, *generation).as_ref()),
-            RecordKey::Revoked(id) => put(plan, directory.revoked().get(id)),
-            RecordKey::Enrolled(id) => put(plan, directory.enrolled(id)),
-            RecordKey::Token(id) => put_or_end::<Token>(plan, key, directory.token(id)),
-            RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, directory.maker(id)),
-            RecordKey::Client(id) => put_or_end::<Client>(plan, key, directory.clients().get(id)),
-            RecordKey::Minted(zone) => put(plan, directory.minted(zone)),
-            RecordKey::Accepted(zone, id) => put(plan, directory.accepted(zone, id)),
+            RecordKey::PastIssued(id, generation) => put(plan, record_index.past_issued(id, *generation).as_ref()),
+            RecordKey::Revoked(id) => put(plan, record_index.revoked().get(id)),
+            RecordKey::Enrolled(id) => put(plan, record_index.enrolled(id)),
+            RecordKey::Token(id) => put_or_end::<Token>(plan, key, record_index.token(id)),
+            RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, record_index.maker(id)),
+            RecordKey::Client(id) => put_or_end::<Client>(plan, key, record_index.clients().get(id)),
+            RecordKey::Minted(zone) => put(plan, record_index.minted(zone)),
+            RecordKey::Accepted(zone, id) => put(plan, record_index.accepted(zone, id)),
             RecordKey::History => {
                 // Edge nodes refuse records that were written since the restore and signed before this time.
-                plan.signed_at(directory.standing(key).time_ms);
-                put(plan, directory.history())
+                plan.signed_at(record_index.standing(key).time_ms);
+                put(plan, record_index.history())
             }
             // The next signed head replaces it.
             RecordKey::Head => true,
@@ -299,8 +302,8 @@ fn is_known_in_part(kind: Kind) -> bool {
 }
 
 /// Does the store have a record as the authority wrote it?
-fn is_there(directory: &Directory, key: &RecordKey) -> bool {
-    let standing = directory.standing(key);
+fn is_there(record_index: &RecordIndex, key: &RecordKey) -> bool {
+    let standing = record_index.standing(key);
     standing.live && standing.mod_index > 0 && !standing.is_replaced
 }
 

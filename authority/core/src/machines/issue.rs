@@ -10,13 +10,13 @@ use cinnabar_authority_api::limits::LIVE_GENERATIONS_MAX;
 use cinnabar_authority_api::records::{Because, Content, Issued, Machine, MachineState, PastIssued, Rotation, State};
 use cinnabar_authority_api::schema::Facts;
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
-use cinnabar_custody::calls::Pairs;
+use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::id::ClusterId;
 
 use crate::fleet::inventory::Inventory;
 use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::{Directory, MachineInfo};
+use crate::records::record_index::{MachineInfo, RecordIndex};
 
 /// Input of the decisions.
 #[derive(Clone, Copy)]
@@ -24,7 +24,7 @@ pub struct World<'a> {
     /// The cluster.
     pub cluster: &'a ClusterId,
     /// The records.
-    pub directory: &'a Directory,
+    pub record_index: &'a RecordIndex,
     /// The operator's inventory.
     pub inventory: &'a Inventory,
 }
@@ -50,7 +50,7 @@ impl<'a> World<'a> {
     /// # Errors
     /// `machine-revoked`, `machine-unknown`.
     pub fn facts(self, id: &MachineId) -> Result<&'a Facts, Problem> {
-        if self.directory.revoked().contains_key(id) {
+        if self.record_index.revoked().contains_key(id) {
             let detail = format!("Machine {id} was revoked.");
             return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it again."));
         }
@@ -66,7 +66,7 @@ impl<'a> World<'a> {
     /// `machine-revoked`, `machine-unknown`.
     pub fn enrolled(self, id: &MachineId) -> Result<&'a MachineInfo, Problem> {
         self.facts(id)?;
-        self.directory.machines().get(id).ok_or_else(|| {
+        self.record_index.machines().get(id).ok_or_else(|| {
             let detail = format!("Machine {id} is not enrolled.");
             Problem::new(Code::MachineUnknown, detail).hint("Run `cinnabar machine token` for it.")
         })
@@ -79,12 +79,12 @@ impl<'a> World<'a> {
     /// on record when the certificate may have been made with a stolen CA key.
     pub fn admitted(self, caller: &MachineCaller) -> Result<&'a MachineInfo, Problem> {
         let known = self.enrolled(&caller.id)?;
-        match self.directory.enrolled(&caller.id) {
+        match self.record_index.enrolled(&caller.id) {
             Some(newest) if newest.key_sha256 != caller.key_sha256 => {
                 let detail = format!("Machine {} enrolled again since, with another key.", caller.id);
                 Err(Problem::new(Code::Forbidden, detail).hint("To use this one, enrol it with a new token."))
             }
-            None if self.directory.ca().is_some_and(|change| change.stolen) => {
+            None if self.record_index.ca().is_some_and(|change| change.stolen) => {
                 let detail = format!("It is not known with which key machine {} enrolled.", caller.id);
                 let hint = "Somebody may have the key of the cluster's CA: enrol the machine with a new token.";
                 Err(Problem::new(Code::Forbidden, detail).hint(hint))
@@ -100,7 +100,7 @@ impl<'a> World<'a> {
     pub fn pairs(self, id: &MachineId) -> Result<Pairs, Problem> {
         let facts = self.facts(id)?;
         let unready = || Problem::new(Code::Unavailable, "The store has no schema yet.");
-        let (_, schema) = self.directory.schema().ok_or_else(unready)?;
+        let (_, schema) = self.record_index.schema().ok_or_else(unready)?;
         schema.attributes(self.cluster, facts).map_err(|error| {
             let detail = format!("The inventory's entry for {id} does not fit the schema: {error}.");
             Problem::new(Code::Unavailable, detail).hint("Correct the inventory and reload it.")
@@ -112,16 +112,16 @@ impl<'a> World<'a> {
     pub fn loses_attributes(self, id: &MachineId) -> bool {
         let lacks = |pairs: &Pairs| {
             // Also after a routine rotation: the machine may still know what its earlier keys opened.
-            self.directory.ever_issued_words(id).any(|(_, before)| first_change(before, pairs).is_some())
+            self.record_index.ever_issued_words(id).any(|(_, before)| first_change(before, pairs).is_some())
         };
-        !self.directory.machines().contains_key(id) || self.pairs(id).map_or(true, |pairs| lacks(&pairs))
+        !self.record_index.machines().contains_key(id) || self.pairs(id).map_or(true, |pairs| lacks(&pairs))
     }
 
     /// Was a generation made because this machine was lost, with attributes that it would all get again?
     fn is_lost_again(self, id: &MachineId, generation: Generation, pairs: &Pairs) -> bool {
-        let rotation = self.directory.rotations().of(generation);
+        let rotation = self.record_index.rotations().of(generation);
         let is_lost = |rotation: &Rotation| matches!(&rotation.because, Because::Machines(lost) if lost.contains(id));
-        let mut before = self.directory.ever_issued_words(id).filter(|(older, _)| *older < generation).peekable();
+        let mut before = self.record_index.ever_issued_words(id).filter(|(older, _)| *older < generation).peekable();
         rotation.is_some_and(is_lost)
             && before.peek().is_some()
             && before.all(|(_, before)| first_change(before, pairs).is_none())
@@ -133,10 +133,10 @@ impl<'a> World<'a> {
     /// `machine-revoked`, `machine-unknown`.
     pub fn newcomer(self, id: &MachineId) -> Result<Machine, Problem> {
         let facts = self.facts(id)?;
-        if let Some(known) = self.directory.machines().get(id) {
+        if let Some(known) = self.record_index.machines().get(id) {
             return Ok(known.record(id));
         }
-        let (data_center, state) = (facts.data_center.clone(), state_of(self.directory, &facts.data_center));
+        let (data_center, state) = (facts.data_center.clone(), state_of(self.record_index, &facts.data_center));
         Ok(Machine { id: id.clone(), data_center, issued: Vec::new(), address: String::new(), state })
     }
 
@@ -145,7 +145,7 @@ impl<'a> World<'a> {
     pub fn enrolled_again(self, id: &MachineId) -> Option<Machine> {
         let mut record = self.newcomer(id).ok()?;
         if let (true, Ok(attributes)) = (record.issued.is_empty(), self.pairs(id)) {
-            let in_use = self.directory.systems().values().filter(|system| system.state != State::Destroyed);
+            let in_use = self.record_index.systems().values().filter(|system| system.state != State::Destroyed);
             let generations = in_use.map(|system| system.generation);
             let issued = |generation| Issued { generation, attributes: attributes.clone() };
             record.issued = generations.map(issued).collect();
@@ -173,7 +173,7 @@ impl<'a> World<'a> {
     pub fn issue_of(self, id: &MachineId, is_open: impl Fn(Generation) -> bool) -> Result<Issue, Problem> {
         let known = self.enrolled(id)?;
         let pairs = self.pairs(id)?;
-        let in_use = self.directory.systems().values().filter(|system| system.state != State::Destroyed);
+        let in_use = self.record_index.systems().values().filter(|system| system.state != State::Destroyed);
         let generations: Vec<Generation> = in_use.map(|system| system.generation).collect();
         if generations.is_empty() {
             return Err(Problem::new(Code::Unavailable, "The system has no generation yet."));
@@ -215,7 +215,7 @@ impl<'a> World<'a> {
         });
         let mut rests_on = vec![RecordKey::Revoked(id.clone())];
         rests_on.extend(generations.iter().map(|generation| RecordKey::System(*generation)));
-        rests_on.extend(self.directory.schema().map(|(version, _)| RecordKey::Schema(version)));
+        rests_on.extend(self.record_index.schema().map(|(version, _)| RecordKey::Schema(version)));
         Ok(Issue { changed: record != known.record(id), keys, past: past.collect(), record, rests_on })
     }
 }
@@ -243,9 +243,9 @@ fn first_change(before: &[(String, String)], now: &[(String, String)]) -> Option
     changed.map(|(label, _)| label.clone())
 }
 
-/// State of a new machine of a data centre: draining if all others there are drained, otherwise live.
-fn state_of(directory: &Directory, data_center: &DataCenterId) -> MachineState {
-    let mut others = directory.trusted().filter(|(_, machine)| machine.data_center == *data_center).peekable();
+/// State of a new machine of a data center: draining if all others there are drained, otherwise live.
+fn state_of(record_index: &RecordIndex, data_center: &DataCenterId) -> MachineState {
+    let mut others = record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center).peekable();
     let drained = others.peek().is_some() && others.all(|(_, machine)| machine.state == MachineState::Draining);
     if drained { MachineState::Draining } else { MachineState::Live }
 }

@@ -15,8 +15,8 @@ use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 
 use super::issue::World;
 use crate::problem::{Code, Problem};
-use crate::records::directory::{CertInfo, Directory};
 use crate::records::exposed::{Opened, Suspect};
+use crate::records::record_index::{CertInfo, RecordIndex};
 
 /// Largest number of machines in one revocation, which is one write to the store.
 pub const REVOKED_AT_ONCE_MAX: usize = 1_000;
@@ -48,12 +48,12 @@ pub fn select(world: World<'_>, selection: &Selection) -> Result<BTreeSet<Machin
     let found = match selection {
         Selection::Ids(ids) => {
             let known = |id: &MachineId| {
-                world.directory.machines().contains_key(id)
-                    || world.directory.revoked().contains_key(id)
+                world.record_index.machines().contains_key(id)
+                    || world.record_index.revoked().contains_key(id)
                     || world.inventory.machine(id).is_some()
             };
-            if let Some(stranger) = ids.iter().find(|id| !known(id)) {
-                return Err(Problem::new(Code::MachineUnknown, format!("There is no machine {stranger}.")));
+            if let Some(unknown) = ids.iter().find(|id| !known(id)) {
+                return Err(Problem::new(Code::MachineUnknown, format!("There is no machine {unknown}.")));
             }
             ids.iter().cloned().collect()
         }
@@ -70,8 +70,8 @@ fn matching(world: World<'_>, text: &str) -> Result<BTreeSet<MachineId>, Problem
         return Err(Problem::new(Code::InvalidField, "An empty filter would match every machine.").at("/where"));
     }
     let unready = || Problem::new(Code::Unavailable, "The store has no schema yet.");
-    let (_, schema) = world.directory.schema().ok_or_else(unready)?;
-    let machines = world.directory.machines();
+    let (_, schema) = world.record_index.schema().ok_or_else(unready)?;
+    let machines = world.record_index.machines();
     let mut data_centers: BTreeSet<DataCenterId> = world.inventory.names();
     data_centers.extend(machines.values().map(|machine| machine.data_center.clone()));
     let words = Vocabulary { schema, data_centers: &data_centers, held: &|_| true };
@@ -82,7 +82,7 @@ fn matching(world: World<'_>, text: &str) -> Result<BTreeSet<MachineId>, Problem
     for id in machines.keys() {
         let holds =
             |set: &Arc<Attributes>| *verdicts.entry(Arc::as_ptr(set)).or_insert_with(|| policy.is_satisfied_by(set));
-        if world.directory.ever_issued(id).any(holds) {
+        if world.record_index.ever_issued(id).any(holds) {
             found.insert(id.clone());
         }
     }
@@ -103,11 +103,11 @@ fn matching(world: World<'_>, text: &str) -> Result<BTreeSet<MachineId>, Problem
 }
 
 /// Keys that machines could open with all attributes that were ever issued to them.
-pub fn blast_radius(directory: &Directory, machines: &BTreeSet<MachineId>) -> BlastRadius {
+pub fn blast_radius(record_index: &RecordIndex, machines: &BTreeSet<MachineId>) -> BlastRadius {
     // Machines with the same sets are checked once.
     let mut alike: HashMap<Vec<*const Attributes>, (Vec<Arc<Attributes>>, usize)> = HashMap::new();
     for id in machines {
-        let sets: Vec<Arc<Attributes>> = directory.ever_issued(id).cloned().collect();
+        let sets: Vec<Arc<Attributes>> = record_index.ever_issued(id).cloned().collect();
         let key = sets.iter().map(Arc::as_ptr).collect();
         alike.entry(key).or_insert((sets, 0)).1 += 1;
     }
@@ -117,7 +117,7 @@ pub fn blast_radius(directory: &Directory, machines: &BTreeSet<MachineId>) -> Bl
     };
     let mut open: BTreeMap<PolicyId, OpenPolicy> = BTreeMap::new();
     let mut closed: BTreeSet<PolicyId> = BTreeSet::new();
-    for info in directory.policies() {
+    for info in record_index.policies() {
         let (id, version) = (info.record.id.0, info.record.version.get());
         if let Some(known) = open.get_mut(&id) {
             known.versions.push(version);
@@ -133,15 +133,15 @@ pub fn blast_radius(directory: &Directory, machines: &BTreeSet<MachineId>) -> Bl
             }
         }
     }
-    let mut opened = Opened::new(directory, &Suspect::Machines(machines.clone()));
+    let mut opened = Opened::new(record_index, &Suspect::Machines(machines.clone()));
     let shown = |((zone, id), info): (&(ZoneId, CertId), &CertInfo)| {
         let (zone, id, hostnames) = (zone.clone(), id.clone(), info.hostnames.clone());
         OpenCert { zone, id, hostnames }
     };
-    let certificates = directory.certs().iter().filter(|(_, info)| opened.has_cert(info)).map(shown).collect();
-    let replaced = directory.rotations().replaced().iter().map(|(name, replaced)| (name, &replaced.cert));
+    let certificates = record_index.certs().iter().filter(|(_, info)| opened.has_cert(info)).map(shown).collect();
+    let replaced = record_index.rotations().replaced().iter().map(|(name, replaced)| (name, &replaced.cert));
     let replaced_certificates = replaced.filter(|(_, info)| opened.has_cert(info)).map(shown).collect();
-    let secrets = directory.secrets().iter().filter(|((zone, name), policy)| opened.has_secret(zone, name, policy));
+    let secrets = record_index.secrets().iter().filter(|((zone, name), policy)| opened.has_secret(zone, name, policy));
     let secrets = secrets.map(|((zone, name), _)| OpenSecret { zone: zone.clone(), name: name.clone() });
     let (policies, secrets) = (open.into_values().collect(), secrets.collect());
     BlastRadius { policies, certificates, replaced_certificates, secrets }

@@ -25,7 +25,7 @@ use crate::fleet::preview::{RoundTrips, live_sets, preview};
 
 const NOW: u64 = 1_800_000_000_000;
 const SCHEMA: &str = "[labels.standard]\nmembers = [\"pci\"]\n";
-/// Data centre, country, region, tier.
+/// Data center, country, region, tier.
 const CENTERS: [(&str, &str, &str, &str); 6] = [
     ("fra", "DE", "WEUR", "highest"),
     ("ams", "NL", "WEUR", "standard"),
@@ -75,7 +75,7 @@ pub(crate) fn generation(number: u32) -> Generation {
     Generation(NonZeroU32::new(number).unwrap())
 }
 
-/// Two machines in each data centre; the second ones of `fra` and `iad` meet a standard.
+/// Two machines in each data center; the second ones of `fra` and `iad` meet a standard.
 fn inventory_text() -> String {
     let mut text = String::new();
     for (name, country, region, tier) in CENTERS {
@@ -96,7 +96,7 @@ fn inventory_text() -> String {
 
 pub(crate) struct Fixture {
     cluster: ClusterId,
-    pub(crate) directory: Directory,
+    pub(crate) record_index: RecordIndex,
     pub(crate) inventory: Inventory,
     index: u64,
 }
@@ -106,8 +106,8 @@ impl Fixture {
     fn new() -> Self {
         let schema = Schema::from_toml(SCHEMA).unwrap();
         let inventory = Inventory::from_toml(&inventory_text(), &schema, &cluster()).unwrap();
-        let directory = Directory::new(Verifier::new(cluster(), signing_key().verifying_key()));
-        let mut fixture = Self { cluster: cluster(), directory, inventory, index: 0 };
+        let record_index = RecordIndex::new(Verifier::new(cluster(), signing_key().verifying_key()));
+        let mut fixture = Self { cluster: cluster(), record_index, inventory, index: 0 };
         fixture.put(SchemaRecord { version: SchemaVersion::FIRST, schema });
         fixture.put_generation(1, State::Active);
         let domains = vec!["shop.example".parse().unwrap()];
@@ -133,15 +133,15 @@ impl Fixture {
     }
 
     pub(crate) fn world(&self) -> World<'_> {
-        World { cluster: &self.cluster, directory: &self.directory, inventory: &self.inventory }
+        World { cluster: &self.cluster, record_index: &self.record_index, inventory: &self.inventory }
     }
 
     pub(crate) fn put<T: Content>(&mut self, content: T) {
         let key = content.key();
-        let previous = self.directory.standing(&key).version;
+        let previous = self.record_index.standing(&key).version;
         let record = Signer { cluster: &cluster(), key: &signing_key() }.sign(content, previous, NOW).unwrap();
         self.index += 1;
-        self.directory.take(&key.to_bytes(), &record, self.index).unwrap();
+        self.record_index.take(&key.to_bytes(), &record, self.index).unwrap();
     }
 
     pub(crate) fn put_generation(&mut self, number: u32, state: State) {
@@ -151,7 +151,7 @@ impl Fixture {
 
     fn compile(&self, text: &str) -> Compiled {
         let data_centers = self.inventory.names();
-        let (_, schema) = self.directory.schema().unwrap();
+        let (_, schema) = self.record_index.schema().unwrap();
         compile(text, &cluster(), &Vocabulary { schema, data_centers: &data_centers, held: &|_| true }).unwrap()
     }
 
@@ -203,7 +203,7 @@ impl Fixture {
     /// Stores a policy, and a certificate and a secret under it.
     pub(crate) fn put_key(&mut self, n: u32, text: &str) -> PolicyId {
         let (record, cert, secret) = self.key_records(n, text);
-        let (id, known) = (record.id.0, self.directory.policy(&cert.policy).is_some());
+        let (id, known) = (record.id.0, self.record_index.policy(&cert.policy).is_some());
         self.put(secret);
         self.put(cert);
         if !known {
@@ -215,7 +215,7 @@ impl Fixture {
     pub(crate) fn change_inventory(&mut self, from: &str, to: &str) {
         let text = inventory_text().replacen(from, to, 1);
         assert_ne!(text, inventory_text());
-        let (_, schema) = self.directory.schema().unwrap();
+        let (_, schema) = self.record_index.schema().unwrap();
         self.inventory = Inventory::from_toml(&text, schema, &cluster()).unwrap();
     }
 
@@ -245,7 +245,7 @@ fn satisfies(issued: &[Issued], policy: &Policy) -> bool {
 #[test]
 fn a_machines_keys_and_record_match_the_inventory() {
     let fixture = Fixture::issued();
-    let (_, schema) = fixture.directory.schema().unwrap();
+    let (_, schema) = fixture.record_index.schema().unwrap();
     for (id, facts) in fixture.inventory.machines() {
         let issue = fixture.world().issue(id).unwrap();
         let expected = schema.attributes(&cluster(), facts).unwrap();
@@ -309,7 +309,7 @@ fn check_policy(fixture: &Fixture, keys: &BTreeMap<MachineId, AttributeKey>, tex
         preview(&compiled.policy, sets, &fixture.inventory, &RoundTrips::new()).holders.data_centers
     };
     let mut holders = BTreeSet::new();
-    for (machine, info) in fixture.directory.live() {
+    for (machine, info) in fixture.record_index.live() {
         let satisfied = satisfies(&info.record(machine).issued, &compiled.policy);
         let attributes = info.attributes(Generation::FIRST).unwrap().clone();
         let alone = previewed(&[(attributes, BTreeSet::from([info.data_center.clone()]))]);
@@ -322,7 +322,7 @@ fn check_policy(fixture: &Fixture, keys: &BTreeMap<MachineId, AttributeKey>, tex
             holders.insert(info.data_center.clone());
         }
     }
-    let shown = previewed(&live_sets(&fixture.directory, Generation::FIRST));
+    let shown = previewed(&live_sets(&fixture.record_index, Generation::FIRST));
     prop_assert_eq!(shown, holders.into_iter().collect::<Vec<_>>(), "{}", text);
     Ok(())
 }
@@ -358,7 +358,7 @@ fn within_a_generation_attributes_only_grow() {
     assert_eq!((last.keys.len(), last.record.issued.len()), (1, 1));
     // A separate record keeps them: a lost machine may know what it could open then.
     let opens = |fixture: &Fixture| {
-        let radius = blast_radius(&fixture.directory, &[id("fra-1")].into());
+        let radius = blast_radius(&fixture.record_index, &[id("fra-1")].into());
         radius.policies.iter().any(|policy| policy.canonical == "country: DE")
     };
     fixture.put_key(1, "country: DE");
@@ -402,7 +402,7 @@ fn a_machine_that_was_lost_never_gets_the_same_attributes_in_the_generation_that
 fn no_machine_vanishes_from_previews_when_another_generation_becomes_active() {
     let mut fixture = Fixture::issued();
     let centers = |fixture: &Fixture, number| {
-        let sets = live_sets(&fixture.directory, generation(number));
+        let sets = live_sets(&fixture.record_index, generation(number));
         sets.into_iter().flat_map(|(_, centers)| centers).collect::<BTreeSet<DataCenterId>>()
     };
     let all = centers(&fixture, 1);
@@ -418,7 +418,7 @@ fn no_machine_vanishes_from_previews_when_another_generation_becomes_active() {
 }
 
 #[test]
-fn strangers_and_revoked_machines_are_given_nothing() {
+fn untrusted_callers_and_revoked_machines_are_given_nothing() {
     let mut fixture = Fixture::issued();
     fixture.put(Revoked { id: id("led-1"), at_ms: NOW, reason: "lost".to_owned() });
     let world = fixture.world();
@@ -431,10 +431,10 @@ fn strangers_and_revoked_machines_are_given_nothing() {
 }
 
 #[test]
-fn a_newcomer_of_a_drained_data_centre_is_drained_too() {
+fn a_newcomer_of_a_drained_data_center_is_drained_too() {
     let mut fixture = Fixture::issued();
     for name in ["ams-1", "ams-2"] {
-        let mut record = fixture.directory.machines()[&id(name)].record(&id(name));
+        let mut record = fixture.record_index.machines()[&id(name)].record(&id(name));
         record.state = MachineState::Draining;
         fixture.put(record);
     }
@@ -455,7 +455,7 @@ fn a_filter_selects_machines_by_issued_or_inventory_attributes() {
     };
     assert_eq!(meant(&fixture, "country: RU").unwrap(), ["led-1", "led-2", "svo-1", "svo-2"]);
     assert_eq!(meant(&fixture, "country: RU and tier: highest").unwrap(), ["svo-1", "svo-2"]);
-    // A machine that moved in the inventory is found in both data centres.
+    // A machine that moved in the inventory is found in both data centers.
     fixture.change_inventory("id = \"fra-1\"\ndata_center = \"fra\"", "id = \"fra-1\"\ndata_center = \"led\"");
     assert_eq!(meant(&fixture, "country: RU and tier: standard").unwrap(), ["fra-1", "led-1", "led-2"]);
     assert_eq!(meant(&fixture, "country: DE").unwrap(), ["fra-1", "fra-2"]);
@@ -471,11 +471,11 @@ fn a_filter_selects_machines_by_issued_or_inventory_attributes() {
 fn oracle(fixture: &Fixture, machines: &BTreeSet<MachineId>) -> (BTreeMap<String, usize>, BTreeSet<CertId>) {
     let (mut policies, mut certs) = (BTreeMap::new(), BTreeSet::new());
     for machine in machines {
-        let record = fixture.directory.machines()[machine].record(machine);
-        for info in fixture.directory.policies() {
+        let record = fixture.record_index.machines()[machine].record(machine);
+        for info in fixture.record_index.policies() {
             if satisfies(&record.issued, &info.record.policy().unwrap()) {
                 *policies.entry(info.record.id.0.to_string()).or_insert(0) += 1;
-                let under = fixture.directory.certs().iter().filter(|(_, cert)| cert.policy.id == info.record.id);
+                let under = fixture.record_index.certs().iter().filter(|(_, cert)| cert.policy.id == info.record.id);
                 certs.extend(under.map(|((_, id), _)| id.clone()));
             }
         }
@@ -497,14 +497,14 @@ proptest! {
         let Ok(machines) = select(fixture.world(), &Selection::Where(filter.clone())) else { return Ok(()) };
         let compiled = fixture.compile(&filter);
         let expected: BTreeSet<MachineId> = fixture
-            .directory
+            .record_index
             .machines()
             .iter()
             .filter(|(id, machine)| satisfies(&machine.record(id).issued, &compiled.policy))
             .map(|(id, _)| id.clone())
             .collect();
         prop_assert_eq!(&machines, &expected);
-        let radius = blast_radius(&fixture.directory, &machines);
+        let radius = blast_radius(&fixture.record_index, &machines);
         let (policies, certs) = oracle(&fixture, &machines);
         let found: BTreeMap<String, usize> = radius.policies.iter().map(|one| (one.id.clone(), one.machines)).collect();
         prop_assert_eq!(found, policies);
@@ -522,8 +522,8 @@ proptest! {
         let ids: Vec<PolicyId> = texts.iter().enumerate().map(|(n, text)| fixture.put_key(n as u32, text)).collect();
         let center = dc(CENTERS[center].0);
         let set = |fixture: &mut Fixture, state| {
-            for piece in pieces(&fixture.directory, &center, state, 1, usize::MAX) {
-                let mut record = fixture.directory.machines()[&piece[0]].record(&piece[0]);
+            for piece in pieces(&fixture.record_index, &center, state, 1, usize::MAX) {
+                let mut record = fixture.record_index.machines()[&piece[0]].record(&piece[0]);
                 record.state = state;
                 fixture.put(record);
             }
@@ -533,17 +533,17 @@ proptest! {
             set(&mut fixture, MachineState::Draining);
         }
         let count = |fixture: &Fixture, id: &PolicyId| {
-            let policy = fixture.directory.active_policy(id).unwrap().record.policy().unwrap();
-            let sets = live_sets(&fixture.directory, Generation::FIRST);
+            let policy = fixture.record_index.active_policy(id).unwrap().record.policy().unwrap();
+            let sets = live_sets(&fixture.record_index, Generation::FIRST);
             preview(&policy, &sets, &fixture.inventory, &RoundTrips::new()).holders.count
         };
         let before: BTreeMap<PolicyId, usize> = ids.iter().map(|id| (*id, count(&fixture, id))).collect();
-        let told: BTreeMap<String, Effect> =
-            effects(&fixture.directory, &center, to).into_iter().map(|effect| (effect.policy.clone(), effect)).collect();
+        let reported: BTreeMap<String, Effect> =
+            effects(&fixture.record_index, &center, to).into_iter().map(|effect| (effect.policy.clone(), effect)).collect();
         set(&mut fixture, to);
         for (id, before) in before {
             let after = count(&fixture, &id);
-            match told.get(&id.to_string()) {
+            match reported.get(&id.to_string()) {
                 None => prop_assert_eq!(before, after),
                 Some(effect) => {
                     prop_assert_eq!((effect.before, effect.after), (before, after));
@@ -560,11 +560,11 @@ proptest! {
 fn a_drain_is_written_in_pieces_that_the_store_takes() {
     let fixture = Fixture::issued();
     let sizes = |ops, bytes| {
-        let pieces = pieces(&fixture.directory, &dc("fra"), MachineState::Draining, ops, bytes);
+        let pieces = pieces(&fixture.record_index, &dc("fra"), MachineState::Draining, ops, bytes);
         pieces.iter().map(Vec::len).collect::<Vec<_>>()
     };
     assert_eq!((sizes(500, 1 << 20), sizes(1, 1 << 20), sizes(500, 100)), (vec![2], vec![1, 1], vec![1, 1]));
-    assert!(pieces(&fixture.directory, &dc("fra"), MachineState::Live, 500, 1 << 20).is_empty());
+    assert!(pieces(&fixture.record_index, &dc("fra"), MachineState::Live, 500, 1 << 20).is_empty());
 }
 
 #[test]
@@ -578,7 +578,7 @@ fn a_new_token_ends_earlier_ones_of_its_machine_and_lapsed_ones() {
     let (same, lapsed, _good) = (token("fra-1", NOW + 1), token("fra-2", NOW - 1), token("ams-1", NOW + 1));
     let zone_token = mint(&SystemRng, TokenScope::Zone(zone()), "ci", NOW - 1).unwrap().1;
     fixture.put(zone_token);
-    let ended: BTreeSet<CertId> = replaced(&fixture.directory, &id("fra-1"), NOW).into_iter().collect();
+    let ended: BTreeSet<CertId> = replaced(&fixture.record_index, &id("fra-1"), NOW).into_iter().collect();
     assert_eq!(ended, BTreeSet::from([same, lapsed]));
 }
 

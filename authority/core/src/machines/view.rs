@@ -14,8 +14,8 @@ pub const PAGE_LEN_MAX: usize = 1_000;
 
 /// View of one machine; none if neither the records nor the inventory contain it.
 pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<MachineView> {
-    let (record, facts) = (world.directory.machines().get(id), world.inventory.machine(id));
-    let revoked = world.directory.revoked().get(id);
+    let (record, facts) = (world.record_index.machines().get(id), world.inventory.machine(id));
+    let revoked = world.record_index.revoked().get(id);
     if record.is_none() && facts.is_none() && revoked.is_none() {
         return None;
     }
@@ -52,7 +52,7 @@ impl Machines {
         &self.deps.reports
     }
 
-    /// Data centres of `among` whose machines do not report.
+    /// Data centers of `among` whose machines do not report.
     pub fn silent(&self, among: &[DataCenterId]) -> Vec<DataCenterId> {
         self.deps.reports.silent(among)
     }
@@ -62,8 +62,8 @@ impl Machines {
 pub fn page(world: World<'_>, reports: &Reports, after: Option<&MachineId>, len: usize) -> Vec<MachineView> {
     let later = |id: &&MachineId| after.is_none_or(|after| **id > *after);
     let len = len.clamp(1, PAGE_LEN_MAX);
-    let recorded = world.directory.machines().keys().filter(later).take(len);
-    let revoked = world.directory.revoked().keys().filter(later).take(len);
+    let recorded = world.record_index.machines().keys().filter(later).take(len);
+    let revoked = world.record_index.revoked().keys().filter(later).take(len);
     let listed = world.inventory.machines().map(|(id, _)| id).filter(later).take(len);
     let ids: std::collections::BTreeSet<&MachineId> = recorded.chain(revoked).chain(listed).collect();
     ids.into_iter().take(len).filter_map(|id| view(world, reports, id)).collect()

@@ -13,7 +13,7 @@ use cinnabar_authority_api::http::{ExposedCertificate, ExposedKey, ExposedKeys};
 use cinnabar_authority_api::records::{Because, PolicyRef, Rotation};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey, SecretName, ZoneId};
 
-use crate::records::directory::{CertInfo, Directory, PolicyInfo};
+use crate::records::record_index::{CertInfo, PolicyInfo, RecordIndex};
 
 /// The parties that may know keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Reach<'a> {
 
 /// Determines which keys a suspect could open, also for a revocation. Each policy key is checked only once.
 pub struct Opened<'a> {
-    directory: &'a Directory,
+    record_index: &'a RecordIndex,
     reach: Reach<'a>,
     policy_keys: HashMap<PolicyRef, bool>,
     /// SHA-256 of the SubjectPublicKeyInfo of each certificate whose private key could be opened: another certificate
@@ -49,14 +49,14 @@ pub struct Opened<'a> {
 
 impl<'a> Opened<'a> {
     /// Checks every certificate.
-    pub fn new(directory: &'a Directory, suspect: &Suspect) -> Self {
-        let reach = Reach::of(directory, suspect);
-        let mut opened = Self { directory, reach, policy_keys: HashMap::new(), key_pairs: HashSet::new() };
-        let replaced = directory.rotations().replaced().values().map(|replaced| &replaced.cert);
-        for info in directory.certs().values().chain(replaced) {
+    pub fn new(record_index: &'a RecordIndex, suspect: &Suspect) -> Self {
+        let reach = Reach::of(record_index, suspect);
+        let mut opened = Self { record_index, reach, policy_keys: HashMap::new(), key_pairs: HashSet::new() };
+        let replaced = record_index.rotations().replaced().values().map(|replaced| &replaced.cert);
+        for info in record_index.certs().values().chain(replaced) {
             if opened.was_open(&info.policy, &info.earlier) {
                 let (zone, id) = (&info.candidate.zone, &info.candidate.id);
-                let is_remote = directory.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live;
+                let is_remote = record_index.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live;
                 opened.key_pairs.insert((is_remote.then(|| zone.clone()), info.spki_sha256));
             }
         }
@@ -72,18 +72,18 @@ impl<'a> Opened<'a> {
 
     /// Could the suspect ever open another secret, which is now under this policy?
     pub fn has_secret(&mut self, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> bool {
-        let directory = self.directory;
-        self.was_open(policy, directory.rotations().earlier(zone, name))
+        let record_index = self.record_index;
+        self.was_open(policy, record_index.rotations().earlier(zone, name))
     }
 
     /// Could the suspect ever open a secret that is wrapped to `now`, and before that to `earlier`? `earlier` has the
     /// first version of each policy's key; the secret may have been wrapped to every later one.
     fn was_open(&mut self, now: &PolicyRef, earlier: &[PolicyRef]) -> bool {
-        let directory = self.directory;
+        let record_index = self.record_index;
         self.opens(now)
             || earlier.iter().any(|first| {
                 // A policy key without a record counts as open.
-                let Some(versions) = directory.policies_of(&first.id.0) else { return true };
+                let Some(versions) = record_index.policies_of(&first.id.0) else { return true };
                 let is_past = |policy: &PolicyRef| policy.id != now.id || policy.version < now.version;
                 let versions =
                     versions.range(first.version..).map(|(version, _)| PolicyRef { version: *version, ..*first });
@@ -92,22 +92,22 @@ impl<'a> Opened<'a> {
     }
 
     fn opens(&mut self, key: &PolicyRef) -> bool {
-        let (directory, reach) = (self.directory, &self.reach);
-        *self.policy_keys.entry(*key).or_insert_with(|| reach.opened(directory, key))
+        let (record_index, reach) = (self.record_index, &self.reach);
+        *self.policy_keys.entry(*key).or_insert_with(|| reach.opened(record_index, key))
     }
 }
 
 impl<'a> Reach<'a> {
-    fn of(directory: &'a Directory, suspect: &Suspect) -> Self {
+    fn of(record_index: &'a RecordIndex, suspect: &Suspect) -> Self {
         let mut reach = Self::default();
         match suspect {
             Suspect::System => reach.all = true,
             Suspect::Machines(machines) => {
-                reach.issued.extend(machines.iter().flat_map(|machine| directory.ever_issued_in(machine)));
+                reach.issued.extend(machines.iter().flat_map(|machine| record_index.ever_issued_in(machine)));
             }
             Suspect::Rotations => {
-                for rotation in directory.rotations().all().filter(|rotation| !directory.is_cancelled(rotation)) {
-                    reach.add(directory, rotation);
+                for rotation in record_index.rotations().all().filter(|rotation| !record_index.is_cancelled(rotation)) {
+                    reach.add(record_index, rotation);
                 }
             }
         }
@@ -119,25 +119,25 @@ impl<'a> Reach<'a> {
 
     /// Adds the keys that a rotation took away from a party. A machine that only got other attributes may use what it
     /// was issued since.
-    fn add(&mut self, directory: &'a Directory, rotation: &'a Rotation) {
+    fn add(&mut self, record_index: &'a RecordIndex, rotation: &'a Rotation) {
         match &rotation.because {
             Because::Routine => {}
             Because::Compromised => self.before = self.before.max(Some(rotation.generation)),
             Because::Machines(machines) => {
-                let issued = machines.iter().flat_map(|machine| directory.ever_issued_in(machine));
+                let issued = machines.iter().flat_map(|machine| record_index.ever_issued_in(machine));
                 self.issued.extend(issued.filter(|(generation, _)| *generation < rotation.generation));
             }
         }
     }
 
     /// Could the suspect ever open a policy key?
-    fn opened(&self, directory: &Directory, key: &PolicyRef) -> bool {
+    fn opened(&self, record_index: &RecordIndex, key: &PolicyRef) -> bool {
         // The record of a destroyed key still has the policy. A missing record counts as open.
-        let Some(policy) = directory.policy(key).and_then(PolicyInfo::policy) else { return true };
-        let was_for = |generation: Generation| directory.was_encrypted_for(key, generation);
-        let is_lost = !directory.systems().keys().any(|generation| was_for(*generation));
+        let Some(policy) = record_index.policy(key).and_then(PolicyInfo::policy) else { return true };
+        let was_for = |generation: Generation| record_index.was_encrypted_for(key, generation);
+        let is_lost = !record_index.systems().keys().any(|generation| was_for(*generation));
         let is_before = |before: Generation| {
-            is_lost || directory.systems().range(..before).any(|(generation, _)| was_for(*generation))
+            is_lost || record_index.systems().range(..before).any(|(generation, _)| was_for(*generation))
         };
         let opens = |(generation, set): &(Generation, &Arc<Attributes>)| {
             (is_lost || was_for(*generation)) && policy.is_satisfied_by(set)
@@ -177,10 +177,15 @@ impl PageBuilder<'_> {
 
 /// The exposed keys after this record. The page ends when it has reached this number of names, of keys and hosts
 /// together.
-pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKey>, names_max: usize) -> ExposedKeys {
-    let mut opened = Opened::new(directory, suspect);
+pub fn exposed(
+    record_index: &RecordIndex,
+    suspect: &Suspect,
+    after: Option<&RecordKey>,
+    names_max: usize,
+) -> ExposedKeys {
+    let mut opened = Opened::new(record_index, suspect);
     let mut page = PageBuilder { after, keys: Vec::new(), names: 0, names_max, total: 0, last: None, is_more: false };
-    for ((zone, id), info) in directory.certs() {
+    for ((zone, id), info) in record_index.certs() {
         if opened.has_cert(info) {
             page.add(RecordKey::Cert(zone.clone(), id.clone()), || ExposedKey {
                 kind: "certificate".to_owned(),
@@ -190,7 +195,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
             });
         }
     }
-    for ((zone, name), policy) in directory.secrets() {
+    for ((zone, name), policy) in record_index.secrets() {
         if opened.has_secret(zone, name, policy) {
             page.add(RecordKey::Secret(zone.clone(), name.clone()), || ExposedKey {
                 kind: "secret".to_owned(),
@@ -200,7 +205,7 @@ pub fn exposed(directory: &Directory, suspect: &Suspect, after: Option<&RecordKe
             });
         }
     }
-    for ((zone, id), replaced) in directory.rotations().replaced() {
+    for ((zone, id), replaced) in record_index.rotations().replaced() {
         if opened.has_cert(&replaced.cert) {
             page.add(RecordKey::Undo(zone.clone(), id.clone()), || ExposedKey {
                 kind: "replaced-certificate".to_owned(),

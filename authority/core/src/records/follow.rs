@@ -1,6 +1,6 @@
 //! Following the store: every record once, then each change, through a chain that voters have signed.
 //!
-//! Flow: a scan at one index fills the directory; `Tail` continues from a chain head that the first checkpoint must
+//! Flow: a scan at one index fills the record index; `Tail` continues from a chain head that the first checkpoint must
 //! confirm. Entries contain commands, not results: [`apply`] asks the store which writes were applied. After a restore,
 //! the new store is read from the start; [`StoreGuard`] decides whether it is ours.
 //! Invariant: no entry is used before the chain over it ends in a head that a voter of this cluster signed; a record
@@ -21,7 +21,7 @@ use futures::future::try_join_all;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 use crate::records::store_guard::StoreGuard;
 
 /// Longest time without a frame of the tail; a heartbeat comes each second.
@@ -50,7 +50,7 @@ pub enum FollowError {
     Malformed(#[from] cinnabar_kv_api::Error),
     /// A checkpoint that cannot be trusted, or a chain that does not lead to it.
     #[error("{0}")]
-    Disbelief(String),
+    Unverified(String),
 }
 
 /// The position of the store that a voter signed last.
@@ -62,7 +62,7 @@ pub struct Progress {
     pub changed: u64,
 }
 
-/// Keeps a directory up to date with the store.
+/// Keeps a record index up to date with the store.
 pub struct Follower {
     /// The client for reads.
     pub client: Client,
@@ -70,8 +70,8 @@ pub struct Follower {
     pub tls: Arc<Tls>,
     /// Clocks and randomness.
     pub env: Env,
-    /// The directory to update.
-    pub directory: Arc<RwLock<Directory>>,
+    /// The record index to update.
+    pub record_index: Arc<RwLock<RecordIndex>>,
     /// Notified of the store that is read.
     pub guard: Arc<StoreGuard>,
     /// Receives each verified checkpoint.
@@ -98,12 +98,12 @@ impl Follower {
             };
             // If a chain was not confirmed, or no longer exists, it is not continued: everything is read again.
             let purged = matches!(&error, FollowError::Tail(status) if status.code() != tonic::Code::Unavailable);
-            if purged || matches!(error, FollowError::Disbelief(_)) {
+            if purged || matches!(error, FollowError::Unverified(_)) {
                 point = None;
             }
             // A removed voter still answers reads, from a copy that becomes older and older; an empty one has no store
             // id.
-            if matches!(error, FollowError::Tail(_) | FollowError::Silent | FollowError::Disbelief(_)) {
+            if matches!(error, FollowError::Tail(_) | FollowError::Silent | FollowError::Unverified(_)) {
                 self.client.leave_current();
             }
             tracing::warn!(%error, "reconnecting to the store");
@@ -140,14 +140,14 @@ impl Follower {
     /// Reads every record at one index; returns a position at or below it, from which the tail continues.
     async fn scan(&self) -> Result<Point, FollowError> {
         let status = self.client.status().await?;
-        let malformed = |what| FollowError::Disbelief(format!("status: {what} of a wrong length"));
+        let malformed = |what| FollowError::Unverified(format!("status: {what} of a wrong length"));
         let point = Point {
             index: status.applied_index,
             head: ChainHead(status.chain_head[..].try_into().map_err(|_| malformed("chain head"))?),
             store_id: StoreId(status.store_id[..].try_into().map_err(|_| malformed("store id"))?),
         };
         self.guard.find(point.store_id);
-        self.directory.write().begin(point.store_id);
+        self.record_index.write().begin(point.store_id);
         let (mut seen, mut at_index) = (HashSet::new(), u64::MAX);
         for prefix in prefixes() {
             let mut token = bytes::Bytes::new();
@@ -161,30 +161,30 @@ impl Follower {
                 };
                 let page = self.client.scan(request).await?;
                 at_index = at_index.min(page.at_index);
-                let mut directory = self.directory.write();
-                directory.reach(page.at_index);
+                let mut record_index = self.record_index.write();
+                record_index.reach(page.at_index);
                 for record in &page.records {
                     let key = RecordKey::parse(&record.key).ok();
-                    if let Err(error) = directory.take(&record.key, &record.value, record.mod_index) {
+                    if let Err(error) = record_index.take(&record.key, &record.value, record.mod_index) {
                         tracing::error!(%error, "a record in the store failed verification");
                         // The tail reads newer records again: they may be signed by a key that is not known yet.
                         if let Some(key) = key.as_ref().filter(|_| record.mod_index <= point.index) {
-                            directory.refuse(key, &error.source, record.mod_index);
+                            record_index.refuse(key, &error.source, record.mod_index);
                         }
                     }
                     seen.extend(key);
                 }
-                drop(directory);
+                drop(record_index);
                 token = page.next_token;
                 if token.is_empty() {
                     break;
                 }
             }
         }
-        let mut directory = self.directory.write();
-        directory.lose_others(&seen, at_index);
-        directory.correct_generations();
-        if self.guard.see(point.store_id, directory.history()) {
+        let mut record_index = self.record_index.write();
+        record_index.lose_others(&seen, at_index);
+        record_index.correct_generations();
+        if self.guard.see(point.store_id, record_index.history()) {
             tracing::info!(store = %point.store_id, index = point.index, "the store was read");
         } else {
             tracing::error!(store = %point.store_id, "the store was replaced: nothing is written into it yet");
@@ -194,7 +194,7 @@ impl Follower {
 
     async fn take(&self, frame: &Frame, from: Point) -> Result<Point, FollowError> {
         let checkpoint = self.verified(frame)?;
-        let broken = |problem: &str| FollowError::Disbelief(format!("frame after {}: {problem}", from.index));
+        let broken = |problem: &str| FollowError::Unverified(format!("frame after {}: {problem}", from.index));
         if checkpoint.store_id != from.store_id {
             return Err(broken("it is from another store"));
         }
@@ -214,15 +214,15 @@ impl Follower {
         for (index, entry) in (from.index + 1..).zip(&frame.entries) {
             if let Some(command) = entry.command()
                 && let Some(write) = Command::decode(command)?.write()
-                && apply(&self.client, &self.directory, write, index).await?
+                && apply(&self.client, &self.record_index, write, index).await?
             {
                 changed = index;
             }
         }
-        self.directory.write().reach(last.index);
+        self.record_index.write().reach(last.index);
         if self.guard.check().is_err() {
             // Another process of this authority may have accepted the store.
-            self.guard.see(from.store_id, self.directory.read().history());
+            self.guard.see(from.store_id, self.record_index.read().history());
         }
         self.progress.send_replace(Some(Progress { checkpoint, changed }));
         Ok(last)
@@ -232,21 +232,21 @@ impl Follower {
         let signed = &frame.checkpoint;
         let now = self.env.clock.unix_ms();
         let verified = signed.check_signature(&self.tls, now);
-        verified.map_err(|error| FollowError::Disbelief(format!("checkpoint: {error}")))?;
+        verified.map_err(|error| FollowError::Unverified(format!("checkpoint: {error}")))?;
         let checkpoint = signed.decode_body()?;
         if checkpoint.cluster != self.tls.identity().cluster || checkpoint.unix_ms > now + CHECKPOINT_AHEAD_MS_MAX {
-            return Err(FollowError::Disbelief("checkpoint of another cluster, or from the future".to_owned()));
+            return Err(FollowError::Unverified("checkpoint of another cluster, or from the future".to_owned()));
         }
         let seen = self.progress.borrow();
         let newest = seen.as_ref().map(|progress| &progress.checkpoint);
         if newest.is_some_and(|newest| newest.store_id == checkpoint.store_id && checkpoint.index < newest.index) {
-            return Err(FollowError::Disbelief("checkpoint older than the newest that was seen".to_owned()));
+            return Err(FollowError::Unverified("checkpoint older than the newest that was seen".to_owned()));
         }
         Ok(checkpoint)
     }
 }
 
-/// The prefixes of the store's keys, in the order in which they are read. Other tasks use the directory in the
+/// The prefixes of the store's keys, in the order in which they are read. Other tasks use the record index in the
 /// meantime: without the record of a narrowed policy, they would take it for a customer's own.
 pub fn prefixes() -> Vec<&'static str> {
     let mut prefixes: Vec<&str> = Kind::ALL.iter().map(|kind| kind.prefix()).collect();
@@ -258,21 +258,21 @@ pub fn prefixes() -> Vec<&'static str> {
 /// Adds the records of a write if it was applied; returns whether it changed a record other than the head.
 ///
 /// Only the store knows whether a write was applied: it also refuses a write whose conditions hold if the client no
-/// longer waits for an answer. So the store is asked for every record that the directory does not have from this entry
-/// or a later one. Our own writes are already in the directory. Another process writes one entry at a time, so one
-/// round trip for each is fast enough.
+/// longer waits for an answer. So the store is asked for every record that the record index does not have from this
+/// entry or a later one. Our own writes are already in the record index. Another process writes one entry at a time, so
+/// one round trip for each is fast enough.
 ///
 /// # Errors
 /// [`ClientError`]: the entry must be processed again.
 pub async fn apply(
     client: &Client,
-    directory: &RwLock<Directory>,
+    record_index: &RwLock<RecordIndex>,
     write: &Write,
     index: u64,
 ) -> Result<bool, ClientError> {
     let (mut changed, mut unknown) = (false, Vec::new());
     for key in write.ops.iter().filter_map(|op| RecordKey::parse(op.key().as_bytes()).ok()) {
-        if directory.read().standing(&key).mod_index >= index {
+        if record_index.read().standing(&key).mod_index >= index {
             changed |= key != RecordKey::Head;
         } else {
             unknown.push(key);
@@ -284,21 +284,21 @@ pub async fn apply(
     };
     let found = try_join_all(unknown.iter().map(read)).await?;
     // Under one lock, so that no plan is based on half of a change.
-    let mut directory = directory.write();
+    let mut record_index = record_index.write();
     for (key, found) in unknown.iter().zip(found) {
         let taken = if found.found {
-            directory.take(&key.to_bytes(), &found.value, found.mod_index).unwrap_or_else(|error| {
+            record_index.take(&key.to_bytes(), &found.value, found.mod_index).unwrap_or_else(|error| {
                 tracing::error!(%error, index, "a record in the store failed verification");
                 // A newer record is read again when its own entry comes: it may be signed by a key that is not known
                 // yet.
                 if found.mod_index <= index {
-                    directory.refuse(key, &error.source, found.mod_index);
+                    record_index.refuse(key, &error.source, found.mod_index);
                 }
                 false
             })
         } else {
             // The record may have been written again since the store answered.
-            let lost = directory.standing(key).mod_index < index && directory.lose(key);
+            let lost = record_index.standing(key).mod_index < index && record_index.lose(key);
             if lost {
                 tracing::error!(%key, index, "a record was deleted from the store: records are only ever ended");
             }

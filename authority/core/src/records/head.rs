@@ -15,7 +15,7 @@ use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 
 /// Longest time between two heads.
-pub const HEAD_EVERY: Duration = Duration::from_secs(10);
+pub const HEAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two heads: changes in quick succession share one.
 pub const HEAD_GAP: Duration = Duration::from_millis(500);
 
@@ -35,7 +35,7 @@ pub async fn run(publisher: Arc<Publisher>, mut progress: watch::Receiver<Option
             }
         }
         let found = progress.borrow_and_update().clone();
-        due = env.clock.now() + HEAD_EVERY;
+        due = env.clock.now() + HEAD_INTERVAL;
         let Some(found) = found.filter(|_| publisher.guard().check().is_ok()) else {
             // Nothing has been verified yet, or the store is not ours.
             due = env.clock.now() + HEAD_GAP;
@@ -56,9 +56,9 @@ pub async fn run(publisher: Arc<Publisher>, mut progress: watch::Receiver<Option
 /// [`PublishError`]
 pub async fn sign(publisher: &Publisher, found: &Progress, time_ms: u64) -> Result<(), PublishError> {
     let checkpoint = &found.checkpoint;
-    let planned = publisher.transact_urgently::<(), PublishError>(|directory| {
+    let planned = publisher.transact_urgently::<(), PublishError>(|record_index| {
         let mut plan = Plan::new();
-        let old = directory.head();
+        let old = record_index.head();
         if old.is_none_or(|old| old.index <= checkpoint.index) {
             let (index, chain_head, state_hash) = (checkpoint.index, checkpoint.chain_head.0, checkpoint.state_hash.0);
             let time_ms = old.map_or(0, |old| old.time_ms + 1).max(time_ms);

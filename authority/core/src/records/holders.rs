@@ -1,4 +1,4 @@
-//! Holders: an index over the attributes of all machines, which finds the data centres that hold a policy in
+//! Holders: an index over the attributes of all machines, which finds the data centers that hold a policy in
 //! microseconds.
 //!
 //! For each label and value, the index has the set of machines with it, with one bit for each group of equal machines.
@@ -13,7 +13,7 @@ use cinnabar_abe::{Part, Policy};
 use cinnabar_authority_api::DataCenterId;
 use cinnabar_authority_api::schema::{MEMBER, REGION};
 
-/// The data centres of each region, according to the issued attributes of their machines.
+/// The data centers of each region, according to the issued attributes of their machines.
 pub type Regions = BTreeMap<String, BTreeSet<DataCenterId>>;
 
 /// Labels and values of a machine's keys, sorted by label.
@@ -160,18 +160,18 @@ impl AttributeIndex {
     }
 }
 
-/// An index over the machines of data centres.
+/// An index over the machines of data centers.
 #[derive(Debug, Default)]
 pub struct HolderIndex {
     sets: AttributeIndex,
-    /// The data centre of each set.
+    /// The data center of each set.
     places: Vec<usize>,
-    /// The data centres in ascending order.
+    /// The data centers in ascending order.
     centers: Vec<DataCenterId>,
 }
 
 impl HolderIndex {
-    /// Builds the index over machines, each with its data centre and attributes.
+    /// Builds the index over machines, each with its data center and attributes.
     pub fn new<'a>(machines: impl IntoIterator<Item = (&'a DataCenterId, &'a AttributePairs)>) -> Self {
         // Equal sets are shared, so their addresses identify them.
         let (mut seen, mut groups) = (HashSet::new(), Vec::new());
@@ -189,22 +189,22 @@ impl HolderIndex {
         }
     }
 
-    /// All data centres in ascending order.
+    /// All data centers in ascending order.
     pub fn centers(&self) -> &[DataCenterId] {
         &self.centers
     }
 
-    /// The data centres with a machine that satisfies a policy, as positions in [`HolderIndex::centers`].
+    /// The data centers with a machine that satisfies a policy, as positions in [`HolderIndex::centers`].
     pub fn holders(&self, circuit: &Circuit) -> Bits {
         self.places_of(&self.sets.satisfying(circuit))
     }
 
-    /// The names of data centres.
+    /// The names of data centers.
     pub fn names<'a>(&'a self, centers: &'a Bits) -> impl Iterator<Item = &'a DataCenterId> {
         centers.iter().map(|n| &self.centers[n])
     }
 
-    /// The data centres of each region.
+    /// The data centers of each region.
     pub fn regions(&self) -> Regions {
         let member = |(label, having): (&String, &LabelSets)| {
             let region = label.strip_prefix(REGION)?.strip_prefix('_')?.to_owned();
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn data_centres_hold_by_any_of_their_machines() {
+    fn data_centers_hold_by_any_of_their_machines() {
         let (high, low) =
             (words(&[("region_EU", "1"), ("tier", "high")]), words(&[("region_EU", "1"), ("tier", "low")]));
         let far = words(&[("region_EU", "0"), ("tier", "low")]);

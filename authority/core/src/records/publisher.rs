@@ -1,10 +1,10 @@
 //! The publisher: signs records and writes them in one order, each change completely or not at all.
 //!
-//! Flow: in [`Publisher::transact`], a change reads the directory and lists the records that it writes and deletes. The
-//! publisher signs them and writes them as one log entry, on the condition that every record that the change writes or
-//! depends on is still the one it read. The new records are in the directory before the caller gets its answer.
-//! Invariant: this process makes one change at a time, planned and conditioned on one state of the directory; a change
-//! by another process makes the conditions fail and is never overwritten. The store also confirms an answer that
+//! Flow: in [`Publisher::transact`], a change reads the record index and lists the records that it writes and deletes.
+//! The publisher signs them and writes them as one log entry, on the condition that every record that the change writes
+//! or depends on is still the one it read. The new records are in the record index before the caller gets its answer.
+//! Invariant: this process makes one change at a time, planned and conditioned on one state of the record index; a
+//! change by another process makes the conditions fail and is never overwritten. The store also confirms an answer that
 //! changes nothing, before it is returned.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use futures::future::try_join_all;
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
 
-use crate::records::directory::{Directory, Rejected};
+use crate::records::record_index::{RecordIndex, Rejected};
 use crate::records::store_guard::{Replaced, StoreGuard};
 
 /// Maximum number of attempts to plan a change, if records that it depends on change in the meantime.
@@ -107,7 +107,7 @@ impl Plan {
         self
     }
 
-    /// Adds the condition that a record is still the one in the directory.
+    /// Adds the condition that a record is still the one in the record index.
     pub fn rest_on(&mut self, key: RecordKey) -> &mut Self {
         self.rests_on.insert(key);
         self
@@ -144,19 +144,19 @@ impl From<PublishError> for cinnabar_runtime::ProcessError {
 
 #[cfg(test)]
 impl Plan {
-    /// Applies the change to a directory, as if the store had written it.
-    pub fn apply(self, directory: &mut Directory, key: &RecordSigningKey, now_ms: u64) {
-        let draft = Draft::new(self, directory).unwrap();
+    /// Applies the change to a record index, as if the store had written it.
+    pub fn apply(self, record_index: &mut RecordIndex, key: &RecordSigningKey, now_ms: u64) {
+        let draft = Draft::new(self, record_index).unwrap();
         let (cluster, format, index) =
-            (directory.verifier().cluster().clone(), directory.format(), directory.index() + 1);
+            (record_index.verifier().cluster().clone(), record_index.format(), record_index.index() + 1);
         for (name, version, sign) in draft.changes {
             let record = sign(&Signer { cluster: &cluster, key }, format, version, now_ms).unwrap();
-            directory.take(name.as_bytes(), &record, index).unwrap();
+            record_index.take(name.as_bytes(), &record, index).unwrap();
         }
     }
 }
 
-/// A plan with the versions and log indexes of its records, all read from one state of the directory.
+/// A plan with the versions and log indexes of its records, all read from one state of the record index.
 struct Draft {
     /// The records to sign, each with its previous version.
     changes: Vec<(Key, u64, Sign)>,
@@ -166,22 +166,22 @@ struct Draft {
 }
 
 impl Draft {
-    fn new(planned: Plan, directory: &Directory) -> Result<Self, PublishError> {
+    fn new(planned: Plan, record_index: &RecordIndex) -> Result<Self, PublishError> {
         let (mut changes, mut conditions) = (Vec::new(), Vec::new());
         for (name, sign) in planned.changes {
-            let (key, standing) = (Key::new(name.to_bytes())?, directory.standing(&name));
-            conditions.push(Condition { key: key.clone(), mod_index: directory.written_at(&name) });
+            let (key, standing) = (Key::new(name.to_bytes())?, record_index.standing(&name));
+            conditions.push(Condition { key: key.clone(), mod_index: record_index.written_at(&name) });
             // A missing or replaced record gets a higher version than any that it can have had, since each version
             // needed its own entry. Otherwise, readers that know an old version would refuse it.
-            let is_missing = standing.version == 0 && directory.is_referred_to(&name);
+            let is_missing = standing.version == 0 && record_index.is_referred_to(&name);
             let is_unknown = is_missing || standing.is_replaced;
-            changes.push((key, if is_unknown { directory.index() } else { standing.version }, sign));
+            changes.push((key, if is_unknown { record_index.index() } else { standing.version }, sign));
         }
         for name in planned.rests_on {
-            conditions.push(Condition { key: Key::new(name.to_bytes())?, mod_index: directory.written_at(&name) });
+            conditions.push(Condition { key: Key::new(name.to_bytes())?, mod_index: record_index.written_at(&name) });
         }
         // If edge nodes find a record with an older time after a restore, they take it for one of the replaced store.
-        let history = directory.standing(&RecordKey::History);
+        let history = record_index.standing(&RecordKey::History);
         let after_history = if history.live { history.time_ms + 1 } else { 0 };
         let not_before_ms = planned.not_before_ms.max(after_history);
         Ok(Self { changes, conditions, not_before_ms, signed_ms: planned.signed_ms })
@@ -202,7 +202,7 @@ enum Turn {
 /// Writes the authority's records.
 pub struct Publisher {
     client: Client,
-    directory: Arc<RwLock<Directory>>,
+    record_index: Arc<RwLock<RecordIndex>>,
     cluster: ClusterId,
     /// The record-signing key, and those that may have replaced it.
     keys: RwLock<Vec<Arc<RecordSigningKey>>>,
@@ -218,14 +218,14 @@ impl Publisher {
     /// Writes through `client`, and signs with the record-signing key.
     pub fn new(
         client: Client,
-        directory: Arc<RwLock<Directory>>,
+        record_index: Arc<RwLock<RecordIndex>>,
         cluster: ClusterId,
         key: RecordSigningKey,
         env: Env,
     ) -> Self {
         let (guard, writing, ordinary) = (Arc::default(), Mutex::default(), Mutex::default());
         let keys = RwLock::new(vec![Arc::new(key)]);
-        Self { client, directory, cluster, keys, env, guard, writing, ordinary }
+        Self { client, record_index, cluster, keys, env, guard, writing, ordinary }
     }
 
     /// The same publisher, which writes only into the store that the guard accepts.
@@ -251,8 +251,8 @@ impl Publisher {
 
     /// The newest key of this process that the records contain. It also signs a new generation's public key.
     pub fn record_key(&self) -> Arc<RecordSigningKey> {
-        let directory = self.directory.read();
-        self.signing_key(&directory).unwrap_or_else(|| self.keys.read()[0].clone())
+        let record_index = self.record_index.read();
+        self.signing_key(&record_index).unwrap_or_else(|| self.keys.read()[0].clone())
     }
 
     /// Adds a key that signs from the moment at which the records contain it.
@@ -264,19 +264,19 @@ impl Publisher {
     }
 
     /// The newest key of this process that may sign.
-    pub fn signing_key(&self, directory: &Directory) -> Option<Arc<RecordSigningKey>> {
+    pub fn signing_key(&self, record_index: &RecordIndex) -> Option<Arc<RecordSigningKey>> {
         let keys = self.keys.read();
-        let open = directory.verifier().signers().keys.iter().rev().filter(|signer| signer.end == End::Open);
+        let open = record_index.verifier().signers().keys.iter().rev().filter(|signer| signer.end == End::Open);
         let mut found = open.filter_map(|open| keys.iter().find(|key| key.verifying_key().to_bytes() == open.key));
         found.next().cloned()
     }
 
-    /// The directory that it updates.
-    pub fn directory(&self) -> &Arc<RwLock<Directory>> {
-        &self.directory
+    /// The record index that it updates.
+    pub fn record_index(&self) -> &Arc<RwLock<RecordIndex>> {
+        &self.record_index
     }
 
-    /// Reads a record from the store, at least as new as the one in the directory; none if it is missing or was
+    /// Reads a record from the store, at least as new as the one in the record index; none if it is missing or was
     /// deleted.
     ///
     /// # Errors
@@ -284,8 +284,8 @@ impl Publisher {
     pub async fn read<T: Content>(&self, key: &RecordKey) -> Result<Option<Checked<Option<T>>>, PublishError> {
         let bytes = key.to_bytes();
         let (verifier, at_least) = {
-            let directory = self.directory.read();
-            (directory.verifier().clone(), directory.standing(key).mod_index)
+            let record_index = self.record_index.read();
+            (record_index.verifier().clone(), record_index.standing(key).mod_index)
         };
         // If another voter answers than the one that accepted the write, it may be a moment behind.
         let found = self.client.get(GetRequest { at_least, ..Client::get_request(bytes.clone()) }).await?;
@@ -296,14 +296,14 @@ impl Publisher {
         read.map(Some).map_err(|source| PublishError::Rejected(Rejected { key: key.to_string(), source }))
     }
 
-    /// Plans a change with the directory and writes it as one log entry. Returns the result of `plan`, and the log
+    /// Plans a change with the record index and writes it as one log entry. Returns the result of `plan`, and the log
     /// index (0 if there was nothing to write). `plan` may run several times.
     ///
     /// # Errors
     /// The errors of `plan`; [`PublishError`].
     pub async fn transact<T, E: From<PublishError>>(
         &self,
-        plan: impl FnMut(&Directory) -> Result<(Plan, T), E>,
+        plan: impl FnMut(&RecordIndex) -> Result<(Plan, T), E>,
     ) -> Result<(T, u64), E> {
         self.run(plan, Turn::Ordinary).await
     }
@@ -315,7 +315,7 @@ impl Publisher {
     /// As [`Publisher::transact`].
     pub async fn transact_urgently<T, E: From<PublishError>>(
         &self,
-        plan: impl FnMut(&Directory) -> Result<(Plan, T), E>,
+        plan: impl FnMut(&RecordIndex) -> Result<(Plan, T), E>,
     ) -> Result<(T, u64), E> {
         self.run(plan, Turn::Urgent).await
     }
@@ -327,7 +327,7 @@ impl Publisher {
     /// As [`Publisher::transact`].
     pub async fn transact_restored<T, E: From<PublishError>>(
         &self,
-        plan: impl FnMut(&Directory) -> Result<(Plan, T), E>,
+        plan: impl FnMut(&RecordIndex) -> Result<(Plan, T), E>,
     ) -> Result<(T, u64), E> {
         self.run(plan, Turn::Restore).await
     }
@@ -339,21 +339,21 @@ impl Publisher {
 
     async fn run<T, E: From<PublishError>>(
         &self,
-        mut plan: impl FnMut(&Directory) -> Result<(Plan, T), E>,
+        mut plan: impl FnMut(&RecordIndex) -> Result<(Plan, T), E>,
         turn: Turn,
     ) -> Result<(T, u64), E> {
         for _ in 0..TRIES_MAX {
-            // Planned without the locks first, so that a refusal or an answer that changes nothing does not wait for
+            // Planned without the locks first, so that a rejection or an answer that changes nothing does not wait for
             // other changes.
             let (mut draft, mut given) = self.draft(&mut plan, turn)?;
             let mut locks = None;
             if !draft.changes.is_empty() {
                 let is_planted = simulation::is_planted("newer-conditions");
-                let early = if is_planted { Some(plan(&self.directory.read())?) } else { None };
+                let early = if is_planted { Some(plan(&self.record_index.read())?) } else { None };
                 let queued = if turn == Turn::Ordinary { Some(self.ordinary.lock().await) } else { None };
                 locks = Some((self.writing.lock().await, queued));
                 (draft, given) = match early {
-                    Some((planned, given)) => (Draft::new(planned, &self.directory.read())?, given),
+                    Some((planned, given)) => (Draft::new(planned, &self.record_index.read())?, given),
                     None => self.draft(&mut plan, turn)?,
                 };
             }
@@ -374,16 +374,16 @@ impl Publisher {
 
     fn draft<T, E: From<PublishError>>(
         &self,
-        plan: &mut impl FnMut(&Directory) -> Result<(Plan, T), E>,
+        plan: &mut impl FnMut(&RecordIndex) -> Result<(Plan, T), E>,
         turn: Turn,
     ) -> Result<(Draft, T), E> {
-        let directory = self.directory.read();
+        let record_index = self.record_index.read();
         if turn != Turn::Restore {
-            // Under the lock: the guard knows of a new store before the directory has any record of it.
+            // Under the lock: the guard knows of a new store before the record index has any record of it.
             self.guard.check().map_err(PublishError::from)?;
         }
-        let (planned, given) = plan(&directory)?;
-        Ok((Draft::new(planned, &directory)?, given))
+        let (planned, given) = plan(&record_index)?;
+        Ok((Draft::new(planned, &record_index)?, given))
     }
 
     /// Does the store still have the records that an answer depends on? The check sees every write that was confirmed
@@ -401,9 +401,9 @@ impl Publisher {
     async fn write(&self, draft: Draft) -> Result<Option<u64>, PublishError> {
         let name = Key::new(RecordKey::Signers.to_bytes())?;
         let (key, format, mod_index) = {
-            let directory = self.directory.read();
-            let key = self.signing_key(&directory).ok_or(PublishError::SignerEnded)?;
-            (key, directory.format(), directory.written_at(&RecordKey::Signers))
+            let record_index = self.record_index.read();
+            let key = self.signing_key(&record_index).ok_or(PublishError::SignerEnded)?;
+            (key, record_index.format(), record_index.written_at(&RecordKey::Signers))
         };
         let mut conditions = draft.conditions;
         // A key signs nothing after the entry that ended it.
@@ -419,9 +419,9 @@ impl Publisher {
         let ops = records.iter().map(|(key, value)| Op::Put { key: key.clone(), value: value.clone() }).collect();
         match self.client.write(conditions, ops).await? {
             WriteOutcome::Written { index } => {
-                let mut directory = self.directory.write();
+                let mut record_index = self.record_index.write();
                 for (key, record) in &records {
-                    directory.take(key.as_bytes(), record, index)?;
+                    record_index.take(key.as_bytes(), record, index)?;
                 }
                 Ok(Some(index))
             }

@@ -13,13 +13,13 @@ use cinnabar_runtime::Revocations;
 use crate::records::store_guard::StoreGuard;
 
 /// Interval between two reads of the store.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reads the revocations repeatedly until it is dropped.
 pub async fn follow(client: Client, known: Arc<Revocations>, guard: Arc<StoreGuard>) {
     loop {
         until_read(&client, &known, &guard).await;
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -27,7 +27,7 @@ pub async fn follow(client: Client, known: Arc<Revocations>, guard: Arc<StoreGua
 pub async fn until_read(client: &Client, known: &Revocations, guard: &StoreGuard) {
     while let Err(error) = look(client, known, guard).await {
         tracing::warn!(%error, "revoked certificates cannot be read from the store");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use cinnabar_authority_api::records::{Cert, Sni};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey};
 
-use crate::records::directory::Directory;
-use crate::records::directory::names::{Candidate, listed};
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::RecordIndex;
+use crate::records::record_index::names::{Candidate, listed};
 
 /// Names whose records are written in one log entry.
 const NAMES_AT_ONCE: usize = 100;
@@ -22,41 +22,41 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 /// The upload time of a new chain: later than that of every other certificate for its names, even if the clock went
 /// back.
-pub fn uploaded_ms(directory: &Directory, hostnames: &[Hostname], now_ms: u64) -> u64 {
-    let latest = hostnames.iter().filter_map(|hostname| directory.names().of(hostname).first());
+pub fn uploaded_ms(record_index: &RecordIndex, hostnames: &[Hostname], now_ms: u64) -> u64 {
+    let latest = hostnames.iter().filter_map(|hostname| record_index.names().of(hostname).first());
     latest.map(|latest| latest.uploaded_ms.saturating_add(1)).fold(now_ms, u64::max)
 }
 
 /// Plans the records of a certificate's names, and of the names that it had before.
-pub fn put(directory: &Directory, plan: &mut Plan, cert: &Cert, before: &[Hostname]) {
+pub fn put(record_index: &RecordIndex, plan: &mut Plan, cert: &Cert, before: &[Hostname]) {
     let fresh = Candidate::from(cert);
     for hostname in cert.hostnames.iter().chain(before).collect::<BTreeSet<_>>() {
         let fresh = cert.hostnames.contains(hostname).then_some(&fresh);
-        name(directory, plan, &cert.id, fresh, hostname);
+        name(record_index, plan, &cert.id, fresh, hostname);
     }
 }
 
 /// Plans the records of the names of a certificate that is deleted.
-pub fn end(directory: &Directory, plan: &mut Plan, id: &CertId, hostnames: &[Hostname]) {
-    hostnames.iter().for_each(|hostname| name(directory, plan, id, None, hostname));
+pub fn end(record_index: &RecordIndex, plan: &mut Plan, id: &CertId, hostnames: &[Hostname]) {
+    hostnames.iter().for_each(|hostname| name(record_index, plan, id, None, hostname));
 }
 
 /// Plans the record of a name as if its latest certificate were uploaded again.
-pub fn again(directory: &Directory, plan: &mut Plan, hostname: &Hostname) {
-    if let Some(latest) = directory.names().of(hostname).first() {
+pub fn again(record_index: &RecordIndex, plan: &mut Plan, hostname: &Hostname) {
+    if let Some(latest) = record_index.names().of(hostname).first() {
         plan.rest_on(RecordKey::Cert(latest.zone.clone(), latest.id.clone()));
-        name(directory, plan, &latest.id, Some(latest), hostname);
+        name(record_index, plan, &latest.id, Some(latest), hostname);
     }
 }
 
-fn name(directory: &Directory, plan: &mut Plan, id: &CertId, fresh: Option<&Candidate>, hostname: &Hostname) {
-    let others = directory.names().of(hostname).iter().map(Arc::as_ref).filter(|other| other.id != *id);
+fn name(record_index: &RecordIndex, plan: &mut Plan, id: &CertId, fresh: Option<&Candidate>, hostname: &Hostname) {
+    let others = record_index.names().of(hostname).iter().map(Arc::as_ref).filter(|other| other.id != *id);
     let mut candidates: Vec<&Candidate> = others.chain(fresh).collect();
     candidates.sort_by_key(|candidate| candidate.order());
     let certs = listed(candidates.into_iter());
-    let before = directory.sni(hostname).map(|sni| sni.certs.as_slice()).unwrap_or_default();
+    let before = record_index.sni(hostname).map(|sni| sni.certs.as_slice()).unwrap_or_default();
     // A changed certificate rewrites even an equal list, so that a concurrent change of this name is planned again.
-    let stored = directory.names().of(hostname).iter().find(|stored| stored.id == *id);
+    let stored = record_index.names().of(hostname).iter().find(|stored| stored.id == *id);
     if certs == before && (certs.is_empty() || stored.map(Arc::as_ref) == fresh) {
         return;
     }
@@ -74,12 +74,12 @@ fn name(directory: &Directory, plan: &mut Plan, id: &CertId, fresh: Option<&Cand
 /// Rewrites every record with a wrong list, and returns when all are correct.
 pub async fn run(publisher: &Publisher) {
     let behind: Vec<Hostname> = {
-        let directory = publisher.directory().read();
+        let record_index = publisher.record_index().read();
         let is_behind = |hostname: &&Hostname| {
-            let candidates = directory.names().of(hostname).iter().map(Arc::as_ref);
-            directory.sni(hostname).is_some_and(|sni| sni.certs != listed(candidates))
+            let candidates = record_index.names().of(hostname).iter().map(Arc::as_ref);
+            record_index.sni(hostname).is_some_and(|sni| sni.certs != listed(candidates))
         };
-        directory.names().all().filter(is_behind).cloned().collect()
+        record_index.names().all().filter(is_behind).cloned().collect()
     };
     for names in behind.chunks(NAMES_AT_ONCE) {
         while let Err(error) = write(publisher, names).await {
@@ -93,10 +93,10 @@ pub async fn run(publisher: &Publisher) {
 }
 
 async fn write(publisher: &Publisher, names: &[Hostname]) -> Result<(), PublishError> {
-    let written = publisher.transact(|directory| {
+    let written = publisher.transact(|record_index| {
         let mut plan = Plan::new();
         for hostname in names {
-            again(directory, &mut plan, hostname);
+            again(record_index, &mut plan, hostname);
         }
         Ok::<_, PublishError>((plan, ()))
     });

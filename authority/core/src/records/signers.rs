@@ -14,20 +14,20 @@ use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::http::RecordKeyView;
 use cinnabar_authority_api::limits::SIGNERS_MAX;
 use cinnabar_authority_api::records::{End, Signers as Record};
-use cinnabar_custody::directory::KeyDirectory;
+use cinnabar_key_storage::directory::KeyDirectory;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
 
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::limits::RECORD_KEY_OVERLAP;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, Publisher};
+use crate::records::record_index::RecordIndex;
 
 /// Interval between two checks.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of the record-signing key.
 pub fn record_key_view(signers: &Record) -> RecordKeyView {
@@ -44,15 +44,15 @@ pub fn record_key_view(signers: &Record) -> RecordKeyView {
 /// Replaces the record-signing key.
 pub struct Signers {
     publisher: Arc<Publisher>,
-    custody: Arc<KeyDirectory>,
+    key_storage: Arc<KeyDirectory>,
     audit: Arc<Audit>,
     env: Env,
 }
 
 impl Signers {
-    /// Replaces the key with which this publisher signs and which this folder contains.
-    pub fn new(publisher: Arc<Publisher>, custody: Arc<KeyDirectory>, audit: Arc<Audit>, env: Env) -> Self {
-        Self { publisher, custody, audit, env }
+    /// Replaces the key with which this publisher signs and which this directory contains.
+    pub fn new(publisher: Arc<Publisher>, key_storage: Arc<KeyDirectory>, audit: Arc<Audit>, env: Env) -> Self {
+        Self { publisher, key_storage, audit, env }
     }
 
     /// Takes the next steps when they are due, until it is dropped.
@@ -61,7 +61,7 @@ impl Signers {
             if let Err(problem) = self.look().await {
                 tracing::warn!(problem = problem.detail(), "the record-signing key is not replaced yet");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -76,10 +76,10 @@ impl Signers {
         }
         self.keep().await?;
         loop {
-            let written = self.publisher.transact(|directory| {
+            let written = self.publisher.transact(|record_index| {
                 let mut plan = Plan::new();
-                let is_ours = self.signs_newest(directory);
-                if let Some(next) = next(directory, self.env.clock.unix_ms()).filter(|_| is_ours) {
+                let is_ours = self.signs_newest(record_index);
+                if let Some(next) = next(record_index, self.env.clock.unix_ms()).filter(|_| is_ours) {
                     plan.put(next);
                 }
                 Ok::<_, Problem>((plan, ()))
@@ -91,21 +91,21 @@ impl Signers {
         }
     }
 
-    fn signs_newest(&self, directory: &Directory) -> bool {
-        let newest = directory.verifier().signers().newest().key;
-        self.publisher.signing_key(directory).is_some_and(|key| key.verifying_key().to_bytes() == newest)
+    fn signs_newest(&self, record_index: &RecordIndex) -> bool {
+        let newest = record_index.verifier().signers().newest().key;
+        self.publisher.signing_key(record_index).is_some_and(|key| key.verifying_key().to_bytes() == newest)
     }
 
-    /// Writes the keys of the records into the folder, if this process has the newest one.
+    /// Writes the keys of the records into the directory, if this process has the newest one.
     async fn keep(&self) -> Result<(), Problem> {
         let (signers, key) = {
-            let directory = self.publisher.directory().read();
-            let key = self.publisher.signing_key(&directory).filter(|_| self.signs_newest(&directory));
-            (directory.verifier().signers().clone(), key)
+            let record_index = self.publisher.record_index().read();
+            let key = self.publisher.signing_key(&record_index).filter(|_| self.signs_newest(&record_index));
+            (record_index.verifier().signers().clone(), key)
         };
         let Some(key) = key.filter(|_| signers.keys.len() > 1) else { return Ok(()) };
-        let custody = self.custody.clone();
-        let kept = blocking(move || custody.keep_signers(&signers, &key)).await;
+        let key_storage = self.key_storage.clone();
+        let kept = blocking(move || key_storage.keep_signers(&signers, &key)).await;
         let failed = "the record-signing key's files";
         kept.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))
     }
@@ -119,33 +119,33 @@ impl Signers {
     pub async fn replace(&self, actor: &str, at_once: bool) -> Result<RecordKeyView, Problem> {
         self.look().await?;
         let is_replaced = {
-            let directory = self.publisher.directory().read();
-            match directory.verifier().signers().outgoing() {
-                Some(_) if !at_once => return Err(under_way(directory.verifier().signers())),
+            let record_index = self.publisher.record_index().read();
+            match record_index.verifier().signers().outgoing() {
+                Some(_) if !at_once => return Err(under_way(record_index.verifier().signers())),
                 Some(_) => true,
                 None => false,
             }
         };
         let details = [("last key ends", if at_once { "now" } else { "after the overlap" })];
-        tell(&self.audit, actor, "replace record-signing key", &"records", &details).await?;
+        record_action(&self.audit, actor, "replace record-signing key", &"records", &details).await?;
         if is_replaced {
             self.end_last().await?
         } else {
             self.introduce(at_once).await?
         }
         self.look().await?;
-        Ok(record_key_view(self.publisher.directory().read().verifier().signers()))
+        Ok(record_key_view(self.publisher.record_index().read().verifier().signers()))
     }
 
     async fn introduce(&self, at_once: bool) -> Result<(), Problem> {
-        let (custody, rng) = (self.custody.clone(), self.env.rng.clone());
-        let made = blocking(move || custody.make_next_records(&*rng)).await;
+        let (key_storage, rng) = (self.key_storage.clone(), self.env.rng.clone());
+        let made = blocking(move || key_storage.make_next_records(&*rng)).await;
         let failed = "a new record-signing key";
         let next = made.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))?;
         let next = Arc::new(next);
         self.publisher.add_record_key(next.clone());
-        let written = self.publisher.transact(|directory| {
-            let known = directory.verifier().signers();
+        let written = self.publisher.transact(|record_index| {
+            let known = record_index.verifier().signers();
             if known.has(&next.verifying_key()) {
                 // The change was written, but its answer was lost.
                 return Ok((Plan::new(), ()));
@@ -156,13 +156,13 @@ impl Signers {
             if known.keys.len() == SIGNERS_MAX {
                 return Err(Problem::new(Code::TooMany, format!("There were {SIGNERS_MAX} record-signing keys.")));
             }
-            let newest = self.publisher.signing_key(directory).filter(|_| self.signs_newest(directory));
+            let newest = self.publisher.signing_key(record_index).filter(|_| self.signs_newest(record_index));
             let newest = newest.ok_or_else(|| {
                 let detail = "Another process of the authority has the newest record-signing key.";
                 Problem::new(Code::Conflict, detail)
                     .hint("Ask that one, or copy its public.json and records.sealed here.")
             })?;
-            let (cluster, now_ms) = (directory.verifier().cluster(), self.env.clock.unix_ms());
+            let (cluster, now_ms) = (record_index.verifier().cluster(), self.env.clock.unix_ms());
             let signed = known.with_next(cluster, &newest, &next.verifying_key(), now_ms);
             let mut signers = signed.map_err(|error| internal(failed, &error))?;
             if at_once {
@@ -180,8 +180,8 @@ impl Signers {
 
     /// Forbids the previous key to sign.
     async fn end_last(&self) -> Result<(), Problem> {
-        let written = self.publisher.transact(|directory| {
-            let (mut plan, mut signers) = (Plan::new(), directory.verifier().signers().clone());
+        let written = self.publisher.transact(|record_index| {
+            let (mut plan, mut signers) = (Plan::new(), record_index.verifier().signers().clone());
             let last = signers.keys.len().saturating_sub(2);
             if signers.outgoing().is_some_and(|last| last.end == End::Open) {
                 signers.keys[last].end = End::Closing;
@@ -205,14 +205,14 @@ fn under_way(signers: &Record) -> Problem {
 }
 
 /// The next content of the record; none if it stays the same.
-fn next(directory: &Directory, now_ms: u64) -> Option<Record> {
-    let known = directory.verifier().signers();
+fn next(record_index: &RecordIndex, now_ms: u64) -> Option<Record> {
+    let known = record_index.verifier().signers();
     if known.keys.len() < 2 {
         return None;
     }
-    let (stored, mut wanted) = (directory.signers(), known.clone());
-    if let Some(history) = directory.history() {
-        let restored_ms = directory.standing(&RecordKey::History).time_ms;
+    let (stored, mut wanted) = (record_index.signers(), known.clone());
+    if let Some(history) = record_index.history() {
+        let restored_ms = record_index.standing(&RecordKey::History).time_ms;
         // The log continued from an earlier entry: entries after that are not those that the key had signed.
         for key in &mut wanted.keys {
             if let End::After { index, at_ms } = &mut key.end
@@ -228,7 +228,7 @@ fn next(directory: &Directory, now_ms: u64) -> Option<Record> {
         End::Open if now_ms >= since_ms + overlap_ms() => wanted.keys[last].end = End::Closing,
         // The key cannot have signed anything after this entry, because every write depends on the record.
         End::Closing if stored == Some(known) => {
-            let index = directory.standing(&RecordKey::Signers).mod_index;
+            let index = record_index.standing(&RecordKey::Signers).mod_index;
             wanted.keys[last].end = End::After { index, at_ms: now_ms };
         }
         _ => {}

@@ -5,7 +5,7 @@
 //! process of the same authority; the signed record `history` in the store proves the confirmation.
 //! Invariant: a store that was replaced without the authority's knowledge gets no record and no credentials from it.
 //!
-//! File `store.json` in the data folder; the layout is in `docs/formats.md#store-of-the-authority`. It also contains
+//! File `store.json` in the data directory; the layout is in `docs/formats.md#store-of-the-authority`. It also contains
 //! the revoked certificates, because a restored store may no longer have them.
 
 use std::collections::BTreeMap;
@@ -89,12 +89,12 @@ pub struct StoreGuard {
 }
 
 impl StoreGuard {
-    /// Reads the saved state from the folder. A new folder has none, and belongs to the first store that it sees.
+    /// Reads the saved state from the directory. A new directory has none, and belongs to the first store that it sees.
     ///
     /// # Errors
     /// If the file cannot be read; the error contains its name and what to do.
-    pub fn open(folder: &Path) -> io::Result<Self> {
-        let path = folder.join(STORE_FILE);
+    pub fn open(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(STORE_FILE);
         let invalid = |problem: String| {
             let advice = "remove it, and the authority adopts the store that it finds";
             io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}; {advice}", path.display()))
@@ -229,11 +229,11 @@ mod tests {
 
     #[test]
     fn another_store_is_accepted_only_with_a_newer_history_record() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = || StoreGuard::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let open = || StoreGuard::open(directory.path()).unwrap();
         let guard = open();
         assert_eq!(guard.check(), Ok(()), "nothing was seen yet");
-        assert!(guard.see(FIRST, None), "a new folder belongs to the first store");
+        assert!(guard.see(FIRST, None), "a new directory belongs to the first store");
         // Also after a restart in between.
         for guard in [&guard, &open()] {
             assert!(!guard.see(SECOND, None));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_lost_its_file_believes_a_store_unless_it_was_restored_since() {
+    fn a_directory_that_lost_its_file_believes_a_store_unless_it_was_restored_since() {
         let restored = history(5, FIRST, SECOND);
         assert!(StoreGuard::default().see(SECOND, Some(&restored)));
         let guard = StoreGuard::default();
@@ -261,16 +261,16 @@ mod tests {
 
     #[test]
     fn the_guard_remembers_state_that_a_restore_may_lose() {
-        let folder = tempfile::tempdir().unwrap();
-        let guard = StoreGuard::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let guard = StoreGuard::open(directory.path()).unwrap();
         guard.see(FIRST, None);
         let bob = Revocation { role: Role::Operator, name: "bob".parse().unwrap(), issued_before_ms: 7 };
         guard.remember_revoked(std::slice::from_ref(&bob));
         assert_eq!((guard.restored_until(SECOND, 40), guard.restored_until(SECOND, 90)), (40, 40));
-        let again = StoreGuard::open(folder.path()).unwrap();
+        let again = StoreGuard::open(directory.path()).unwrap();
         assert_eq!((again.revoked(), again.restored_until(SECOND, 91)), (vec![bob], 40));
-        std::fs::write(folder.path().join(STORE_FILE), "{}").unwrap();
-        let refused = StoreGuard::open(folder.path()).unwrap_err().to_string();
+        std::fs::write(directory.path().join(STORE_FILE), "{}").unwrap();
+        let refused = StoreGuard::open(directory.path()).unwrap_err().to_string();
         assert!(refused.contains(STORE_FILE) && refused.contains("remove it"), "{refused}");
     }
 }

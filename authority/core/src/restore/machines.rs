@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cinnabar_authority_api::records::{Enrolled, Issued, Machine, PastIssued, State};
 use cinnabar_authority_api::{Generation, MachineId};
-use cinnabar_custody::calls::Pairs;
+use cinnabar_key_storage::calls::Pairs;
 
-use super::acts::Acts;
+use super::actions::Actions;
 use crate::machines::issue::World;
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// Records that a backup does not have.
 #[derive(Debug, Default)]
@@ -23,44 +23,46 @@ pub struct Missing {
 }
 
 /// Finds the missing records. An edge node uses its attribute keys only while its record has the same attributes.
-pub fn missing(world: World<'_>, acts: &Acts) -> Missing {
-    let directory = world.directory;
+pub fn missing(world: World<'_>, actions: &Actions) -> Missing {
+    let record_index = world.record_index;
     let is_in_use = |generation: &Generation| {
-        directory.systems().get(generation).is_some_and(|system| system.state != State::Destroyed)
+        record_index.systems().get(generation).is_some_and(|system| system.state != State::Destroyed)
     };
-    let ids: BTreeSet<&MachineId> = acts.enrolled.keys().chain(acts.issued.keys()).collect();
+    let ids: BTreeSet<&MachineId> = actions.enrolled.keys().chain(actions.issued.keys()).collect();
     let mut missing = Missing::default();
     for id in ids {
-        let known = directory.machines().get(id).map(|info| info.record(id));
+        let known = record_index.machines().get(id).map(|info| info.record(id));
         let said = known.iter().flat_map(|known| &known.issued);
         let mut had: BTreeMap<Generation, Pairs> =
             said.map(|issued| (issued.generation, issued.attributes.clone())).collect();
-        had.extend(acts.issued.get(id).into_iter().flatten().map(|(generation, pairs)| (*generation, pairs.clone())));
+        had.extend(
+            actions.issued.get(id).into_iter().flatten().map(|(generation, pairs)| (*generation, pairs.clone())),
+        );
         let had: Vec<Issued> =
             had.into_iter().map(|(generation, attributes)| Issued { generation, attributes }).collect();
         // A machine that was revoked or has left the inventory gets no new record: the old one stays as it is.
         let mut record = world.enrolled_again(id);
-        if let Some(record) = record.as_mut().filter(|_| acts.issued.contains_key(id)) {
+        if let Some(record) = record.as_mut().filter(|_| actions.issued.contains_key(id)) {
             record.issued = had.iter().filter(|issued| is_in_use(&issued.generation)).cloned().collect();
         }
         let says = record.as_ref().or(known.as_ref()).map(|record| record.issued.clone()).unwrap_or_default();
         let past = had.into_iter().filter(|issued| !says.contains(issued));
         let past = past.map(|issued| PastIssued { machine: id.clone(), issued });
-        missing.past.extend(past.filter(|past| is_new(directory, past)));
-        let has_new_key = acts.enrolled.get(id).is_some_and(|one| is_new_key(directory, one));
+        missing.past.extend(past.filter(|past| is_new(record_index, past)));
+        let has_new_key = actions.enrolled.get(id).is_some_and(|one| is_new_key(record_index, one));
         missing.machines.extend(record.filter(|record| has_new_key || known.as_ref() != Some(record)));
     }
     missing
 }
 
 /// Is this record missing in the store?
-pub fn is_new(directory: &Directory, past: &PastIssued) -> bool {
-    directory.past_issued(&past.machine, past.issued.generation).as_ref() != Some(past)
+pub fn is_new(record_index: &RecordIndex, past: &PastIssued) -> bool {
+    record_index.past_issued(&past.machine, past.issued.generation).as_ref() != Some(past)
 }
 
 /// Did the machine enrol with a key that differs from the one in the store?
-pub fn is_new_key(directory: &Directory, enrolled: &Enrolled) -> bool {
-    directory.enrolled(&enrolled.id).is_none_or(|known| known.key_sha256 != enrolled.key_sha256)
+pub fn is_new_key(record_index: &RecordIndex, enrolled: &Enrolled) -> bool {
+    record_index.enrolled(&enrolled.id).is_none_or(|known| known.key_sha256 != enrolled.key_sha256)
 }
 
 #[cfg(test)]
@@ -71,7 +73,7 @@ mod tests {
     use crate::machines::tests::{Fixture, generation, id};
 
     fn said(fixture: &Fixture, id: &MachineId) -> Vec<Issued> {
-        fixture.directory.machines()[id].record(id).issued
+        fixture.record_index.machines()[id].record(id).issued
     }
 
     #[test]
@@ -84,12 +86,12 @@ mod tests {
         fixture.put(Revoked { id: lost.clone(), at_ms: 1, reason: "stolen".to_owned() });
         // After the backup, both got keys of the second generation, with other attributes.
         let there = vec![("country".to_owned(), "NL".to_owned())];
-        let mut acts = Acts::default();
+        let mut actions = Actions::default();
         for id in [&moved, &lost] {
-            acts.issued.insert(id.clone(), [(generation(2), there.clone())].into());
+            actions.issued.insert(id.clone(), [(generation(2), there.clone())].into());
         }
         let now = Issued { generation: generation(2), attributes: there };
-        let found = missing(fixture.world(), &acts);
+        let found = missing(fixture.world(), &actions);
         let records: Vec<_> = found.machines.iter().map(|record| (&record.id, record.issued.clone())).collect();
         assert_eq!(records, [(&moved, vec![now.clone()])]);
         let past: Vec<_> = found.past.iter().map(|past| (&past.machine, &past.issued)).collect();
@@ -102,7 +104,7 @@ mod tests {
         for past in found.past {
             fixture.put(past);
         }
-        let again = missing(fixture.world(), &acts);
+        let again = missing(fixture.world(), &actions);
         assert!(again.machines.is_empty() && again.past.is_empty(), "{again:?}");
     }
 }

@@ -22,7 +22,7 @@ use cinnabar_authority_api::http::{CaView, CaWait};
 use cinnabar_authority_api::records::{CaChange, CaStep, End};
 use cinnabar_authority_api::trust::{CHANGE_AHEAD_MS_MAX, CaFollower, pem};
 use cinnabar_authority_api::{MachineId, RecordKey};
-use cinnabar_custody::calls::CaAct;
+use cinnabar_key_storage::calls::CaAction;
 use cinnabar_kv_api::Client;
 use cinnabar_kv_api::proto::GetRequest;
 use cinnabar_runtime::mtls::IsKnown;
@@ -36,7 +36,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use self::hearing::{Report, TrustReports, lacks_certificate, name};
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::digest::sha256;
 use crate::fleet::reports::Reports;
 use crate::issuer::OURSELVES;
@@ -44,13 +44,13 @@ use crate::issuer::certifier::Certifier;
 use crate::limits::{CA_RENEWALS_PER_S_MAX, CERTIFICATE_DAYS, TRUST_REPORT_LIVE};
 use crate::metrics;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::RecordIndex;
 use crate::rotation::others::{self, PeerTallies, Tally};
 
 /// Time between two checks of a change.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Largest number of processes that a refusal names.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Largest number of processes that a rejection names.
 const WAITS_NAMED_MAX: usize = 10;
 /// Name of the CA in the audit log.
 const SUBJECT: &str = "cluster CA";
@@ -96,8 +96,8 @@ pub struct ClusterCa {
     looking: tokio::sync::Mutex<()>,
     /// Error that stops the change.
     fault: Mutex<Option<Problem>>,
-    /// Last act of the issuer, with the start time of its change.
-    settled: Mutex<Option<(u64, CaAct)>>,
+    /// Last action of the issuer, with the start time of its change.
+    settled: Mutex<Option<(u64, CaAction)>>,
     /// Does this process's issuer still use a CA that was replaced?
     is_behind: AtomicBool,
     /// Does this process accept returning machines with certificates of the last CA?
@@ -132,15 +132,15 @@ impl ClusterCa {
         loop {
             // The status shows the error, and the log has it once.
             let _ = self.look().await;
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The newest change. One whose start is in the future is ignored everywhere.
     fn change(&self) -> Option<CaChange> {
         let latest_ms = self.deps.env.clock.unix_ms().saturating_add(CHANGE_AHEAD_MS_MAX);
-        let directory = self.deps.publisher.directory().read();
-        directory.ca().filter(|change| change.started_ms <= latest_ms).cloned()
+        let record_index = self.deps.publisher.record_index().read();
+        record_index.ca().filter(|change| change.started_ms <= latest_ms).cloned()
     }
 
     fn under_way(&self) -> Result<CaChange, Problem> {
@@ -220,14 +220,14 @@ impl ClusterCa {
     /// Sets the issuer to the CA that a change names, and starts the renewal of this process's certificate.
     async fn settle(&self, change: &CaChange) -> Result<(), Problem> {
         let step = change.step();
-        let act = match step {
-            CaStep::Cancelled => CaAct::Drop,
-            _ => CaAct::Use { keep_last: step == CaStep::Issue && !change.stolen },
+        let action = match step {
+            CaStep::Cancelled => CaAction::Drop,
+            _ => CaAction::Use { keep_last: step == CaStep::Issue && !change.stolen },
         };
-        let wanted = Some((change.started_ms, act));
+        let wanted = Some((change.started_ms, action));
         if *self.settled.lock() != wanted {
-            let done = self.deps.certifier.with_next(&pem(&change.next), act).await;
-            self.is_behind.store(done.is_err() && act != CaAct::Drop, Ordering::Relaxed);
+            let done = self.deps.certifier.with_next(&pem(&change.next), action).await;
+            self.is_behind.store(done.is_err() && action != CaAction::Drop, Ordering::Relaxed);
             done?;
             *self.settled.lock() = wanted;
         }
@@ -244,9 +244,9 @@ impl ClusterCa {
         if self.may_return.swap(may_return, Ordering::Relaxed) == may_return {
             return Ok(());
         }
-        let directory = self.deps.publisher.directory().clone();
+        let record_index = self.deps.publisher.record_index().clone();
         let is_known: Arc<IsKnown> =
-            Arc::new(move |machine, certificate| is_enrolled(&directory.read(), machine, certificate));
+            Arc::new(move |machine, certificate| is_enrolled(&record_index.read(), machine, certificate));
         let returning = may_return.then_some((&change.last[..], is_known));
         self.deps.tls.let_return(returning).map_err(|error| internal("the old CA", &error))
     }
@@ -254,8 +254,8 @@ impl ClusterCa {
     /// Starts to issue with the new CA.
     async fn issue(&self, actor: &str, change: &CaChange) -> Result<(), Problem> {
         // There is no way back, so its key must be there.
-        self.deps.certifier.with_next(&pem(&change.next), CaAct::Check).await?;
-        tell(&self.deps.audit, actor, "issue by new CA", &SUBJECT, &[]).await?;
+        self.deps.certifier.with_next(&pem(&change.next), CaAction::Check).await?;
+        record_action(&self.deps.audit, actor, "issue by new CA", &SUBJECT, &[]).await?;
         let now_ms = self.deps.env.clock.unix_ms();
         self.write(|change| {
             if change.step() == CaStep::Trust {
@@ -276,17 +276,17 @@ impl ClusterCa {
     /// Signs the record with the newest key if the key that signed it has ended: processes read the record without its
     /// log index.
     async fn sign_again(&self) -> Result<(), Problem> {
-        let has_ended = |directory: &Directory| {
-            let index = directory.standing(&RecordKey::Ca).mod_index;
-            let keys = &directory.verifier().signers().keys;
+        let has_ended = |record_index: &RecordIndex| {
+            let index = record_index.standing(&RecordKey::Ca).mod_index;
+            let keys = &record_index.verifier().signers().keys;
             keys.iter().any(|key| matches!(key.end, End::After { index: last, .. } if index <= last))
         };
-        if !has_ended(&self.deps.publisher.directory().read()) {
+        if !has_ended(&self.deps.publisher.record_index().read()) {
             return Ok(());
         }
-        let written = self.deps.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if let Some(change) = directory.ca().filter(|_| has_ended(directory)) {
+            if let Some(change) = record_index.ca().filter(|_| has_ended(record_index)) {
                 plan.put(change.clone());
             }
             Ok::<_, Problem>((plan, ()))
@@ -295,9 +295,9 @@ impl ClusterCa {
     }
 
     async fn write(&self, advance: impl Fn(&mut CaChange)) -> Result<(), Problem> {
-        let written = self.deps.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if let Some(known) = directory.ca() {
+            if let Some(known) = record_index.ca() {
                 let mut next = known.clone();
                 advance(&mut next);
                 if next != *known {
@@ -337,7 +337,7 @@ impl ClusterCa {
         }
         let yes = |flag| if flag { "yes" } else { "no" };
         let details = [("hurried", yes(hurried)), ("key may be stolen", yes(stolen))];
-        tell(&self.deps.audit, actor, "replace CA", &SUBJECT, &details).await?;
+        record_action(&self.deps.audit, actor, "replace CA", &SUBJECT, &details).await?;
         if known.is_some() {
             self.write(|change| change.hurried |= hurried).await?;
         } else {
@@ -351,17 +351,17 @@ impl ClusterCa {
     /// Does the issuer lack the key of the CA that should issue? Then the old CA's key, from a backup, can sign another
     /// new CA.
     async fn is_lost(&self, change: &CaChange) -> bool {
-        let checked = self.deps.certifier.with_next(&pem(&change.next), CaAct::Check).await;
+        let checked = self.deps.certifier.with_next(&pem(&change.next), CaAction::Check).await;
         checked.is_err_and(|problem| problem.code() == Code::Unavailable)
     }
 
     /// Refuses a change that would lock out live machines: after a theft, only machines whose keys are on record are
     /// accepted.
     fn check_keys(&self) -> Result<(), Problem> {
-        let heard = self.deps.reports.hearing();
-        let here = heard.machines.iter().filter(|(_, heard)| heard.ago < TRUST_REPORT_LIVE).map(|(id, _)| id);
-        let directory = self.deps.publisher.directory().read();
-        let live = here.chain(heard.elsewhere.keys()).filter(|id| directory.lacks_key(id));
+        let report = self.deps.reports.hearing();
+        let here = report.machines.iter().filter(|(_, report)| report.ago < TRUST_REPORT_LIVE).map(|(id, _)| id);
+        let record_index = self.deps.publisher.record_index().read();
+        let live = here.chain(report.elsewhere.keys()).filter(|id| record_index.lacks_key(id));
         let unknown: BTreeSet<String> = live.map(ToString::to_string).collect();
         if unknown.is_empty() {
             return Ok(());
@@ -380,17 +380,17 @@ impl ClusterCa {
         let Some(last) = self.deps.tls.authorities().into_iter().find(|ca| is_issued_by(&link, ca)) else {
             let detail = "The issuer of this authority has a CA that the cluster does not trust.";
             return Err(Problem::new(Code::Conflict, detail).hint(
-                "Copy the `ca.*` files from the folder of the issuer that has the right one, and restart this one.",
+                "Copy the `ca.*` files from the directory of the issuer that has the right one, and restart this one.",
             ));
         };
         let (last, now_ms) = (Bytes::from(last), self.deps.env.clock.unix_ms());
-        let written = self.deps.publisher.transact(|directory| {
+        let written = self.deps.publisher.transact(|record_index| {
             let before =
-                directory.ca().filter(|before| before.started_ms <= now_ms.saturating_add(CHANGE_AHEAD_MS_MAX));
+                record_index.ca().filter(|before| before.started_ms <= now_ms.saturating_add(CHANGE_AHEAD_MS_MAX));
             let started_ms = before.map_or(now_ms, |before| now_ms.max(before.started_ms + 1));
             let (next, last, link) = (next.clone(), last.clone(), link.clone());
             let change = CaChange { next, last, link, started_ms, issues_since_ms: 0, ended_ms: 0, hurried, stolen };
-            if let Some(Err(problem)) = directory.ca().map(|before| change.check_follows(before)) {
+            if let Some(Err(problem)) = record_index.ca().map(|before| change.check_follows(before)) {
                 return Err(Problem::new(Code::Conflict, format!("The CA was replaced meanwhile: {problem}.")));
             }
             let mut plan = Plan::new();
@@ -422,7 +422,7 @@ impl ClusterCa {
             self.issue(actor, &change).await?;
         } else {
             let names = waits.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-            tell(&self.deps.audit, actor, "end CA", &SUBJECT, &[("cut off", &names)]).await?;
+            record_action(&self.deps.audit, actor, "end CA", &SUBJECT, &[("cut off", &names)]).await?;
             let now_ms = self.deps.env.clock.unix_ms();
             self.write(|change| {
                 if change.step() == CaStep::Issue {
@@ -450,7 +450,7 @@ impl ClusterCa {
         if change.step() != CaStep::Trust || der(&self.deps.certifier.ca_pem())? == change.next {
             return Err(too_late());
         }
-        tell(&self.deps.audit, actor, "cancel new CA", &SUBJECT, &[]).await?;
+        record_action(&self.deps.audit, actor, "cancel new CA", &SUBJECT, &[]).await?;
         let now_ms = self.deps.env.clock.unix_ms();
         self.write(|change| {
             if change.step() == CaStep::Trust {
@@ -488,7 +488,7 @@ impl ClusterCa {
         let counts = match caller.role {
             Role::Operator | Role::Service => false,
             // A thief of the old CA's key can make a certificate for any name.
-            Role::Edge => is_enrolled(&self.deps.publisher.directory().read(), caller, certificate),
+            Role::Edge => is_enrolled(&self.deps.publisher.record_index().read(), caller, certificate),
             _ => true,
         };
         if counts {
@@ -501,7 +501,7 @@ impl ClusterCa {
         };
         let renew = report.trusts && !report.renewed && change.as_ref().is_some_and(is_due);
         // The renewal puts the machine's key on record: after a theft that would be too late.
-        let lacks_key = |id: MachineId| self.deps.publisher.directory().read().lacks_key(&id);
+        let lacks_key = |id: MachineId| self.deps.publisher.record_index().read().lacks_key(&id);
         let lacks_key = caller.role == Role::Edge
             && change.as_ref().is_none_or(|change| !change.stolen)
             && caller.name.as_str().parse().is_ok_and(lacks_key);
@@ -515,7 +515,7 @@ impl ClusterCa {
 
     /// Does this process's issuer use the new CA of the change with this start?
     fn issues_next(&self, started_ms: u64) -> bool {
-        matches!(*self.settled.lock(), Some((change, CaAct::Use { .. })) if change == started_ms)
+        matches!(*self.settled.lock(), Some((change, CaAction::Use { .. })) if change == started_ms)
     }
 
     /// Is one more renewal allowed in this second? Without a bound, all processes would renew at once.
@@ -583,7 +583,7 @@ impl ClusterCa {
     fn processes(&self, change: &CaChange) -> BTreeMap<String, Option<String>> {
         let voters = self.voters.lock().clone();
         let machines = self.deps.reports.hearing().machines;
-        let machines = machines.iter().filter(|(_, heard)| heard.ago < TRUST_REPORT_LIVE);
+        let machines = machines.iter().filter(|(_, report)| report.ago < TRUST_REPORT_LIVE);
         let machines = machines.map(|(id, _)| name(Role::Edge, id.as_str()));
         let expected = voters.iter().map(|voter| name(Role::Voter, voter)).chain(machines);
         let mut found = self.hearing.processes(change, expected, self.deps.env.clock.now());
@@ -602,8 +602,8 @@ impl ClusterCa {
     /// Reads the records that processes verify, as the store has them.
     async fn show(&self) -> Result<(), Problem> {
         let at = {
-            let directory = self.deps.publisher.directory().read();
-            let at = |key| directory.standing(&key).mod_index;
+            let record_index = self.deps.publisher.record_index().read();
+            let at = |key| record_index.standing(&key).mod_index;
             (at(RecordKey::Signers), at(RecordKey::Ca))
         };
         if self.shown.load().at == at {
@@ -625,12 +625,12 @@ impl ClusterCa {
 }
 
 /// Did the machine enrol with the key of this certificate, and was it not revoked since?
-fn is_enrolled(directory: &Directory, machine: &Identity, certificate: &[u8]) -> bool {
+fn is_enrolled(record_index: &RecordIndex, machine: &Identity, certificate: &[u8]) -> bool {
     let Ok(id) = machine.name.as_str().parse::<MachineId>() else { return false };
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
     let key_sha256 = sha256(certificate.public_key().raw);
-    let is_its = directory.enrolled(&id).is_some_and(|enrolled| enrolled.key_sha256 == key_sha256);
-    is_its && !directory.revoked().contains_key(&id)
+    let is_its = record_index.enrolled(&id).is_some_and(|enrolled| enrolled.key_sha256 == key_sha256);
+    is_its && !record_index.revoked().contains_key(&id)
 }
 
 /// Text with the first names, and the number of the others.

@@ -35,8 +35,8 @@ const FORMAT: u8 = 1;
 /// Largest value in bytes: the format and four numbers.
 const TALLY_BYTES_MAX: usize = 1 + 4 * 4;
 /// Longest time between two writes of a process whose counts do not change.
-const TOLD_EVERY: Duration = Duration::from_secs(20);
-const _: () = assert!(2 * TOLD_EVERY.as_millis() < SILENT_MS as u128);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(20);
+const _: () = assert!(2 * PUBLISH_INTERVAL.as_millis() < SILENT_MS as u128);
 /// Longest wait, in milliseconds, until a node of the store has this process's last write.
 const READ_WAIT_MS: u32 = 1_000;
 
@@ -65,7 +65,7 @@ struct PeerValue {
 #[derive(Default)]
 struct State {
     /// Last value that this process wrote, its time and its log index.
-    told: Option<(Tally, Instant, u64)>,
+    published: Option<(Tally, Instant, u64)>,
     others: HashMap<Bytes, PeerValue>,
 }
 
@@ -111,10 +111,12 @@ impl PeerTallies {
         is_deciding: bool,
         now: Instant,
     ) -> Result<(), ClientError> {
-        let is_published = |(told, at, _): &(Tally, Instant, u64)| *told == own && now.duration_since(*at) < TOLD_EVERY;
-        let told = self.state.lock().told.filter(|told| !is_deciding && is_published(told));
-        let told = match told {
-            Some(told) => told,
+        let is_published = |(published, at, _): &(Tally, Instant, u64)| {
+            *published == own && now.duration_since(*at) < PUBLISH_INTERVAL
+        };
+        let published = self.state.lock().published.filter(|published| !is_deciding && is_published(published));
+        let published = match published {
+            Some(published) => published,
             None => {
                 let put = Op::Put { key: self.key.clone(), value: codec::encode(FORMAT, &own).into() };
                 match client.write(Vec::new(), vec![put]).await? {
@@ -124,10 +126,10 @@ impl PeerTallies {
         };
         let prefix = Bytes::from_static(self.prefix.as_bytes());
         // One page is enough: nobody runs a thousand processes of an authority.
-        let request = ScanRequest { prefix, at_least: told.2, wait_ms: READ_WAIT_MS, ..ScanRequest::default() };
+        let request = ScanRequest { prefix, at_least: published.2, wait_ms: READ_WAIT_MS, ..ScanRequest::default() };
         let found = client.scan(request).await?.records;
         let mut state = self.state.lock();
-        state.told = Some(told);
+        state.published = Some(published);
         let before = std::mem::take(&mut state.others);
         for record in found.into_iter().filter(|record| record.key != self.key.as_bytes()) {
             let tally = match codec::decode::<Tally, TALLY_BYTES_MAX>("hearing", FORMAT, &record.value) {

@@ -17,7 +17,7 @@ use crate::fleet::reports::{GenerationReport, GenerationReports, SILENT_MS, Shar
 use crate::issuer::Access;
 use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
 use crate::metrics::RotationLeft;
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 use crate::rotation::wrapping::Pending;
 
 /// Next piece of work.
@@ -40,7 +40,7 @@ pub enum Next {
 /// Input of a decision.
 pub struct Observations<'a> {
     /// The records.
-    pub directory: &'a Directory,
+    pub record_index: &'a RecordIndex,
     /// Reports of machines to this process.
     pub hearing: &'a GenerationReports,
     /// Counts from the other processes of the authority.
@@ -77,12 +77,12 @@ pub struct Progress {
 impl Progress {
     /// Determines the progress of a rotation and its next piece of work.
     pub fn of(rotation: &Rotation, seen: &Observations<'_>) -> Self {
-        let (directory, generation) = (seen.directory, rotation.generation);
+        let (record_index, generation) = (seen.record_index, rotation.generation);
         let fleet = Fleet::of(rotation, seen);
-        let (keyless, unproven) = (fleet.behind(|heard| heard.generation), fleet.behind(|heard| heard.proven));
-        let unencrypted = unencrypted(directory, generation);
-        let state = |generation| directory.systems().get(&generation).map_or(State::Prepared, |system| system.state);
-        let is_cancelled = directory.is_cancelled(rotation);
+        let (keyless, unproven) = (fleet.behind(|report| report.generation), fleet.behind(|report| report.proven));
+        let unencrypted = unencrypted(record_index, generation);
+        let state = |generation| record_index.systems().get(&generation).map_or(State::Prepared, |system| system.state);
+        let is_cancelled = record_index.is_cancelled(rotation);
         // One of the two generations is given up or destroyed: only its ciphertexts are left to delete.
         let is_decided = is_cancelled || state(rotation.replaces) == State::Destroyed;
         // With force, machines need no proof, but they still need their new keys.
@@ -106,21 +106,22 @@ impl Progress {
                 Next::Encrypt(unencrypted.iter().copied().take(ENCRYPTED_AT_ONCE).collect())
             }
             Step::Switch if is_here && fleet.may_decide(step) => Next::Switch,
-            Step::Destroy if is_decided => ending(directory),
+            Step::Destroy if is_decided => ending(record_index),
             Step::Destroy if is_here && fleet.may_decide(step) => Next::Destroy,
             _ => Next::Wait,
         };
-        let policy_keys = directory.policies().count();
+        let policy_keys = record_index.policies().count();
         let behind: &[Member<'_>] = match step {
             Step::Issue => &keyless,
             Step::Prove => late,
             _ => &[],
         };
-        let machines = behind.iter().map(|(id, heard)| waits_for_machine(id, *heard, rotation));
+        let machines = behind.iter().map(|(id, report)| waits_for_machine(id, *report, rotation));
         let others = if is_decided { Vec::new() } else { waits_for_others(rotation, step, &fleet, seen) };
         let waits_for = others.into_iter().chain(machines);
-        let has_key = |heard: Option<&GenerationReport>| heard.map_or(0, |heard| heard.generation) >= generation.get();
-        let spared = unproven.iter().filter(|(_, heard)| rotation.forced && has_key(*heard)).map(|(id, _)| id);
+        let has_key =
+            |report: Option<&GenerationReport>| report.map_or(0, |report| report.generation) >= generation.get();
+        let spared = unproven.iter().filter(|(_, report)| rotation.forced && has_key(*report)).map(|(id, _)| id);
         let not_waited_for = fleet.others.iter().chain(spared);
         Self {
             is_cancelled,
@@ -128,7 +129,7 @@ impl Progress {
             next,
             policy_keys: Share { done: policy_keys - unencrypted.len(), of: policy_keys },
             machine_keys: fleet.share(&keyless),
-            customer_keys: customer_keys(rotation, directory),
+            customer_keys: customer_keys(rotation, record_index),
             proofs: fleet.share(&unproven),
             waits_for: waits_for.take(ROTATION_NAMES_MAX).collect(),
             not_waited_for: not_waited_for.take(ROTATION_NAMES_MAX).map(|id| (*id).clone()).collect(),
@@ -158,31 +159,31 @@ impl Progress {
 
 /// Versions of policies' keys that a generation does not open yet. One whose ciphertexts are all missing never opens
 /// again, and does not delay the rotation.
-fn unencrypted(directory: &Directory, generation: Generation) -> Vec<PolicyRef> {
-    let keys = directory.policies().map(|info| info.record.reference());
+fn unencrypted(record_index: &RecordIndex, generation: Generation) -> Vec<PolicyRef> {
+    let keys = record_index.policies().map(|info| info.record.reference());
     let is_there =
-        |key: &PolicyRef| directory.standing(&RecordKey::PolicyCiphertext(key.id.0, key.version, generation)).live;
-    keys.filter(|key| !is_there(key) && directory.encrypted_for(key).next().is_some()).collect()
+        |key: &PolicyRef| record_index.standing(&RecordKey::PolicyCiphertext(key.id.0, key.version, generation)).live;
+    keys.filter(|key| !is_there(key) && record_index.encrypted_for(key).next().is_some()).collect()
 }
 
 /// Next piece of work after a generation was destroyed: delete its ciphertexts, then end the rotation.
-fn ending(directory: &Directory) -> Next {
-    let destroyed = directory.systems().values().filter(|system| system.state == State::Destroyed);
+fn ending(record_index: &RecordIndex) -> Next {
+    let destroyed = record_index.systems().values().filter(|system| system.state == State::Destroyed);
     let destroyed: Vec<Generation> = destroyed.map(|system| system.generation).collect();
-    let ciphertexts = directory.policies().map(|info| info.record.reference()).flat_map(|key| {
+    let ciphertexts = record_index.policies().map(|info| info.record.reference()).flat_map(|key| {
         destroyed.iter().map(move |generation| RecordKey::PolicyCiphertext(key.id.0, key.version, *generation))
     });
-    let left: Vec<RecordKey> = ciphertexts.filter(|key| directory.standing(key).live).take(ENDED_AT_ONCE).collect();
+    let left: Vec<RecordKey> = ciphertexts.filter(|key| record_index.standing(key).live).take(ENDED_AT_ONCE).collect();
     if left.is_empty() { Next::Finish } else { Next::End(left) }
 }
 
 /// Customers' keys that lost machines could open, and how many of them are wrapped to a key that those cannot open.
-fn customer_keys(rotation: &Rotation, directory: &Directory) -> Share {
-    let (exposure, mut keys) = (Exposure::by(directory, rotation), Share::default());
-    for (key, count) in directory.uses().counts() {
-        if let Some(info) = directory.policy(key).filter(|info| exposure.covers(info)) {
+fn customer_keys(rotation: &Rotation, record_index: &RecordIndex) -> Share {
+    let (exposure, mut keys) = (Exposure::by(record_index, rotation), Share::default());
+    for (key, count) in record_index.uses().counts() {
+        if let Some(info) = record_index.policy(key).filter(|info| exposure.covers(info)) {
             keys.of += count;
-            keys.done += if exposure.reaches(directory, info) { 0 } else { count };
+            keys.done += if exposure.reaches(record_index, info) { 0 } else { count };
         }
     }
     keys
@@ -221,9 +222,9 @@ impl<'a> Fleet<'a> {
             keyless: 0,
             forced: rotation.forced,
         };
-        for (id, info) in seen.directory.trusted() {
-            let heard = seen.hearing.machines.get(id);
-            let ago = heard.map_or(seen.hearing.since, |heard| heard.ago);
+        for (id, info) in seen.record_index.trusted() {
+            let report = seen.hearing.machines.get(id);
+            let ago = report.map_or(seen.hearing.since, |report| report.ago);
             let is_silent = ago >= Duration::from_millis(SILENT_MS);
             let is_excluded = rotation.excluded.binary_search(id).is_ok();
             if is_silent || is_excluded {
@@ -234,7 +235,7 @@ impl<'a> Fleet<'a> {
                 fleet.silent += usize::from(!is_excluded);
                 fleet.keyless += usize::from(!is_excluded && info.words(rotation.generation).is_none());
             } else {
-                fleet.waited.push((id, heard));
+                fleet.waited.push((id, report));
             }
         }
         fleet
@@ -242,7 +243,7 @@ impl<'a> Fleet<'a> {
 
     /// Machines whose reported generation (`said`) is older than the new one.
     fn behind(&self, said: impl Fn(&GenerationReport) -> u32) -> Vec<Member<'a>> {
-        let is_behind = |(_, heard): &&Member<'a>| heard.map_or(0, &said) < self.generation.get();
+        let is_behind = |(_, report): &&Member<'a>| report.map_or(0, &said) < self.generation.get();
         self.waited.iter().filter(is_behind).copied().collect()
     }
 
@@ -270,31 +271,31 @@ impl<'a> Fleet<'a> {
     }
 
     /// Number of machines that report to any process of the authority, and of those that report to none.
-    fn heard(&self) -> (usize, usize) {
+    fn report(&self) -> (usize, usize) {
         let elsewhere = self.silent.min(usize::try_from(self.elsewhere.machines).unwrap_or(usize::MAX));
         (self.waited.len() + elsewhere, self.silent - elsewhere)
     }
 
     /// Are the machines of the other processes ready, too, and do enough machines report to any process?
     fn may_decide(&self, step: Step) -> bool {
-        let (heard, silent) = self.heard();
+        let (report, silent) = self.report();
         // With force, the records decide about machines that report to none: they contain which keys were issued.
         let unready = if self.forced { silent.min(self.keyless) } else { silent };
-        self.behind_elsewhere(step) == 0 && heard + silent - unready >= unready
+        self.behind_elsewhere(step) == 0 && report + silent - unready >= unready
     }
 }
 
 // === Waits ===
 
-fn waits_for_machine(id: &MachineId, heard: Option<&GenerationReport>, rotation: &Rotation) -> Blocker {
+fn waits_for_machine(id: &MachineId, report: Option<&GenerationReport>, rotation: &Rotation) -> Blocker {
     let (old, new) = (rotation.replaces, rotation.generation);
-    let what = if heard.map_or(0, |heard| heard.generation) < new.get() {
+    let what = if report.map_or(0, |report| report.generation) < new.get() {
         format!("no key of generation {new} yet")
     } else {
         format!("not shown yet that it works without generation {old}")
     };
-    let last =
-        heard.map_or_else(|| "no report yet".to_owned(), |heard| format!("last report {} s ago", heard.ago.as_secs()));
+    let last = report
+        .map_or_else(|| "no report yet".to_owned(), |report| format!("last report {} s ago", report.ago.as_secs()));
     Blocker {
         machine: Some(id.clone()),
         reason: format!("{what}, {last}"),
@@ -326,7 +327,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
     // At every step: machines that ask this process get no key of this generation.
     let missing = (step != Step::Done && (seen.access)(new) == Access::Missing).then_some(new);
     let generations: BTreeSet<Generation> = needed.into_iter().chain(missing).collect();
-    let is_prepared = seen.directory.systems().get(&new).is_some_and(|system| system.state == State::Prepared);
+    let is_prepared = seen.record_index.systems().get(&new).is_some_and(|system| system.state == State::Prepared);
     let lost = |generation: Generation| match generation == new && is_prepared {
         true => ", or cancel if it is lost: `cinnabar rotate cancel`",
         false => "",
@@ -340,7 +341,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
         Access::Missing => Some(other(
             format!(
                 "this process has no secret key of generation {generation}: copy system.{generation}.* from the data \
-                 folder of the process that made it{}",
+                 directory of the process that made it{}",
                 lost(generation)
             ),
             "cinnabar-issuer unseal --dir DIR --for 1h".to_owned(),
@@ -348,7 +349,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
     });
     let mut waits: Vec<Blocker> = sealed.collect();
     if matches!(step, Step::Switch | Step::Destroy) && !fleet.may_decide(step) {
-        let (behind, (heard, silent)) = (fleet.behind_elsewhere(step), fleet.heard());
+        let (behind, (report, silent)) = (fleet.behind_elsewhere(step), fleet.report());
         let named: Vec<Blocker> = fleet.named_elsewhere(step).map(|id| waits_elsewhere(id, step, rotation)).collect();
         if behind > 0 && !named.is_empty() {
             waits.extend(named);
@@ -359,7 +360,7 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
             false => String::new(),
         };
         let reason = match behind {
-            0 => format!("only {heard} of {} machines report{keyless}", heard + silent),
+            0 => format!("only {report} of {} machines report{keyless}", report + silent),
             _ => format!("machines that are not ready report to another process of the authority: {behind}"),
         };
         // Force replaces proofs, but not keys.

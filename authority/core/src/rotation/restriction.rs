@@ -17,12 +17,12 @@ use cinnabar_authority_api::http::{Effect, Preview, Restricted, RestrictionView,
 use cinnabar_authority_api::records::{Content, PolicyRef, Restriction};
 use cinnabar_authority_api::{DataCenterId, RecordKey, ZoneId};
 
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::{FEW_HOLDERS, Uploads};
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// A customer's own policy in use.
 struct OwnPolicyUse {
@@ -45,14 +45,14 @@ impl Restrictions {
 
     /// The restriction in force.
     pub fn current(&self) -> Option<RestrictionView> {
-        let directory = self.uploads.publisher.directory().read();
-        directory.rotations().restriction().map(Into::into)
+        let record_index = self.uploads.publisher.record_index().read();
+        record_index.rotations().restriction().map(Into::into)
     }
 
     /// Effects of a restriction, without setting it. Takes up to a millisecond for each policy in use.
     ///
     /// # Errors
-    /// The codes of policies; `no-data-centre` for a restriction that no live machine satisfies; `unavailable`.
+    /// The codes of policies; `no-data-center` for a restriction that no live machine satisfies; `unavailable`.
     pub fn preview(&self, text: &str) -> Result<Restricted, Problem> {
         self.wanted(text).and_then(|restriction| self.change(Some(&restriction)))
     }
@@ -86,10 +86,10 @@ impl Restrictions {
             return Err(no_holder(effect));
         }
         let details = [("condition", restriction.canonical.as_str()), ("text", restriction.text.as_str())];
-        tell(&self.uploads.audit, actor, "restrict keys", &RecordKey::Restriction, &details).await?;
-        let written = self.uploads.publisher.transact_urgently(|directory| {
+        record_action(&self.uploads.audit, actor, "restrict keys", &RecordKey::Restriction, &details).await?;
+        let written = self.uploads.publisher.transact_urgently(|record_index| {
             let mut plan = Plan::new();
-            let before = directory.rotations().restriction();
+            let before = record_index.rotations().restriction();
             if before.is_none_or(|before| before.compiled != restriction.compiled) {
                 plan.put(restriction.clone());
             } else {
@@ -112,10 +112,10 @@ impl Restrictions {
         if dry_run || self.current().is_none() {
             return Ok(lifted);
         }
-        tell(&self.uploads.audit, actor, "lift restriction", &RecordKey::Restriction, &[]).await?;
-        let written = self.uploads.publisher.transact_urgently(|directory| {
+        record_action(&self.uploads.audit, actor, "lift restriction", &RecordKey::Restriction, &[]).await?;
+        let written = self.uploads.publisher.transact_urgently(|record_index| {
             let mut plan = Plan::new();
-            if directory.rotations().restriction().is_some() {
+            if record_index.rotations().restriction().is_some() {
                 plan.end::<Restriction>(RecordKey::Restriction);
             }
             Ok::<_, Problem>((plan, ()))
@@ -127,11 +127,11 @@ impl Restrictions {
     /// Compares every policy in use with its form after the change.
     fn change(&self, wanted: Option<&Restriction>) -> Result<Restricted, Problem> {
         let (used, present, owns) = {
-            let directory = self.uploads.publisher.directory().read();
-            let used = used(&directory);
+            let record_index = self.uploads.publisher.record_index().read();
+            let used = used(&record_index);
             let owns: Vec<Option<OwnPolicy>> =
-                used.iter().map(|(_, used)| OwnPolicy::of(&directory, &used.sample)).collect();
-            (used, directory.rotations().restriction().cloned(), owns)
+                used.iter().map(|(_, used)| OwnPolicy::of(&record_index, &used.sample)).collect();
+            (used, record_index.rotations().restriction().cloned(), owns)
         };
         let cluster = &self.uploads.cluster;
         let (mut before, mut after, mut known) = (Vec::new(), Vec::new(), Vec::new());
@@ -146,10 +146,10 @@ impl Restrictions {
         let seen = self.uploads.policies.previews(after.iter().map(|after| &after.policy))?;
         let mut few_holders = Vec::new();
         let mut slower = ExtraWaits::default();
-        let directory = self.uploads.publisher.directory().read();
+        let record_index = self.uploads.publisher.record_index().read();
         for (n, (used, own)) in known.iter().enumerate() {
             slower.add(&before[n], &seen[n], used.keys);
-            let wants = |zone: &ZoneId| directory.zones().get(zone).map_or(0, |zone| zone.limits.data_centers_min);
+            let wants = |zone: &ZoneId| record_index.zones().get(zone).map_or(0, |zone| zone.limits.data_centers_min);
             let effect = Effect {
                 policy: after[n].own.to_string(),
                 canonical: own.canonical.clone(),
@@ -164,7 +164,7 @@ impl Restrictions {
             }
         }
         few_holders.sort_by_key(|effect| (effect.after, std::cmp::Reverse(effect.keys)));
-        let (loses_keys, regains_keys) = machines(&directory, present.as_ref(), wanted)?;
+        let (loses_keys, regains_keys) = machines(&record_index, present.as_ref(), wanted)?;
         Ok(Restricted {
             restriction: wanted.map(Into::into),
             keys: known.iter().map(|(used, _)| used.keys).sum(),
@@ -180,18 +180,18 @@ impl Restrictions {
 
 fn no_holder(effect: &Effect) -> Problem {
     let Effect { canonical, keys, .. } = effect;
-    let detail = format!("No data centre would hold `{canonical}` any more, with {keys} keys under it.");
+    let detail = format!("No data center would hold `{canonical}` any more, with {keys} keys under it.");
     Problem::new(Code::LastHolders, detail)
         .at("/policy")
         .hint(format!("Their sites would go offline. Restrict less, or send \"acknowledge\": [\"{FEW_HOLDERS}\"]."))
 }
 
 /// The customers' own policies in use, in the order of their ids.
-fn used(directory: &Directory) -> Vec<(PolicyId, OwnPolicyUse)> {
+fn used(record_index: &RecordIndex) -> Vec<(PolicyId, OwnPolicyUse)> {
     let mut all: BTreeMap<PolicyId, OwnPolicyUse> = BTreeMap::new();
-    for (zone, policies) in directory.uses().zones() {
+    for (zone, policies) in record_index.uses().zones() {
         for (policy, count) in policies {
-            let own = directory.rotations().own(&policy.id.0);
+            let own = record_index.rotations().own(&policy.id.0);
             let used =
                 all.entry(own).or_insert_with(|| OwnPolicyUse { sample: *policy, keys: 0, zones: BTreeSet::new() });
             used.keys += count;
@@ -205,9 +205,9 @@ fn used(directory: &Directory) -> Vec<(PolicyId, OwnPolicyUse)> {
 
 type Machines = BTreeMap<DataCenterId, usize>;
 
-/// Machines that satisfy only the present restriction, and those that satisfy only the wanted one, by data centre.
+/// Machines that satisfy only the present restriction, and those that satisfy only the wanted one, by data center.
 fn machines(
-    directory: &Directory,
+    record_index: &RecordIndex,
     present: Option<&Restriction>,
     wanted: Option<&Restriction>,
 ) -> Result<(Machines, Machines), Problem> {
@@ -220,7 +220,7 @@ fn machines(
     let (mut loses, mut regains) = (Machines::new(), Machines::new());
     // Machines of one kind share their attributes.
     let mut verdicts: HashMap<*const Attributes, (bool, bool)> = HashMap::new();
-    for (_, machine) in directory.trusted() {
+    for (_, machine) in record_index.trusted() {
         let Some((_, set)) = machine.issued.last() else { continue };
         let verdict = verdicts.entry(Arc::as_ptr(set)).or_insert_with(|| (meets(&present, set), meets(&wanted, set)));
         let changed = match verdict {

@@ -72,7 +72,7 @@ fn keys() -> &'static (PublicKey, Vec<(PolicyRecord, Bytes)>) {
 
 /// A system with machines that report. The rotation's decisions are carried out immediately.
 struct Sim {
-    directory: Directory,
+    record_index: RecordIndex,
     hearing: GenerationReports,
     /// Counts from another process.
     others: Tally,
@@ -85,10 +85,10 @@ struct Sim {
 
 impl Sim {
     fn new() -> Self {
-        let directory = Directory::new(Verifier::new(cluster(), signing_key().verifying_key()));
+        let record_index = RecordIndex::new(Verifier::new(cluster(), signing_key().verifying_key()));
         let hearing = GenerationReports { since: Duration::from_millis(SILENT_MS), ..GenerationReports::default() };
         let (others, pending) = (Tally::default(), Pending::default());
-        let mut sim = Self { directory, hearing, others, pending, sealed: false, missing: None };
+        let mut sim = Self { record_index, hearing, others, pending, sealed: false, missing: None };
         sim.put(sim.system(1, State::Active));
         for n in 0..MACHINES {
             let country = if n == 0 { "RU" } else { "DE" };
@@ -109,7 +109,7 @@ impl Sim {
     fn put<T: Content>(&mut self, content: T) {
         let mut plan = Plan::new();
         plan.put(content);
-        plan.apply(&mut self.directory, &signing_key(), NOW_MS);
+        plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
 
     fn say(&mut self, n: u8, generation: u32, proven: u32) {
@@ -121,16 +121,16 @@ impl Sim {
         let (record, ciphertext) = keys().1[n].clone();
         let mut plan = Plan::new();
         let states = [State::Prepared, State::Active];
-        for system in self.directory.systems().values().filter(|system| states.contains(&system.state)) {
+        for system in self.record_index.systems().values().filter(|system| states.contains(&system.state)) {
             let (generation, ciphertext) = (system.generation, ciphertext.clone());
             plan.put(PolicyCiphertext { id: record.id, version: record.version, generation, ciphertext });
         }
         plan.put(record);
-        plan.apply(&mut self.directory, &signing_key(), NOW_MS);
+        plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
 
     fn start(&mut self, because: Because) {
-        let (old, new) = (self.active(), next_number(&self.directory).unwrap());
+        let (old, new) = (self.active(), next_number(&self.record_index).unwrap());
         let mut plan = Plan::new();
         plan.put(self.system(new.get(), State::Prepared));
         plan.put(Rotation {
@@ -143,22 +143,22 @@ impl Sim {
             forced: false,
             ended_ms: 0,
         });
-        plan.apply(&mut self.directory, &signing_key(), NOW_MS);
+        plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
 
     fn active(&self) -> Generation {
-        self.directory.active_system().unwrap().generation
+        self.record_index.active_system().unwrap().generation
     }
 
     fn progress(&self) -> Option<(Rotation, Progress)> {
-        let rotation = self.directory.rotations().newest()?.clone();
+        let rotation = self.record_index.rotations().newest()?.clone();
         let access = |generation: Generation| match self.missing {
             Some(missing) if missing == generation => Access::Missing,
             _ if self.sealed => Access::Sealed,
             _ => Access::Open,
         };
-        let Self { directory, hearing, others, pending, .. } = self;
-        let seen = Observations { directory, hearing, others: *others, pending: *pending, access: &access };
+        let Self { record_index, hearing, others, pending, .. } = self;
+        let seen = Observations { record_index, hearing, others: *others, pending: *pending, access: &access };
         let progress = Progress::of(&rotation, &seen);
         Some((rotation, progress))
     }
@@ -176,20 +176,20 @@ impl Sim {
                 plan.put(PolicyCiphertext { id: *id, version: *version, generation, ciphertext });
             }
         }
-        plan_next(&self.directory, &mut plan, &rotation, &progress.next, NOW_MS);
-        plan.apply(&mut self.directory, &signing_key(), NOW_MS);
+        plan_next(&self.record_index, &mut plan, &rotation, &progress.next, NOW_MS);
+        plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
         progress.next
     }
 
     /// Makes an operator's change; a refused one has no effect.
     fn change(&mut self, change: &Change) {
-        let Ok((_, plan)) = planned(&self.directory, change) else { return };
-        plan.apply(&mut self.directory, &signing_key(), NOW_MS);
+        let Ok((_, plan)) = planned(&self.record_index, change) else { return };
+        plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
 
     /// Issues a key of a generation to a machine, which does not report it.
     fn issue(&mut self, n: u8, number: u32) {
-        let mut record = self.directory.machines()[&machine(n)].record(&machine(n));
+        let mut record = self.record_index.machines()[&machine(n)].record(&machine(n));
         let attributes = record.issued[0].attributes.clone();
         record.issued.push(Issued { generation: generation(number), attributes });
         self.put(record);
@@ -239,8 +239,8 @@ fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
     assert_eq!(sim.look(), Next::Destroy);
     assert!(matches!(sim.look(), Next::End(ciphertexts) if ciphertexts.len() == 2));
     assert_eq!((sim.look(), sim.step()), (Next::Finish, Step::Done));
-    assert!(sim.directory.rotations().current().is_none());
-    let encrypted = |n: usize| sim.directory.encrypted_for(&keys().1[n].0.reference()).collect::<Vec<_>>();
+    assert!(sim.record_index.rotations().current().is_none());
+    let encrypted = |n: usize| sim.record_index.encrypted_for(&keys().1[n].0.reference()).collect::<Vec<_>>();
     assert_eq!((encrypted(0), encrypted(1)), (vec![generation(2)], vec![generation(2)]));
 }
 
@@ -330,10 +330,10 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     assert_eq!((sim.waits().0, sim.progress().unwrap().1.is_cancelled), (vec![], true));
     assert!(matches!(sim.look(), Next::End(ciphertexts) if ciphertexts.len() == 2));
     assert_eq!((sim.look(), sim.step()), (Next::Finish, Step::Done));
-    assert_eq!((sim.active(), next_number(&sim.directory).unwrap()), (generation(1), generation(3)));
+    assert_eq!((sim.active(), next_number(&sim.record_index).unwrap()), (generation(1), generation(3)));
     // The cancelled rotation took no key from any machine: none must be wrapped again.
-    assert!(pending(&sim.directory).is_none());
-    let refused = |sim: &Sim| planned(&sim.directory, &Change::Cancel).err().map(|problem| problem.code());
+    assert!(pending(&sim.record_index).is_none());
+    let refused = |sim: &Sim| planned(&sim.record_index, &Change::Cancel).err().map(|problem| problem.code());
     assert_eq!(refused(&sim), Some(Code::NotFound));
     // The next rotation is past its switch and cannot be cancelled.
     sim.missing = None;
@@ -367,7 +367,7 @@ fn a_policy_key_without_ciphertexts_blocks_no_rotation() {
     let lost = keys().1[1].0.reference();
     let mut plan = Plan::new();
     plan.end::<PolicyCiphertext>(RecordKey::PolicyCiphertext(lost.id.0, lost.version, generation(1)));
-    plan.apply(&mut sim.directory, &signing_key(), NOW_MS);
+    plan.apply(&mut sim.record_index, &signing_key(), NOW_MS);
     sim.start(Because::Routine);
     assert!(matches!(sim.look(), Next::Encrypt(keys) if !keys.contains(&lost)));
     assert_eq!(sim.step(), Step::Issue);
@@ -402,9 +402,9 @@ fn a_record_that_takes_a_generation_back_is_refused() {
     }
     let mut refused = |system: System| {
         let key = system.key();
-        let (previous, index) = (sim.directory.standing(&key).version, sim.directory.index() + 1);
+        let (previous, index) = (sim.record_index.standing(&key).version, sim.record_index.index() + 1);
         let record = Signer { cluster: &cluster(), key: &signing_key() }.sign(system, previous, NOW_MS).unwrap();
-        sim.directory.take(&key.to_bytes(), &record, index).unwrap_err().source.to_string()
+        sim.record_index.take(&key.to_bytes(), &record, index).unwrap_err().source.to_string()
     };
     let system = |number, state| System {
         generation: generation(number),
@@ -456,19 +456,20 @@ fn events() -> impl Strategy<Value = Event> {
 
 impl Sim {
     fn happen(&mut self, event: Event) {
-        let newest = self.directory.systems().last_key_value().unwrap().0.get();
-        let proven = |sim: &Self, n| sim.hearing.machines.get(&machine(n)).map_or(0, |heard| heard.proven);
+        let newest = self.record_index.systems().last_key_value().unwrap().0.get();
+        let proven = |sim: &Self, n| sim.hearing.machines.get(&machine(n)).map_or(0, |report| report.proven);
         match event {
             Event::Look => drop(self.look()),
             Event::Fetch(n) => self.say(n, newest, proven(self, n)),
             Event::Prove(n) => self.say(n, newest, self.active().get()),
             Event::FallSilent(n) => drop(self.hearing.machines.remove(&machine(n))),
-            Event::Upload(n) if self.directory.newest_policy(&keys().1[n].0.id.0).is_none() => self.upload(n),
-            Event::Revoke(n) if !self.directory.revoked().contains_key(&machine(n)) => {
+            Event::Upload(n) if self.record_index.newest_policy(&keys().1[n].0.id.0).is_none() => self.upload(n),
+            Event::Revoke(n) if !self.record_index.revoked().contains_key(&machine(n)) => {
                 self.put(Revoked { id: machine(n), at_ms: NOW_MS, reason: "lost".to_owned() });
             }
             Event::Start
-                if self.directory.live_generations().count() == 1 && self.directory.rotations().current().is_none() =>
+                if self.record_index.live_generations().count() == 1
+                    && self.record_index.rotations().current().is_none() =>
             {
                 self.start(Because::Routine);
             }
@@ -482,10 +483,10 @@ impl Sim {
     /// Machines that the rotation waits for and that have not proved that they work with the new generation only; with
     /// force, those without a key of it.
     fn unproven(&self, rotation: &Rotation) -> BTreeSet<MachineId> {
-        let trusted = self.directory.trusted().map(|(id, _)| id).filter(|id| !rotation.excluded.contains(id));
+        let trusted = self.record_index.trusted().map(|(id, _)| id).filter(|id| !rotation.excluded.contains(id));
         let is_behind = |id: &&MachineId| {
-            let come_to = |heard: &GenerationReport| if rotation.forced { heard.generation } else { heard.proven };
-            self.hearing.machines.get(*id).is_some_and(|heard| come_to(heard) < rotation.generation.get())
+            let come_to = |report: &GenerationReport| if rotation.forced { report.generation } else { report.proven };
+            self.hearing.machines.get(*id).is_some_and(|report| come_to(report) < rotation.generation.get())
         };
         trusted.filter(is_behind).cloned().collect()
     }
@@ -500,10 +501,11 @@ proptest! {
         let mut sim = Sim::new();
         let mut before: BTreeMap<Generation, State> = BTreeMap::new();
         for event in history {
-            let (last, current) = (sim.active(), sim.directory.rotations().current().cloned());
+            let (last, current) = (sim.active(), sim.record_index.rotations().current().cloned());
             let (unproven, pending) = (current.as_ref().map(|one| sim.unproven(one)), sim.pending);
             sim.happen(event);
-            let states: BTreeMap<_, _> = sim.directory.systems().iter().map(|(n, system)| (*n, system.state)).collect();
+            let states: BTreeMap<_, _> =
+                sim.record_index.systems().iter().map(|(n, system)| (*n, system.state)).collect();
             for (number, state) in &before {
                 prop_assert!(states[number] >= *state);
             }
@@ -512,8 +514,8 @@ proptest! {
             prop_assert!(count(State::Prepared) + count(State::Retiring) <= 1, "a machine holds two keys at most");
             prop_assert!(sim.active() >= last);
             // The active generation opens every key in use.
-            for info in sim.directory.policies() {
-                let open: Vec<Generation> = sim.directory.encrypted_for(&info.record.reference()).collect();
+            for info in sim.record_index.policies() {
+                let open: Vec<Generation> = sim.record_index.encrypted_for(&info.record.reference()).collect();
                 prop_assert!(open.contains(&sim.active()), "{open:?}");
             }
             if let (Some(rotation), Some(unproven)) = (current, unproven) {
@@ -532,6 +534,6 @@ proptest! {
             (0..MACHINES).for_each(|n| sim.happen(Event::Prove(n)));
             sim.look();
         }
-        prop_assert!(sim.directory.rotations().current().is_none(), "{:?}", sim.progress());
+        prop_assert!(sim.record_index.rotations().current().is_none(), "{:?}", sim.progress());
     }
 }

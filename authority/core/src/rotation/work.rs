@@ -9,13 +9,13 @@ use futures::StreamExt as _;
 
 use super::Rotations;
 use super::progress::Next;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::fleet::reports::GenerationReports;
 use crate::issuer::OURSELVES;
 use crate::limits::CIPHERTEXTS_BYTES_MAX;
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 use crate::{failpoint, metrics};
 
 /// Number of policy keys that are opened and encrypted at the same time: more than there are cores, since each also
@@ -29,8 +29,8 @@ impl Rotations {
     pub(super) async fn forget_destroyed(&self) -> Result<(), Problem> {
         let here = self.issuer.generations();
         let destroyed: Vec<Generation> = {
-            let directory = self.publisher.directory().read();
-            let state = |generation: &Generation| directory.systems().get(generation).map(|system| system.state);
+            let record_index = self.publisher.record_index().read();
+            let state = |generation: &Generation| record_index.systems().get(generation).map(|system| system.state);
             here.into_iter().filter(|generation| state(generation) == Some(State::Destroyed)).collect()
         };
         let kept = self.issuer.kept();
@@ -44,7 +44,7 @@ impl Rotations {
 
     /// Encrypts policy keys for a generation. One that does not open does not delay the others.
     pub(super) async fn encrypt(&self, generation: Generation, keys: &[PolicyRef]) -> Result<(), Problem> {
-        let system = self.publisher.directory().read().systems().get(&generation).cloned();
+        let system = self.publisher.record_index().read().systems().get(&generation).cloned();
         let system = system.ok_or_else(|| internal("a rotation", &"its generation has no record"))?;
         let public = self.issuer.blocking(move || system.public_key()).await?;
         let public = public.map_err(|error| internal("a system public key", &error))?;
@@ -67,7 +67,7 @@ impl Rotations {
             }
         }
         for piece in pieces(made) {
-            let written = self.publisher.transact(|directory| Ok::<_, Problem>((put(directory, &piece), ())));
+            let written = self.publisher.transact(|record_index| Ok::<_, Problem>((put(record_index, &piece), ())));
             failpoint::step("encrypt", written).await?;
         }
         fault.map_or(Ok(()), Err)
@@ -80,7 +80,7 @@ impl Rotations {
         key: PolicyRef,
     ) -> Result<PolicyCiphertext, Problem> {
         let secret = self.issuer.policy_key(&key, "rotation").await?;
-        let record = self.publisher.directory().read().policy(&key).map(|info| info.record.clone());
+        let record = self.publisher.record_index().read().policy(&key).map(|info| info.record.clone());
         let record = record.ok_or_else(|| internal("a policy key", &"its record is missing"))?;
         let (public, rng, cluster) = (public.clone(), self.env.rng.clone(), self.publisher.cluster().clone());
         let encrypted = self.issuer.blocking(move || -> Result<PolicyCiphertext, Problem> {
@@ -102,7 +102,7 @@ impl Rotations {
         next: &Next,
         hearing: &GenerationReports,
     ) -> Result<(), Problem> {
-        let (step, act) = match next {
+        let (step, action) = match next {
             Next::Switch => ("switch", "switch generation"),
             Next::Destroy => ("destroy", "destroy generation"),
             Next::End(_) => ("end ciphertexts", "end ciphertexts of destroyed generations"),
@@ -110,28 +110,28 @@ impl Rotations {
             Next::Encrypt(_) | Next::Wait => return Ok(()),
         };
         let (old, new) = (rotation.replaces, rotation.generation);
-        tell(&self.audit, OURSELVES, act, &format!("generation {old} to {new}"), &[]).await?;
+        record_action(&self.audit, OURSELVES, action, &format!("generation {old} to {new}"), &[]).await?;
         let now_ms = self.env.clock.unix_ms();
-        let written = self.publisher.transact(|directory| {
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if let Some(rotation) = directory.rotations().of(new).filter(|one| one.is_under_way() && !one.paused)
-                && self.progress(directory, rotation, hearing).next == *next
+            if let Some(rotation) = record_index.rotations().of(new).filter(|one| one.is_under_way() && !one.paused)
+                && self.progress(record_index, rotation, hearing).next == *next
             {
-                plan_next(directory, &mut plan, rotation, next, now_ms);
+                plan_next(record_index, &mut plan, rotation, next, now_ms);
             }
             Ok::<_, Problem>((plan, ()))
         });
         let (_, index) = failpoint::step(step, written).await?;
         if index > 0 {
-            tracing::info!(index, old = %old, new = %new, act, "rotation");
+            tracing::info!(index, old = %old, new = %new, action, "rotation");
         }
         Ok(())
     }
 }
 
-pub(super) fn plan_next(directory: &Directory, plan: &mut Plan, rotation: &Rotation, next: &Next, now_ms: u64) {
+pub(super) fn plan_next(record_index: &RecordIndex, plan: &mut Plan, rotation: &Rotation, next: &Next, now_ms: u64) {
     let mut state = |generation: Generation, state: State| {
-        if let Some(system) = directory.systems().get(&generation) {
+        if let Some(system) = record_index.systems().get(&generation) {
             plan.put(System { state, ..system.clone() });
         }
     };
@@ -177,16 +177,16 @@ fn pieces(made: Vec<PolicyCiphertext>) -> Vec<Vec<PolicyCiphertext>> {
 }
 
 /// Plans the ciphertexts that are still missing, of policy keys that still exist.
-fn put(directory: &Directory, ciphertexts: &[PolicyCiphertext]) -> Plan {
+fn put(record_index: &RecordIndex, ciphertexts: &[PolicyCiphertext]) -> Plan {
     let mut plan = Plan::new();
     let is_in_use = |generation: &Generation| {
-        directory.systems().get(generation).is_some_and(|system| system.state != State::Destroyed)
+        record_index.systems().get(generation).is_some_and(|system| system.state != State::Destroyed)
     };
     // An operator may have cancelled the rotation meanwhile.
     for ciphertext in ciphertexts.iter().filter(|ciphertext| is_in_use(&ciphertext.generation)) {
         let key = PolicyRef { id: ciphertext.id, version: ciphertext.version };
-        let is_there = directory.policy(&key).is_some_and(|info| info.record.state != State::Destroyed);
-        if is_there && !directory.standing(&ciphertext.key()).live {
+        let is_there = record_index.policy(&key).is_some_and(|info| info.record.state != State::Destroyed);
+        if is_there && !record_index.standing(&ciphertext.key()).live {
             plan.rest_on(RecordKey::Policy(key.id.0, key.version));
             plan.rest_on(RecordKey::System(ciphertext.generation));
             plan.put(ciphertext.clone());

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use self::records::{Exchange, Rewrapped};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
 use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};
@@ -39,15 +39,15 @@ use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
 use crate::limits::{
-    MINTED_AT_ONCE, REWRAPPED_AT_ONCE, REWRAPPED_BATCHES, REWRAPPED_BYTES_MAX, REWRAPPED_PER_LOOK, REWRAPPED_READS,
+    MINTED_AT_ONCE, REWRAPPED_AT_ONCE, REWRAPPED_BATCHES, REWRAPPED_BYTES_MAX, REWRAPPED_PER_PASS, REWRAPPED_READS,
 };
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::{Directory, PolicyInfo};
 use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::record_index::{PolicyInfo, RecordIndex};
 use crate::words;
 
 /// Time between two checks while the rotation and the restriction do not change.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to the next check after one that did not finish its work.
 const PAUSE: Duration = Duration::from_secs(5);
 /// Reason for opening policy keys, in the audit log.
@@ -71,51 +71,51 @@ impl Pending {
 
 /// The two rules, for one state of the records.
 struct Rules<'a> {
-    directory: &'a Directory,
+    record_index: &'a RecordIndex,
     exposure: Exposure,
     /// Has an operator paused the rotation? Then only restrictions are enforced.
     paused: bool,
 }
 
 impl<'a> Rules<'a> {
-    fn new(directory: &'a Directory) -> Self {
-        let paused = directory.rotations().current().is_some_and(|rotation| rotation.paused);
-        Self { directory, exposure: Exposure::of(directory), paused }
+    fn new(record_index: &'a RecordIndex) -> Self {
+        let paused = record_index.rotations().current().is_some_and(|rotation| rotation.paused);
+        Self { record_index, exposure: Exposure::of(record_index), paused }
     }
 
     /// The key to which secrets that are wrapped to `policy` should be wrapped; none if that key does not exist yet.
     fn right(&self, policy: &PolicyRef) -> Option<&'a PolicyInfo> {
-        let rotations = self.directory.rotations();
+        let rotations = self.record_index.rotations();
         let effective = rotations.effective(&rotations.own(&policy.id.0))?;
-        self.exposure.usable(self.directory, &effective)
+        self.exposure.usable(self.record_index, &effective)
     }
 
     /// Policy keys in use that are not the right ones, with the number of secrets under each. Without those whose
     /// ciphertexts are missing: nobody can open what is wrapped to them.
     fn broken(&self) -> impl Iterator<Item = (PolicyRef, usize)> {
-        let counts = self.directory.uses().counts().map(|(policy, count)| (*policy, count));
+        let counts = self.record_index.uses().counts().map(|(policy, count)| (*policy, count));
         counts.filter(move |(policy, _)| {
             let is_right = self.right(policy).is_some_and(|right| right.record.reference() == *policy);
-            !is_right && self.directory.encrypted_for(policy).next().is_some()
+            !is_right && self.record_index.encrypted_for(policy).next().is_some()
         })
     }
 
     /// As [`Rules::broken`], without the keys that wait for a paused rotation.
     fn to_do(&self) -> impl Iterator<Item = (PolicyRef, usize)> {
-        let rotations = self.directory.rotations();
+        let rotations = self.record_index.rotations();
         let is_restricted = move |id: &PolicyId| rotations.effective(&rotations.own(id)) == Some(*id);
         self.broken().filter(move |(policy, _)| !(self.paused && is_restricted(&policy.id.0)))
     }
 }
 
 /// Work that the rules still require, from the records only. Takes some microseconds for each policy in use.
-pub fn pending(directory: &Directory) -> Pending {
-    let rules = Rules::new(directory);
+pub fn pending(record_index: &RecordIndex) -> Pending {
+    let rules = Rules::new(record_index);
     let (mut without_key, mut customer_keys) = (HashSet::new(), 0);
     for (policy, count) in rules.broken() {
         customer_keys += count;
         if rules.right(&policy).is_none() {
-            without_key.insert(directory.rotations().own(&policy.id.0));
+            without_key.insert(record_index.rotations().own(&policy.id.0));
         }
     }
     Pending { policy_keys: without_key.len(), customer_keys }
@@ -152,7 +152,7 @@ impl Wrapping {
     /// Enforces the rules until the future is dropped. A change of a rotation or a restriction starts a check
     /// immediately.
     pub async fn run(self: Arc<Self>) {
-        let changed = self.publisher().directory().read().rewrap().clone();
+        let changed = self.publisher().record_index().read().rewrap().clone();
         let mut said = None;
         loop {
             let found = self.look().await;
@@ -162,7 +162,7 @@ impl Wrapping {
                 tracing::warn!(problem, "keys are not wrapped again yet");
             }
             said = problem;
-            let pause = if done { LOOK_EVERY } else { PAUSE };
+            let pause = if done { POLL_INTERVAL } else { PAUSE };
             let _ = tokio::time::timeout(pause, changed.notified()).await;
         }
     }
@@ -173,7 +173,7 @@ impl Wrapping {
     /// `sealed` when secrets must be wrapped again and the system secret keys are sealed; `unavailable`.
     pub async fn look(&self) -> Result<Pending, Problem> {
         let _one_at_a_time = self.looking.lock().await;
-        let look = || pending(&self.publisher().directory().read());
+        let look = || pending(&self.publisher().record_index().read());
         let mut left = look();
         if left.is_none() {
             return Ok(left);
@@ -194,12 +194,12 @@ impl Wrapping {
     /// Makes the next key of every policy in use that has no usable one. The system secret keys may be sealed.
     async fn renew(&self) -> Result<(), Problem> {
         let wanted: Vec<OwnPolicy> = {
-            let directory = self.publisher().directory().read();
-            let rules = Rules::new(&directory);
+            let record_index = self.publisher().record_index().read();
+            let rules = Rules::new(&record_index);
             let mut known = HashSet::new();
             let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
-            let without = without.filter(|(policy, _)| known.insert(directory.rotations().own(&policy.id.0)));
-            without.filter_map(|(policy, _)| OwnPolicy::of(&directory, &policy)).collect()
+            let without = without.filter(|(policy, _)| known.insert(record_index.rotations().own(&policy.id.0)));
+            without.filter_map(|(policy, _)| OwnPolicy::of(&record_index, &policy)).collect()
         };
         let mut made = stream::iter(wanted).map(|own| self.make(own)).buffer_unordered(MINTED_AT_ONCE);
         let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -219,11 +219,11 @@ impl Wrapping {
     async fn make(&self, own: OwnPolicy) -> Result<Option<NewKey>, Problem> {
         let made = self.uploads.blocking(move |uploads| {
             let (restriction, cluster) = {
-                let directory = uploads.publisher.directory().read();
-                (directory.rotations().restriction().cloned(), &uploads.cluster)
+                let record_index = uploads.publisher.record_index().read();
+                (record_index.rotations().restriction().cloned(), &uploads.cluster)
             };
             let policy = Effective::of(own, restriction.as_ref(), cluster)?;
-            let next = KeyRequirements::of(&uploads.publisher.directory().read(), &policy.id)?;
+            let next = KeyRequirements::of(&uploads.publisher.record_index().read(), &policy.id)?;
             NewKey::make(&policy, next, cluster, &*uploads.env.rng)
         });
         match made.await {
@@ -242,15 +242,15 @@ impl Wrapping {
         }
         let names = keys.iter().map(|key| key.record().key().to_string()).collect::<Vec<_>>().join(" ");
         let subject = format!("{} policy keys", keys.len());
-        tell(&self.uploads.audit, OURSELVES, "make policy keys", &subject, &[("records", &names)]).await?;
-        let written = self.publisher().transact(|directory| {
+        record_action(&self.uploads.audit, OURSELVES, "make policy keys", &subject, &[("records", &names)]).await?;
+        let written = self.publisher().transact(|record_index| {
             let mut plan = Plan::new();
             // An upload may have made one meanwhile.
-            for key in keys.iter().filter(|key| key.is_next(directory)) {
+            for key in keys.iter().filter(|key| key.is_next(record_index)) {
                 key.put(&mut plan);
             }
             if !plan.is_empty() {
-                rest_on_rules(directory, &mut plan);
+                rest_on_rules(record_index, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -260,13 +260,13 @@ impl Wrapping {
     // === Customers' keys ===
 
     async fn wrap(&self) -> Result<(), Problem> {
-        if Rules::new(&self.publisher().directory().read()).to_do().next().is_none() {
+        if Rules::new(&self.publisher().record_index().read()).to_do().next().is_none() {
             return Ok(());
         }
         self.issuer.check_open()?;
-        let batches = batches(&self.publisher().directory().read());
+        let batches = batches(&self.publisher().record_index().read());
         let count: usize = batches.iter().map(|(_, keys)| keys.len()).sum();
-        tell(&self.uploads.audit, OURSELVES, WHY, &words::count(count, "key", "keys"), &[]).await?;
+        record_action(&self.uploads.audit, OURSELVES, WHY, &words::count(count, "key", "keys"), &[]).await?;
         let failed = Mutex::new(None);
         let wrapped = stream::iter(batches).for_each_concurrent(REWRAPPED_BATCHES, |batch| async {
             // After the first failure no further batch starts; those that have started run to their end.
@@ -284,8 +284,8 @@ impl Wrapping {
             return Ok(());
         }
         let right = {
-            let directory = self.publisher().directory().read();
-            Rules::new(&directory).right(&old.policy).map(|right| right.record.clone())
+            let record_index = self.publisher().record_index().read();
+            Rules::new(&record_index).right(&old.policy).map(|right| right.record.clone())
         };
         // The policy's key could not be made, or is being replaced again: the next check handles it.
         let Some(right) = right else { return Ok(()) };
@@ -323,10 +323,10 @@ impl Wrapping {
         }
     }
 
-    /// Reads records that are at least as new as the directory's.
+    /// Reads records that are at least as new as the record index's.
     async fn read(&self, keys: Vec<RecordKey>) -> Result<Vec<(RecordKey, Bytes)>, Problem> {
         let read = |key: RecordKey| async move {
-            let at_least = self.publisher().directory().read().standing(&key).mod_index;
+            let at_least = self.publisher().record_index().read().standing(&key).mod_index;
             let request = GetRequest { at_least, ..Client::get_request(key.to_bytes()) };
             let found = self.publisher().client().get(request).await.map_err(PublishError::from)?;
             Ok::<_, Problem>((key, found.value))
@@ -335,18 +335,18 @@ impl Wrapping {
     }
 
     async fn put_records(&self, under: &PolicyRef, to: &PolicyRecord, records: &[Rewrapped]) -> Result<(), Problem> {
-        let written = self.publisher().transact(|directory| {
+        let written = self.publisher().transact(|record_index| {
             let mut plan = Plan::new();
-            let right = Rules::new(directory).right(under).map(|right| right.record.reference());
+            let right = Rules::new(record_index).right(under).map(|right| right.record.reference());
             if right != Some(to.reference()) {
                 return Ok((plan, ()));
             }
-            for record in records.iter().filter(|one| directory.standing(&one.key).version == one.version) {
+            for record in records.iter().filter(|one| record_index.standing(&one.key).version == one.version) {
                 record.put(&mut plan);
             }
             if !plan.is_empty() {
                 plan.rest_on(to.key());
-                rest_on_rules(directory, &mut plan);
+                rest_on_rules(record_index, &mut plan);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -365,26 +365,26 @@ fn unless_contended(written: Result<(), Problem>) -> Result<(), Problem> {
 }
 
 /// The secrets that must be wrapped again, found in one pass over all secrets for any number of policies.
-fn batches(directory: &Directory) -> Vec<Batch> {
+fn batches(record_index: &RecordIndex) -> Vec<Batch> {
     let mut groups: HashMap<PolicyRef, Vec<RecordKey>> =
-        Rules::new(directory).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
-    let mut left = REWRAPPED_PER_LOOK;
+        Rules::new(record_index).to_do().map(|(policy, _)| (policy, Vec::new())).collect();
+    let mut left = REWRAPPED_PER_PASS;
     let mut add = |policy: &PolicyRef, key: &dyn Fn() -> RecordKey| {
         if let Some(keys) = groups.get_mut(policy).filter(|_| left > 0) {
             keys.push(key());
             left -= 1;
         }
     };
-    for ((zone, id), info) in directory.certs() {
+    for ((zone, id), info) in record_index.certs() {
         add(&info.policy, &|| RecordKey::Cert(zone.clone(), id.clone()));
     }
-    for ((zone, name), policy) in directory.secrets() {
+    for ((zone, name), policy) in record_index.secrets() {
         add(policy, &|| RecordKey::Secret(zone.clone(), name.clone()));
     }
-    for ((zone, id), info) in &directory.requests().waiting {
+    for ((zone, id), info) in &record_index.requests().waiting {
         add(&info.policy, &|| RecordKey::Request(zone.clone(), id.clone()));
     }
-    for ((zone, id), replaced) in directory.rotations().replaced() {
+    for ((zone, id), replaced) in record_index.rotations().replaced() {
         add(&replaced.cert.policy, &|| RecordKey::Undo(zone.clone(), id.clone()));
     }
     let mut batches = Vec::new();
@@ -405,10 +405,10 @@ fn wrap_again(
 ) -> Result<Vec<Rewrapped>, Problem> {
     let public = PolicyPublicKey::from_bytes(to.public_key).map_err(|error| internal("a policy's key", &error))?;
     let mut random = generator(&*uploads.env.rng).map_err(|error| internal("no randomness", &error))?;
-    let verifier = uploads.publisher.directory().read().verifier().clone();
+    let verifier = uploads.publisher.record_index().read().verifier().clone();
     let exchange = Exchange { from: secret, to: to.reference(), public: &public, cluster: &uploads.cluster };
     let earlier =
-        |before: &[PolicyRef]| earlier_bounded(&uploads.publisher.directory().read(), before, *under, exchange.to);
+        |before: &[PolicyRef]| earlier_bounded(&uploads.publisher.record_index().read(), before, *under, exchange.to);
     let mut made = Vec::with_capacity(found.len());
     for (key, value) in found {
         let refused = |error: &dyn std::fmt::Display| tracing::error!(%key, %error, "a key cannot be wrapped again");

@@ -15,8 +15,8 @@ const EU: &str = "region: EU";
 
 fn look(fixture: &Fixture, silent: &[&str]) -> Alarms {
     let silent = silent.iter().map(|name| id(name)).collect();
-    let index = answering(&fixture.directory, &silent);
-    evaluate(&fixture.directory, &silent, &index, &fixture.inventory)
+    let index = answering(&fixture.record_index, &silent);
+    evaluate(&fixture.record_index, &silent, &index, &fixture.inventory)
 }
 
 /// Actual and expected number of holders of each weak policy.
@@ -30,7 +30,7 @@ fn accept(fixture: &mut Fixture, policy: PolicyId, holders: u16) {
 
 #[test]
 fn a_policy_is_weak_below_its_zones_minimum_or_the_accepted_count() {
-    // Frankfurt and Amsterdam are in the union; the zone wants three data centres.
+    // Frankfurt and Amsterdam are in the union; the zone wants three data centers.
     let mut fixture = Fixture::issued();
     let policy = fixture.put_key(1, EU);
     fixture.put_key(2, "");
@@ -45,7 +45,7 @@ fn a_policy_is_weak_below_its_zones_minimum_or_the_accepted_count() {
     assert_eq!((weak(&alarms), alarms.silent), (vec![(1, 2)], 3));
     let alarms = look(&fixture, &["fra-1", "fra-2", "ams-1", "ams-2"]);
     assert_eq!((weak(&alarms), alarms.without_holders), (vec![(0, 2)], 1));
-    assert!(alarms.lines()[0].contains("No data centre holds `region: EU`"), "{:?}", alarms.lines());
+    assert!(alarms.lines()[0].contains("No data center holds `region: EU`"), "{:?}", alarms.lines());
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn revoked_and_drained_machines_hold_nothing() {
     }
     assert_eq!(weak(&look(&fixture, &[])), [(1, 2)]);
     for name in ["ams-1", "ams-2"] {
-        let mut record = fixture.directory.machines()[&id(name)].record(&id(name));
+        let mut record = fixture.record_index.machines()[&id(name)].record(&id(name));
         record.state = cinnabar_authority_api::records::MachineState::Draining;
         fixture.put(record);
     }
@@ -79,7 +79,7 @@ fn when_nobody_reports_it_is_the_authority_that_is_cut_off() {
 
 /// Encrypts the private half of a policy's key for a generation, as an upload does.
 fn encrypt(fixture: &mut Fixture, id: PolicyId, version: PolicyKeyVersion, generation: Generation) {
-    let policy = fixture.directory.newest_policy(&id).unwrap().record.policy().unwrap();
+    let policy = fixture.record_index.newest_policy(&id).unwrap().record.policy().unwrap();
     let random = &mut generator(&SystemRng).unwrap();
     let secret = PolicySecretKey::generate(random);
     let made = secret.encrypt(&system().0, random, &policy, cluster().as_str().as_bytes(), version.0).unwrap();
@@ -126,13 +126,13 @@ fn a_machines_keys_count_as_lost_until_the_policies_have_new_keys() {
 }
 
 fn listed_before_it_is_taken(fixture: &Fixture, before: &Inventory) {
-    let directory = &fixture.directory;
-    let (_, schema) = directory.schema().unwrap();
-    let [current, new] = [before, &fixture.inventory].map(|inventory| compare(directory, schema, inventory));
-    let listed = changes(directory, &current, &new);
+    let record_index = &fixture.record_index;
+    let (_, schema) = record_index.schema().unwrap();
+    let [current, new] = [before, &fixture.inventory].map(|inventory| compare(record_index, schema, inventory));
+    let listed = changes(record_index, &current, &new);
     let machines: Vec<String> = listed.machines.iter().map(ToString::to_string).collect();
     assert_eq!(machines, ["ams-1 (region_EU)", "ams-2 (region_EU)"]);
     let effects: Vec<(usize, usize)> = listed.effects.iter().map(|effect| (effect.before, effect.after)).collect();
     assert_eq!((effects, listed.certificates.len()), (vec![(2, 1)], 1));
-    assert_eq!(changes(directory, &new, &new), Default::default(), "what was confirmed is not listed again");
+    assert_eq!(changes(record_index, &new, &new), Default::default(), "what was confirmed is not listed again");
 }

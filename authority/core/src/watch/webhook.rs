@@ -38,9 +38,9 @@ pub struct NoticedPolicy {
     pub policy: String,
     /// Its canonical text.
     pub canonical: String,
-    /// Data centres that hold it.
+    /// Data centers that hold it.
     pub holders: usize,
-    /// Data centres that should hold it.
+    /// Data centers that should hold it.
     pub least: usize,
 }
 
@@ -76,8 +76,8 @@ impl Notice {
             let policies = &self.policies[..named];
             let line = |policy: &NoticedPolicy| {
                 let NoticedPolicy { canonical, holders, least, .. } = policy;
-                let holding = count(*holders, "data centre holds", "data centres hold");
-                format!("{holding} `{canonical}`; a zone wants {least}.")
+                let holding = count(*holders, "data center", "data centers");
+                format!("Policy `{canonical}` is available in {holding}; minimum is {least}.")
             };
             let mut lines: Vec<String> = policies.iter().map(line).collect();
             if named < self.policies.len() {
@@ -131,13 +131,13 @@ impl Webhook {
     /// Sends each change until the watch ends. A message that failed in all attempts is not sent later; the next change
     /// is.
     pub async fn run(self, mut notices: watch::Receiver<Notice>) {
-        let mut told = Notice::default();
-        while notices.wait_for(|notice| *notice != told).await.is_ok() {
+        let mut notified = Notice::default();
+        while notices.wait_for(|notice| *notice != notified).await.is_ok() {
             let mut pause = Backoff::new(WEBHOOK_PAUSE_FIRST, WEBHOOK_PAUSE_MAX, self.env.rng.clone());
             for attempt in 1..=self.conf.attempts {
                 // The newest notice: an older state is of no use to the receiver.
                 let notice = notices.borrow_and_update().clone();
-                if notice == told {
+                if notice == notified {
                     break;
                 }
                 let sent = self.send(&notice).await;
@@ -151,7 +151,7 @@ impl Webhook {
                     Err(problem) => tracing::error!(problem, "webhook delivery failed; notice dropped"),
                     Ok(()) => {}
                 }
-                told = notice;
+                notified = notice;
                 break;
             }
             sleep(self.conf.interval.as_duration()).await;

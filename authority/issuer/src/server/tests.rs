@@ -7,8 +7,8 @@ use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_abe::{Policy, PublicKey};
 use cinnabar_authority_api::PolicyKeyVersion;
 use cinnabar_authority_api::records::{Mode, PolicyIdField, PolicyRef};
-use cinnabar_custody::folders;
-use cinnabar_custody::remote::{IssuerSocket, Remote};
+use cinnabar_key_storage::directories;
+use cinnabar_key_storage::remote::{IssuerSocket, Remote};
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::pki::{Issued, NewKey, Validity};
@@ -21,13 +21,13 @@ use super::*;
 use crate::audit::verify;
 use crate::config::UnattendedConfig;
 use crate::config::hours::Hours;
-use crate::custody::{CaSource, Custody, NewCustody, NewSystem};
 use crate::digest::sha256;
 use crate::home;
+use crate::key_storage::{CaSource, KeyStorage, NewKeyStorage, NewSystem};
 
 struct World {
-    folder: TempDir,
-    custody: Arc<Custody>,
+    directory: TempDir,
+    key_storage: Arc<KeyStorage>,
     ca: Arc<CertificateAuthority>,
     public: PublicKey,
     remote: Remote,
@@ -50,7 +50,7 @@ struct Setup {
 
 impl World {
     fn new(setup: Setup) -> Self {
-        let (folder, env) = (tempfile::tempdir().unwrap(), Env::system());
+        let (directory, env) = (tempfile::tempdir().unwrap(), Env::system());
         let operators = [(); 2].map(|()| OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap()));
         let to = operators.each_ref().map(|key| Recipient::Operator(key.public_key()));
         let new = NewSystem {
@@ -61,27 +61,29 @@ impl World {
             records: &to,
             system: &to,
         };
-        let dir = folder.path().join("keys");
-        let NewCustody { ca, system_public, .. } = Custody::init(&dir, &new, &SystemRng, env.clock.clone()).unwrap();
-        let custody = Arc::new(Custody::open(&folders::issuer(&dir), env.clock.clone()).unwrap());
-        custody.unseal(Opener::Operator(&operators[0]), Duration::from_secs(600)).unwrap();
-        let audit = Arc::new(Audit::open(&folder.path().join("audit"), custody.cluster(), env.clock.clone()).unwrap());
+        let dir = directory.path().join("keys");
+        let NewKeyStorage { ca, system_public, .. } =
+            KeyStorage::init(&dir, &new, &SystemRng, env.clock.clone()).unwrap();
+        let key_storage = Arc::new(KeyStorage::open(&directories::issuer(&dir), env.clock.clone()).unwrap());
+        key_storage.unseal(Opener::Operator(&operators[0]), Duration::from_secs(600)).unwrap();
+        let audit =
+            Arc::new(Audit::open(&directory.path().join("audit"), key_storage.cluster(), env.clock.clone()).unwrap());
         let us = rustix::process::geteuid().as_raw();
         let users = setup.users.unwrap_or_else(|| vec![us]);
-        let socket = folder.path().join("issuer.sock");
+        let socket = directory.path().join("issuer.sock");
         let listener = bind(&socket, &users).unwrap();
         let credential = || OperatorSecretKey::from_text(&operators[1].to_text()).unwrap();
         let unattended = setup.unattended.map(|conf| Unattended::new(credential(), &conf, &*env.clock));
         let nobody = unattended.as_ref().map(|unattended| unattended.public_key().fingerprint());
         let approvals = Approvals::new(setup.approvals).but_for(nobody);
-        // The folder has no mark that it belongs here.
-        let approvals = if setup.restored { approvals.over(&folders::issuer(&dir)).unwrap() } else { approvals };
+        // The directory has no mark that it belongs here.
+        let approvals = if setup.restored { approvals.over(&directories::issuer(&dir)).unwrap() } else { approvals };
         let (ca, approvals) = (Arc::new(ca), Arc::new(approvals));
-        let context = Context { custody: custody.clone(), audit, approvals: approvals.clone(), env };
+        let context = Context { key_storage: key_storage.clone(), audit, approvals: approvals.clone(), env };
         let server = Server::new(context, ca.clone(), users, &setup.limits);
         tokio::spawn(Arc::new(Server { unattended, ..server }).serve(listener));
         let remote = Remote::new(&IssuerSocket { socket, user: setup.server_user });
-        Self { folder, custody, ca, public: system_public, remote, operators, approvals }
+        Self { directory, key_storage, ca, public: system_public, remote, operators, approvals }
     }
 
     fn first(&self) -> (Generation, PublicKeyDigest) {
@@ -90,12 +92,12 @@ impl World {
 
     /// One of the operators gives an approval.
     fn approve(&self, approvals: &Approvals, what: Approval, who: usize) {
-        let by = approvals.person(&self.custody, what, Opener::Operator(&self.operators[who])).unwrap();
+        let by = approvals.person(&self.key_storage, what, Opener::Operator(&self.operators[who])).unwrap();
         approvals.give(what, by, Env::system().clock.now());
     }
 
     fn audit(&self) -> PathBuf {
-        self.folder.path().join("audit")
+        self.directory.path().join("audit")
     }
 
     /// Number of lines of the audit log that contain this text.
@@ -140,7 +142,7 @@ async fn every_call_is_answered_and_recorded_in_the_issuers_own_log() {
     assert_eq!(made.access(second, &sha256(&public.to_bytes())), Access::Open);
     remote.destroy_generation(Generation::FIRST).await.unwrap();
     assert_eq!(remote.destroy_generation(second).await.unwrap_err().code(), Code::Conflict, "the last one stays");
-    assert_eq!(world.custody.generations().unwrap(), [second]);
+    assert_eq!(world.key_storage.generations().unwrap(), [second]);
     assert_eq!((world.lines("make system key pair"), world.lines("destroy system secret key")), (1, 1));
     verify(&world.audit(), None).unwrap();
 }
@@ -159,7 +161,7 @@ async fn only_listed_users_are_answered_and_only_the_right_user_is_believed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_that_sends_nothing_or_nonsense_costs_the_others_nothing() {
     let world = World::new(Setup::default());
-    let socket = world.folder.path().join("issuer.sock");
+    let socket = world.directory.path().join("issuer.sock");
     let mut silent = Vec::new();
     for _ in 0..ISSUER_CONNECTIONS_PER_USER_MAX - 2 {
         silent.push(UnixStream::connect(&socket).await.unwrap());
@@ -227,11 +229,11 @@ async fn a_secret_key_stays_until_two_people_have_approved_its_end() {
     world.remote.new_generation(world.first(), Generation::FIRST).await.unwrap();
     assert!(world.remote.state().unwrap().kept.contains(&first));
     let what = Approval::Destroy(first);
-    let stranger = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-    let refused = approvals.person(&world.custody, what, Opener::Operator(&stranger)).unwrap_err();
+    let untrusted = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
+    let refused = approvals.person(&world.key_storage, what, Opener::Operator(&untrusted)).unwrap_err();
     assert!(refused.contains("not sealed to this key"), "{refused}");
     let passphrase = SecretBytes::new(b"a passphrase".to_vec());
-    assert!(approvals.person(&world.custody, what, Opener::Passphrase(&passphrase)).is_err(), "it is nobody's");
+    assert!(approvals.person(&world.key_storage, what, Opener::Passphrase(&passphrase)).is_err(), "it is nobody's");
     let other = format!("operator key {}", world.operators[1].public_key().fingerprint());
     // Two approvals of one person count once.
     for _ in 0..2 {
@@ -244,7 +246,7 @@ async fn a_secret_key_stays_until_two_people_have_approved_its_end() {
     assert_eq!(world.lines("destroy system secret key"), 0);
     world.approve(approvals, what, 1);
     world.remote.destroy_generation(first).await.unwrap();
-    assert!(!world.custody.generations().unwrap().contains(&first));
+    assert!(!world.key_storage.generations().unwrap().contains(&first));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -271,7 +273,7 @@ async fn keys_from_a_backup_do_nothing_until_two_people_have_approved_them() {
     // Machines retry by themselves.
     assert!(refused.code() == Code::Unavailable && refused.advice().unwrap().contains("--restore keys"), "{refused:?}");
     let clock = Env::system().clock;
-    let unsealing = || world.approvals.unsealing(&world.custody, Duration::from_secs(60), &*clock);
+    let unsealing = || world.approvals.unsealing(&world.key_storage, Duration::from_secs(60), &*clock);
     assert!(unsealing().is_err());
     world.remote.refresh().await;
     assert_eq!(world.remote.state().unwrap().unattended, vec![], "nor does its own credential");
@@ -279,34 +281,34 @@ async fn keys_from_a_backup_do_nothing_until_two_people_have_approved_them() {
     world.remote.machine_key(&machine, world.first(), &pairs()).await.unwrap();
     assert!(unsealing().is_ok());
     // This also holds after the next start.
-    assert!(home::is_home(&folders::issuer(&world.folder.path().join("keys"))).unwrap());
+    assert!(home::is_home(&directories::issuer(&world.directory.path().join("keys"))).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_approvers_needs_two_people_and_removed_ones_do_not_count() {
     let world = World::new(Setup { approvals: 2, ..Setup::default() });
     let now = Env::system().clock.now();
-    let refused = world.approvals.check_recipients(&world.custody, now).unwrap_err();
+    let refused = world.approvals.check_recipients(&world.key_storage, now).unwrap_err();
     assert!(
         refused.code() == Code::ApprovalNeeded && refused.advice().unwrap().contains("--recipients"),
         "{refused:?}"
     );
     (0..2).for_each(|who| world.approve(&world.approvals, Approval::Recipients, who));
-    world.approvals.check_recipients(&world.custody, now).unwrap();
+    world.approvals.check_recipients(&world.key_storage, now).unwrap();
 
     let what = Approval::RestoredStore(StoreId([1; 16]));
     (0..2).for_each(|who| world.approve(&world.approvals, what, who));
-    world.approvals.check(&world.custody, what, now).unwrap();
+    world.approvals.check(&world.key_storage, what, now).unwrap();
     let only = [Recipient::Operator(world.operators[0].public_key())];
     let by = Opener::Operator(&world.operators[0]);
-    world.custody.change_recipients(Sealed::System(Generation::FIRST), by, &only, &SystemRng).unwrap();
-    assert_eq!(world.approvals.check(&world.custody, what, now).unwrap_err().code(), Code::ApprovalNeeded);
+    world.key_storage.change_recipients(Sealed::System(Generation::FIRST), by, &only, &SystemRng).unwrap();
+    assert_eq!(world.approvals.check(&world.key_storage, what, now).unwrap_err().code(), Code::ApprovalNeeded);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replacing_the_cluster_ca_needs_two_people() {
     let world = World::new(Setup { approvals: 2, ..Setup::default() });
-    world.custody.ca(Opener::Operator(&world.operators[0])).unwrap();
+    world.key_storage.ca(Opener::Operator(&world.operators[0])).unwrap();
     for who in 0..2 {
         let refused = world.remote.make_ca(false).await.unwrap_err();
         assert_eq!(refused.code(), Code::ApprovalNeeded);
@@ -318,7 +320,7 @@ async fn replacing_the_cluster_ca_needs_two_people() {
     // A client repeats its request if the answer was lost.
     assert_eq!(world.remote.make_ca(false).await.unwrap(), next);
     for _ in 0..2 {
-        world.remote.use_ca(&next.certificate_pem, CaAct::Use { keep_last: true }).await.unwrap();
+        world.remote.use_ca(&next.certificate_pem, CaAction::Use { keep_last: true }).await.unwrap();
     }
     assert_eq!(world.lines("replace CA"), 1);
     assert_eq!(world.remote.make_ca(false).await.unwrap_err().code(), Code::ApprovalNeeded, "it was for one CA");
@@ -353,7 +355,7 @@ async fn outside_the_usual_hours_somebody_unseals_once_when_two_people_have_appr
     // 2026-12-23, a Wednesday.
     let midnight_ms = 1_797_984_000_000;
     let [one_hour, two_hours] = [3600, 7200].map(Duration::from_secs);
-    let ask = |hour: u64| approvals.unsealing(&world.custody, two_hours, &At(midnight_ms + hour * 3_600_000));
+    let ask = |hour: u64| approvals.unsealing(&world.key_storage, two_hours, &At(midnight_ms + hour * 3_600_000));
     assert_eq!(ask(9), Ok((two_hours, false)));
     assert_eq!(ask(17), Ok((one_hour, false)), "they close with the hours");
     for who in 0..2 {
@@ -379,7 +381,7 @@ async fn a_credential_makes_machines_keys_at_night_up_to_a_bound_and_opens_nothi
         remote.refresh().await;
         remote.state().unwrap()
     };
-    world.custody.reseal();
+    world.key_storage.reseal();
     assert_eq!((state().await.open, state().await.unattended), (vec![], vec![first]));
     assert_eq!((ask(first).await, state().await.unattended_alarm), (Ok(()), false));
 
@@ -393,7 +395,7 @@ async fn a_credential_makes_machines_keys_at_night_up_to_a_bound_and_opens_nothi
     let opened = remote.policy_key(Generation::FIRST, &policy, [9; 32], b"ciphertext", "a theft").await;
     assert_eq!(opened.unwrap_err().code(), Code::Sealed);
     let what = Approval::Destroy(Generation::FIRST);
-    let approved = world.approvals.person(&world.custody, what, Opener::Operator(&world.operators[1]));
+    let approved = world.approvals.person(&world.key_storage, what, Opener::Operator(&world.operators[1]));
     assert!(approved.unwrap_err().contains("not a person's"));
 
     assert_eq!((ask(first).await, state().await.unattended_alarm), (Ok(()), true));
@@ -403,18 +405,18 @@ async fn a_credential_makes_machines_keys_at_night_up_to_a_bound_and_opens_nothi
     assert_eq!(state().await.remaining_ms, 0, "the keys were sealed all the time");
 
     let operator = Opener::Operator(&world.operators[0]);
-    world.custody.unseal(operator, Duration::from_secs(600)).unwrap();
+    world.key_storage.unseal(operator, Duration::from_secs(600)).unwrap();
     assert_eq!(ask(first).await, Ok(()), "an operator's hours have their own bound");
-    world.custody.reseal();
+    world.key_storage.reseal();
     let only = [Recipient::Operator(world.operators[0].public_key())];
-    world.custody.change_recipients(Sealed::System(Generation::FIRST), operator, &only, &SystemRng).unwrap();
+    world.key_storage.change_recipients(Sealed::System(Generation::FIRST), operator, &only, &SystemRng).unwrap();
     assert_eq!((ask(first).await, state().await.unattended), (Err(Code::Sealed), vec![]), "it is worth nothing now");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn machines_are_served_while_the_keys_are_sealed_and_nothing_else_is() {
     let world = World::new(Setup { unattended: Some(UnattendedConfig::default()), ..Setup::default() });
-    world.custody.reseal();
+    world.key_storage.reseal();
     let (public_key, keys) = (world.public.to_bytes(), world.remote);
     keys.refresh().await;
     assert_eq!(keys.access(Generation::FIRST, &public_key), Access::Sealed);

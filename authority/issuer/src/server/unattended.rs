@@ -10,18 +10,18 @@ use std::sync::Arc;
 
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
-use cinnabar_custody::calls::PublicKeyDigest;
-use cinnabar_custody::passphrase::Source;
+use cinnabar_key_storage::calls::PublicKeyDigest;
+use cinnabar_key_storage::passphrase::Source;
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::{Clock, ProcessError};
 
 use super::Hourly;
 use crate::config::UnattendedConfig;
-use crate::custody::Custody;
 use crate::digest::sha256;
+use crate::key_storage::KeyStorage;
 use crate::problem::Problem;
 
-/// Environment variable with the folder of a service's credentials, set by systemd.
+/// Environment variable with the directory of a service's credentials, set by systemd.
 const CREDENTIALS: &str = "CREDENTIALS_DIRECTORY";
 
 /// The issuer's credential, with its limits.
@@ -41,8 +41,8 @@ impl Unattended {
             return Ok(None);
         }
         let wrong = |error: String| config(format!("unattended.credential: {error}"));
-        let folder = std::env::var_os(CREDENTIALS).map(PathBuf::from);
-        let path = place(&conf.credential, folder.as_deref()).map_err(wrong)?;
+        let directory = std::env::var_os(CREDENTIALS).map(PathBuf::from);
+        let path = place(&conf.credential, directory.as_deref()).map_err(wrong)?;
         let text = Source::File(path).read("the credential").map_err(|error| wrong(error.to_string()))?;
         let key = OperatorSecretKey::from_text(&text).map_err(|error| wrong(error.to_string()))?;
         Ok(Some(Self::new(key, conf, clock)))
@@ -64,9 +64,9 @@ impl Unattended {
         self.key.public_key()
     }
 
-    /// The generations for which it can issue keys. Reads the folder.
-    pub fn generations(&self, custody: &Custody) -> Vec<(Generation, PublicKeyDigest)> {
-        custody.sealed_to(self.public_key(), sha256)
+    /// The generations for which it can issue keys. Reads the directory.
+    pub fn generations(&self, key_storage: &KeyStorage) -> Vec<(Generation, PublicKeyDigest)> {
+        key_storage.sealed_to(self.public_key(), sha256)
     }
 
     /// Counts an issued key.
@@ -90,15 +90,15 @@ impl Unattended {
     }
 }
 
-/// Path of the credential. A name without a folder means one of the credentials that systemd provides.
-fn place(credential: &Path, folder: Option<&Path>) -> Result<PathBuf, String> {
+/// Path of the credential. A name without a directory means one of the credentials that systemd provides.
+fn place(credential: &Path, directory: Option<&Path>) -> Result<PathBuf, String> {
     if credential.components().count() > 1 {
         return Ok(credential.to_owned());
     }
     let name = credential.display();
-    let folder =
-        folder.ok_or_else(|| format!("`{name}`: ${CREDENTIALS} is not set: write a path, or start it by systemd"));
-    folder.map(|folder| folder.join(credential))
+    let directory =
+        directory.ok_or_else(|| format!("`{name}`: ${CREDENTIALS} is not set: write a path, or start it by systemd"));
+    directory.map(|directory| directory.join(credential))
 }
 
 #[cfg(test)]
@@ -107,9 +107,9 @@ mod tests {
 
     #[test]
     fn a_name_is_the_systems_and_a_path_is_a_path() {
-        let folder = Path::new("/run/credentials/issuer");
-        assert_eq!(place("night".as_ref(), Some(folder)).unwrap(), folder.join("night"));
-        assert_eq!(place("/etc/night".as_ref(), Some(folder)).unwrap(), Path::new("/etc/night"));
+        let directory = Path::new("/run/credentials/issuer");
+        assert_eq!(place("night".as_ref(), Some(directory)).unwrap(), directory.join("night"));
+        assert_eq!(place("/etc/night".as_ref(), Some(directory)).unwrap(), Path::new("/etc/night"));
         assert!(place("night".as_ref(), None).unwrap_err().contains(CREDENTIALS));
     }
 }

@@ -75,10 +75,10 @@ impl Events {
         let (caller, publisher) = (self.api.caller_in(&self.session)?, &self.api.uploads.publisher);
         publisher.guard().check().ok()?;
         Some(match caller {
-            Caller::Zone(holder) => (publisher.directory().read().uses().changes_of(&holder.zone), 0),
+            Caller::Zone(token) => (publisher.record_index().read().uses().changes_of(&token.zone), 0),
             _ => {
                 let lines = self.api.uploads.audit.head().seq;
-                (publisher.directory().read().index(), lines)
+                (publisher.record_index().read().index(), lines)
             }
         })
     }

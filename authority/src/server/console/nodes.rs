@@ -2,7 +2,7 @@
 //!
 //! Flow: voters are asked for their status. Machines are described by their reports, and so are the relays on their
 //! paths: a relay has the upstream that most of its machines name, and the median of their lags, as a machine may lie.
-//! Invariant: only configured voters and the members that they name are dialled, however many pages are open at most
+//! Invariant: only configured voters and the members that they name are dialed, however many pages are open at most
 //! once in [`VOTER_STATUS_AGE_MAX`].
 
 use std::cmp::Reverse;
@@ -24,7 +24,7 @@ use crate::config::VOTERS_MAX;
 use crate::limits::{NODES_PAGE, VOTER_STATUS_AGE_MAX, VOTER_STATUS_TIMEOUT};
 use crate::machines::Machines;
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 use crate::server::Request;
 use crate::server::answers::{Answer, Reply};
 use crate::server::machines::machine_id;
@@ -71,20 +71,20 @@ pub async fn list(mut request: Request) -> Reply<NodePage> {
         None => Vec::new(),
     };
     let page = request.api.uploads.blocking(move |uploads| {
-        let directory = uploads.publisher.directory();
+        let record_index = uploads.publisher.record_index();
         if after.is_none() {
             let relays = relays(&machines, &nodes).into_iter();
-            let directory = directory.read();
+            let record_index = record_index.read();
             let is_machine =
-                |name: &str| name.parse().is_ok_and(|id: MachineId| directory.machines().contains_key(&id));
+                |name: &str| name.parse().is_ok_and(|id: MachineId| record_index.machines().contains_key(&id));
             nodes.extend(relays.filter(|relay| !is_machine(&relay.name)));
         }
-        let directory = directory.read();
-        let later = directory.machines().keys().filter(|id| after.as_ref().is_none_or(|after| *id > after));
+        let record_index = record_index.read();
+        let later = record_index.machines().keys().filter(|id| after.as_ref().is_none_or(|after| *id > after));
         let ids: Vec<&MachineId> = later.take(NODES_PAGE).collect();
-        nodes.extend(edges(&machines, &directory, &ids));
+        nodes.extend(edges(&machines, &record_index, &ids));
         let next = ids.get(NODES_PAGE - 1).map(|id| (*id).clone());
-        Ok(NodePage { index: directory.index(), nodes, next })
+        Ok(NodePage { index: record_index.index(), nodes, next })
     });
     Answer::ok(&page.await?)
 }
@@ -188,14 +188,14 @@ fn relay(name: &str, mut claims: Vec<(&str, u64)>) -> NodeView {
     }
 }
 
-/// These machines of the directory.
-fn edges(machines: &Machines, directory: &Directory, ids: &[&MachineId]) -> Vec<NodeView> {
+/// These machines of the record index.
+fn edges(machines: &Machines, record_index: &RecordIndex, ids: &[&MachineId]) -> Vec<NodeView> {
     let silent = machines.reports().silent_machines(ids.iter().copied());
     let edge = |id: &&MachineId| {
-        let (machine, reported) = (&directory.machines()[*id], machines.reports().of(id));
+        let (machine, reported) = (&record_index.machines()[*id], machines.reports().of(id));
         let replication = reported.as_ref().and_then(|reported| reported.report.replication());
         let health = match replication {
-            _ if directory.revoked().contains_key(*id) => "revoked",
+            _ if record_index.revoked().contains_key(*id) => "revoked",
             _ if silent.contains(*id) => "silent",
             Some(replication) if replication.upstream_path.is_empty() => "no-upstream",
             _ if machine.state == MachineState::Draining => "draining",

@@ -1,6 +1,6 @@
-//! The console's map, the round trips between data centres, and the end of the audit log.
+//! The console's map, the round trips between data centers, and the end of the audit log.
 //!
-//! Invariant: customers see the data centres that policies can name, and their places to a tenth of a degree: a city,
+//! Invariant: customers see the data centers that policies can name, and their places to a tenth of a degree: a city,
 //! not a building. They see no machine.
 
 use cinnabar_authority_api::DataCenterId;
@@ -15,16 +15,16 @@ use crate::limits::ROUND_TRIPS_PAGE;
 use crate::problem::{Code, Problem, internal};
 use crate::server::Request;
 use crate::server::answers::{Answer, Reply};
-use crate::server::shapes::GEO_LABELS;
+use crate::server::cloudflare_types::GEO_LABELS;
 
-/// The data centres that have a live machine, and common policies.
+/// The data centers that have a live machine, and common policies.
 #[derive(Serialize, JsonSchema)]
 pub struct WorldMap {
     data_centers: Vec<MapDataCenter>,
     presets: Vec<Preset>,
 }
 
-/// A data centre on the map. In a policy, it is `dc: ID`.
+/// A data center on the map. In a policy, it is `dc: ID`.
 #[derive(Serialize, JsonSchema)]
 struct MapDataCenter {
     id: DataCenterId,
@@ -69,7 +69,7 @@ pub struct RoundTripPage {
     next: Option<DataCenterId>,
 }
 
-/// A round trip from one data centre to another.
+/// A round trip from one data center to another.
 #[derive(Serialize, JsonSchema)]
 struct RoundTripView {
     from: DataCenterId,

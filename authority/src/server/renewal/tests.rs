@@ -1,7 +1,7 @@
 //! Renewal of certificates: which ones are renewed, and for which callers.
 
 use cinnabar_abe::seal::OperatorSecretKey;
-use cinnabar_issuer::custody::CaSource;
+use cinnabar_issuer::key_storage::CaSource;
 use cinnabar_issuer::testing::{TestIssuer, new_system};
 use cinnabar_runtime::pki::{CertificateAuthority, Issued, NewKey, Validity};
 use cinnabar_runtime::random::generator;
@@ -19,18 +19,18 @@ struct World {
     ca: Arc<CertificateAuthority>,
     renewals: Renewals,
     _issuer: TestIssuer,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 /// An identity with its certificate and key.
-struct Holder(Identity, Issued);
+struct Subject(Identity, Issued);
 
 impl World {
     async fn new() -> Self {
-        let (env, folder) = (Env::system(), tempfile::tempdir().unwrap());
+        let (env, directory) = (Env::system(), tempfile::tempdir().unwrap());
         let cluster = "prod".parse().unwrap();
         let ca = Arc::new(CertificateAuthority::create(&cluster, days(&env, -90, 90), &*env.rng).unwrap());
-        let place = |name: &str| folder.path().join(name);
+        let place = |name: &str| directory.path().join(name);
         let files = TlsFiles { ca: place("ca.pem"), cert: place("us.pem"), key: place("us.key") };
         ca.write(&files.ca, &place("ca.key"), false).unwrap();
         let us = "spiffe://prod/authority/us".parse().unwrap();
@@ -43,18 +43,18 @@ impl World {
         let issuer = TestIssuer::start(&place("keys/issuer"), &operator, &env).await;
         let certifier = Arc::new(Certifier::new(issuer.remote.clone(), issuer.directory.clone()).unwrap());
         let renewals = Arc::into_inner(Renewals::new(certifier, tls, audit, env)).unwrap();
-        Self { ca, renewals, _issuer: issuer, _folder: folder }
+        Self { ca, renewals, _issuer: issuer, _directory: directory }
     }
 
     /// An identity whose certificate is valid from one day to another, counted from now.
-    fn holder(&self, who: &str, from: i64, to: i64) -> Holder {
+    fn subject(&self, who: &str, from: i64, to: i64) -> Subject {
         let (env, identity) = (&self.renewals.env, format!("spiffe://prod/{who}").parse().unwrap());
         let issued = self.ca.issue(&identity, &[], days(env, from, to), &*env.rng).unwrap();
-        Holder(identity, issued)
+        Subject(identity, issued)
     }
 
     /// Renews a certificate over a connection that was opened with the same or another one.
-    async fn renew(&self, by: &Holder, whose: &Holder) -> Result<(), String> {
+    async fn renew(&self, by: &Subject, whose: &Subject) -> Result<(), String> {
         let request = RenewCertificateRequest {
             certificate_request: NewKey::request_again(&whose.1.key_pem).unwrap(),
             certificate: if std::ptr::eq(by, whose) { Vec::new() } else { whose.der() },
@@ -69,13 +69,13 @@ impl World {
         Ok(())
     }
 
-    async fn refused(&self, by: &Holder, whose: &Holder, why: &str) {
-        let told = self.renew(by, whose).await.unwrap_err();
-        assert!(told.contains(why), "{told}");
+    async fn refused(&self, by: &Subject, whose: &Subject, why: &str) {
+        let message = self.renew(by, whose).await.unwrap_err();
+        assert!(message.contains(why), "{message}");
     }
 }
 
-impl Holder {
+impl Subject {
     fn der(&self) -> Vec<u8> {
         CertificateDer::from_pem_slice(self.1.certificate_pem.as_bytes()).unwrap().to_vec()
     }
@@ -90,26 +90,26 @@ fn days(env: &Env, from: i64, to: i64) -> Validity {
 #[tokio::test]
 async fn a_certificate_that_ended_renews_nothing_over_a_connection_that_is_still_open() {
     let world = World::new().await;
-    let (voter, operator) = (world.holder("voter/v1", -8, -1), world.holder("operator/alice", -8, -1));
+    let (voter, operator) = (world.subject("voter/v1", -8, -1), world.subject("operator/alice", -8, -1));
     world.refused(&voter, &voter, "expired").await;
     world.refused(&operator, &operator, "expired").await;
     world.refused(&operator, &voter, "expired").await;
-    let bob = world.holder("operator/bob", 0, WEEK);
+    let bob = world.subject("operator/bob", 0, WEEK);
     world.renew(&bob, &voter).await.unwrap();
-    world.refused(&bob, &world.holder("voter/v2", -38, -31), "expired").await;
+    world.refused(&bob, &world.subject("voter/v2", -38, -31), "expired").await;
 }
 
 #[tokio::test]
 async fn a_one_day_operator_cannot_extend_access_by_renewal() {
     let world = World::new().await;
-    let (helper, operator) = (world.holder("operator/helper", 0, 1), world.holder("operator/alice", 0, WEEK));
+    let (helper, operator) = (world.subject("operator/helper", 0, 1), world.subject("operator/alice", 0, WEEK));
     world.refused(&helper, &helper, "less than 7 days").await;
     // The same certificate, sent as if it were another's.
-    let again = world.holder("operator/helper", 0, 1);
+    let again = world.subject("operator/helper", 0, 1);
     world.refused(&helper, &again, "less than 7 days").await;
     world.renew(&operator, &helper).await.unwrap();
     world.renew(&operator, &operator).await.unwrap();
-    let voter = world.holder("voter/v1", 0, 1);
+    let voter = world.subject("voter/v1", 0, 1);
     world.renew(&voter, &voter).await.unwrap();
     world.refused(&voter, &voter, "a moment ago").await;
 }
@@ -117,12 +117,12 @@ async fn a_one_day_operator_cannot_extend_access_by_renewal() {
 #[tokio::test]
 async fn nobody_renews_a_revoked_certificate_or_a_machines_or_with_another_key() {
     let world = World::new().await;
-    let (voter, operator) = (world.holder("voter/v1", -1, WEEK), world.holder("operator/alice", 0, WEEK));
-    world.refused(&operator, &world.holder("edge/e1", 0, WEEK), "edge machine's").await;
-    world.refused(&voter, &world.holder("voter/v2", 0, WEEK), "only an operator").await;
-    let Holder(identity, mut mixed) = world.holder("voter/v3", 0, WEEK);
+    let (voter, operator) = (world.subject("voter/v1", -1, WEEK), world.subject("operator/alice", 0, WEEK));
+    world.refused(&operator, &world.subject("edge/e1", 0, WEEK), "edge machine's").await;
+    world.refused(&voter, &world.subject("voter/v2", 0, WEEK), "only an operator").await;
+    let Subject(identity, mut mixed) = world.subject("voter/v3", 0, WEEK);
     mixed.key_pem = voter.1.key_pem.clone();
-    world.refused(&operator, &Holder(identity, mixed), "another key").await;
+    world.refused(&operator, &Subject(identity, mixed), "another key").await;
     let issued_before_ms = world.renewals.env.clock.unix_ms();
     let revocation = Revocation { role: Role::Voter, name: "v1".parse().unwrap(), issued_before_ms };
     world.renewals.tls.revocations().replace([revocation]);

@@ -29,7 +29,7 @@ const MEANT: &[(&str, &str)] = &[
     ("PUT /v1/zones/{zone}/certificates/{id}", "zto"),
     ("DELETE /v1/zones/{zone}/certificates/{id}", "zto"),
     ("POST /v1/zones/{zone}/certificates:deploy", "zto"),
-    ("POST /v1/zones/{zone}/certificates:seal", "zto"),
+    ("POST /v1/zones/{zone}/certificates:prewrap", "zto"),
     ("POST /v1/zones/{zone}/certificates/{id}/undo", "zto"),
     ("GET /v1/certificates", "to"),
     ("POST /v1/zones/{zone}/requests", "zto"),

@@ -16,8 +16,8 @@ use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use super::prewrapped::replacement;
 use super::requests::{NAME, get, pass, requested, signed};
-use super::sealed::replacement;
 use super::world::{DAY_S, Who, World, at, new_key, upload};
 use super::wrapping::{rotate, switch};
 use crate::acme::{Acme, Ca};
@@ -27,12 +27,12 @@ use crate::customers::uploads::certificates::requests::orders::Attempt;
 use crate::fleet::reports::Reports;
 use crate::limits::{
     ACME_ACCOUNT_MS_MIN, ACME_ANSWER_BYTES_MAX, ACME_ARRIVAL_MAX, ACME_FAILURE_WEIGHT, ACME_LEASE_MS,
-    ACME_UNHEARD_WAIT, ACME_ZONE_BURST, REQUEST_MS,
+    ACME_UNREPORTED_WAIT, ACME_ZONE_BURST, REQUEST_MS,
 };
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
-use crate::restore::acts::Acts;
+use crate::records::record_index::RecordIndex;
+use crate::restore::actions::Actions;
 
 const RETRY_MS: u64 = 60_000;
 
@@ -239,7 +239,7 @@ async fn a_name_that_left_the_zone_is_not_ordered_although_the_ca_counts_it_as_v
 
 #[tokio::test]
 async fn a_waiting_order_never_undoes_a_later_upload_or_undo() {
-    for change in ["plain", "sealed", "undo"] {
+    for change in ["plain", "prewrapped", "undo"] {
         let (world, ..) = lied_to(json!({})).await;
         let id: CertId = world.stored(&upload(&[NAME])).await.parse().unwrap();
         let path = format!("certificates/{id}");
@@ -252,7 +252,7 @@ async fn a_waiting_order_never_undoes_a_later_upload_or_undo() {
         plain["policy"] = "region: EU".into();
         let changed = match change {
             "plain" => world.shop("PUT", &path, &plain).await,
-            "sealed" => world.shop("PUT", &path, &replacement(&world, NAME, "region: EU").await).await,
+            "prewrapped" => world.shop("PUT", &path, &replacement(&world, NAME, "region: EU").await).await,
             _ => world.shop("POST", &format!("{path}/undo"), &json!({})).await,
         };
         assert_eq!(changed.status, 200, "{changed:?}");
@@ -266,7 +266,7 @@ async fn a_waiting_order_never_undoes_a_later_upload_or_undo() {
 }
 
 #[tokio::test]
-async fn a_sealed_key_replaces_an_ordered_one_unless_a_renewal_came_between() {
+async fn a_prewrapped_key_replaces_an_ordered_one_unless_a_renewal_came_between() {
     let (world, ..) = lied_to(json!({})).await;
     let id = issued(&world).await;
     let path = format!("certificates/{id}");
@@ -288,8 +288,8 @@ async fn a_renewal_takes_no_name_from_a_later_upload() {
     pass(&world, 60 * DAY_S * 1000);
     let (attempt, request) = begun(&world, &id).await;
     deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
-    let directory = world.api.uploads.publisher.directory().read();
-    assert_eq!(directory.names().of(&NAME.parse().unwrap())[0].id.as_str(), later);
+    let record_index = world.api.uploads.publisher.record_index().read();
+    assert_eq!(record_index.names().of(&NAME.parse().unwrap())[0].id.as_str(), later);
 }
 
 #[tokio::test]
@@ -362,10 +362,11 @@ async fn a_restore_lists_cancelled_renewals_that_it_resumes() {
     let backup = world.rival_publisher();
     pass(&world, DAY_S * 1000);
     world.api.uploads.cancel("test", &shop(), &id).await.unwrap();
-    let acts = Acts::read(&world.audit_file(), 0).unwrap();
-    let is_lost = |directory: &Directory| acts.lost(directory).iter().any(|lost| lost.act == "delete request");
-    assert!(is_lost(&backup.directory().read()));
-    assert!(!is_lost(&world.api.uploads.publisher.directory().read()));
+    let actions = Actions::read(&world.audit_file(), 0).unwrap();
+    let is_lost =
+        |record_index: &RecordIndex| actions.lost(record_index).iter().any(|lost| lost.action == "delete request");
+    assert!(is_lost(&backup.record_index().read()));
+    assert!(!is_lost(&world.api.uploads.publisher.record_index().read()));
 }
 
 #[tokio::test]
@@ -384,13 +385,14 @@ async fn a_key_that_a_lost_machine_could_open_is_renewed_at_once() {
 #[tokio::test]
 async fn the_ca_waits_for_every_machine_but_not_for_ever() {
     let (world, acme, reports) = lied_to(json!({})).await;
-    let machines = Vec::from_iter(world.api.uploads.publisher.directory().read().machines().keys().cloned());
+    let machines = Vec::from_iter(world.api.uploads.publisher.record_index().read().machines().keys().cloned());
     let report = |n: usize, applied_index| {
         let report = proto::ReportRequest { applied_index, ..Default::default() };
         reports.forget(&machines[n]);
         reports.take(&machines[n], &"fra".parse().unwrap(), report.try_into().unwrap(), |_| true).unwrap();
     };
-    let arrived = || [Duration::ZERO, ACME_UNHEARD_WAIT, ACME_ARRIVAL_MAX].map(|waited| acme.has_arrived(50, waited));
+    let arrived =
+        || [Duration::ZERO, ACME_UNREPORTED_WAIT, ACME_ARRIVAL_MAX].map(|waited| acme.has_arrived(50, waited));
     (1..machines.len()).for_each(|n| report(n, 50));
     assert_eq!(arrived(), [false, true, true], "one has not reported");
     report(0, 49);

@@ -15,15 +15,15 @@ use crate::canaries::Canaries;
 use crate::customers::policies::exposure::Exposure;
 use crate::limits::POLICY_UNUSED_MS;
 use crate::machines::revoke::blast_radius;
-use crate::records::directory::CertInfo;
 use crate::records::exposed::{Suspect, exposed};
+use crate::records::record_index::CertInfo;
 use crate::rotation::wrapping::pending;
 
 /// A world whose machines have addresses, with its canaries in the store.
 async fn world() -> (World, Arc<Canaries>) {
     let mut world = World::new().await;
     let (reports, _) = world.serve_machines();
-    let machines = world.api.uploads.publisher.directory().read().machines().clone();
+    let machines = world.api.uploads.publisher.record_index().read().machines().clone();
     for (id, info) in &machines {
         let mut record = info.record(id);
         record.address = format!("{id}.example:7001");
@@ -38,14 +38,14 @@ async fn world() -> (World, Arc<Canaries>) {
 /// The canaries after a check, by profile. Exactly their names are served.
 async fn looked(canaries: &Canaries) -> BTreeMap<&'static str, CertInfo> {
     canaries.look().await.unwrap();
-    let directory = canaries.uploads.publisher.directory().read();
+    let record_index = canaries.uploads.publisher.record_index().read();
     let served = Profile::all().filter_map(|profile| {
-        let listed = &directory.sni(&profile.hostname())?.certs;
+        let listed = &record_index.sni(&profile.hostname())?.certs;
         assert_eq!(listed.len(), 1);
-        Some((profile.as_str(), directory.canaries()[&listed[0].id].clone()))
+        Some((profile.as_str(), record_index.canaries()[&listed[0].id].clone()))
     });
     let served: BTreeMap<_, _> = served.collect();
-    assert_eq!(served.len(), directory.canaries().len());
+    assert_eq!(served.len(), record_index.canaries().len());
     served
 }
 
@@ -75,7 +75,7 @@ async fn canaries_follow_use_and_keep_no_unused_policy_alive() {
     assert_eq!(profiles(&canaries).await, ["eu", "us"]);
     end_unused(&world, POLICY_UNUSED_MS).await;
     let state =
-        |name| world.api.uploads.publisher.directory().read().policy(&before[name].policy).unwrap().record.state;
+        |name| world.api.uploads.publisher.record_index().read().policy(&before[name].policy).unwrap().record.state;
     assert_eq!([state("used-1"), state("us")], [State::Destroyed, State::Active]);
 
     let off = Canaries { uploads: canaries.uploads.clone(), reports: canaries.reports.clone(), is_on: false };
@@ -97,17 +97,17 @@ async fn a_standard_profile_without_holders_stays_only_while_customers_use_it() 
 #[tokio::test]
 async fn a_canary_is_replaced_before_its_end_and_when_its_policy_key_changes() {
     let (world, canaries) = world().await;
-    let directory = world.api.uploads.publisher.directory();
+    let record_index = world.api.uploads.publisher.record_index();
     let first = looked(&canaries).await;
     world.clock.ahead_ms.fetch_add(61 * DAY_S * 1_000, Ordering::Relaxed);
     let renewed = looked(&canaries).await;
     assert!(renewed["eu"].spki_sha256 != first["eu"].spki_sha256 && renewed["eu"].policy == first["eu"].policy);
 
     // The system secret keys are sealed.
-    let ids: Vec<CertId> = directory.read().canaries().keys().cloned().collect();
+    let ids: Vec<CertId> = record_index.read().canaries().keys().cloned().collect();
     restrictions(&world).set("test", "not country: FR", false, false).await.unwrap();
     let restricted = looked(&canaries).await["eu"].policy;
-    assert_eq!(directory.read().rotations().effective(&first["eu"].policy.id.0), Some(restricted.id.0));
+    assert_eq!(record_index.read().rotations().effective(&first["eu"].policy.id.0), Some(restricted.id.0));
     assert_ne!(restricted.id, first["eu"].policy.id);
     restrictions(&world).lift("test", false).await.unwrap();
     let lifted = looked(&canaries).await;
@@ -116,14 +116,15 @@ async fn a_canary_is_replaced_before_its_end_and_when_its_policy_key_changes() {
     // A machine in France is lost.
     world.unseal().await;
     switch(&world, rotate(&world).await).await;
-    assert!(pending(&directory.read()).is_none(), "no rotation waits for a canary");
+    assert!(pending(&record_index.read()).is_none(), "no rotation waits for a canary");
     let rotated = looked(&canaries).await;
     assert_ne!(rotated["eu"].spki_sha256, lifted["eu"].spki_sha256);
-    let directory = directory.read();
-    let is_exposed =
-        |info: &CertInfo| Exposure::of(&directory).reaches(&directory, directory.policy(&info.policy).unwrap());
+    let record_index = record_index.read();
+    let is_exposed = |info: &CertInfo| {
+        Exposure::of(&record_index).reaches(&record_index, record_index.policy(&info.policy).unwrap())
+    };
     assert!(is_exposed(&lifted["eu"]) && !is_exposed(&rotated["eu"]));
-    assert!(directory.canaries().keys().eq(&ids), "machines keep their counts");
+    assert!(record_index.canaries().keys().eq(&ids), "machines keep their counts");
 }
 
 #[tokio::test]
@@ -139,15 +140,15 @@ async fn canaries_are_in_no_list_alarm_or_report_about_customers() {
         let listed = world.call("GET", path, Who::Operator, "").await;
         assert!(listed.status == 200 && !listed.text.contains("canary"), "{listed:?}");
     }
-    let directory = world.api.uploads.publisher.directory().read();
-    assert_eq!(exposed(&directory, &Suspect::System, None, 100).total, 0);
-    assert!(blast_radius(&directory, &["fra-1".parse().unwrap()].into()).certificates.is_empty());
+    let record_index = world.api.uploads.publisher.record_index().read();
+    assert_eq!(exposed(&record_index, &Suspect::System, None, 100).total, 0);
+    assert!(blast_radius(&record_index, &["fra-1".parse().unwrap()].into()).certificates.is_empty());
 }
 
 #[tokio::test]
 async fn nobody_can_take_the_zone_or_the_names_of_canaries() {
     let (world, _) = world().await;
-    let id = world.api.uploads.publisher.directory().read().canaries().keys().next().cloned().unwrap();
+    let id = world.api.uploads.publisher.record_index().read().canaries().keys().next().cloned().unwrap();
     let (touched, zones) = (world.touched(), &world.api.zones);
     for (zone, domain) in [("canary.invalid", "a.example"), ("a", "canary.invalid"), ("a", "EU.Canary.Invalid.")] {
         let refused = zones.add("test", zone.parse().unwrap(), &[domain.to_owned()], Default::default()).await;
@@ -174,7 +175,7 @@ async fn nobody_can_take_the_zone_or_the_names_of_canaries() {
 }
 
 #[tokio::test]
-async fn shares_add_up_the_reports_and_name_the_worst_and_the_silent_data_centres() {
+async fn shares_add_up_the_reports_and_name_the_worst_and_the_silent_data_centers() {
     let (world, canaries) = world().await;
     let id = looked(&canaries).await["eu"].candidate.id.to_string();
     // Failed probes among 100: in the last two hours, and before them.

@@ -1,4 +1,4 @@
-//! Clients of the Keyless door: added, listed and removed; their zones; a restore.
+//! Clients of the Keyless listener: added, listed and removed; their zones; a restore.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +6,7 @@ use cinnabar_authority_api::CertId;
 use serde_json::{Value, json};
 
 use super::world::{Answered, NOW_S, Who, World, at, certificate};
-use crate::restore::acts::Acts;
+use crate::restore::actions::Actions;
 
 fn new_client() -> Value {
     json!({ "name": "legacy", "certificate": certificate(&[], |_| {}).0, "zones": ["other"], "data_centers": ["fra"] })
@@ -61,8 +61,8 @@ async fn a_restore_finds_the_clients_that_were_removed_after_the_backup() {
     let id: CertId = added.json()["id"].as_str().unwrap().parse().unwrap();
     add(&backup, &body).await;
     let removed = |store: &World| {
-        let acts = Acts::read(&world.audit_file(), 0).unwrap();
-        acts.removed_clients(&store.api.uploads.publisher.directory().read())
+        let actions = Actions::read(&world.audit_file(), 0).unwrap();
+        actions.removed_clients(&store.api.uploads.publisher.record_index().read())
     };
     assert_eq!(removed(&backup), []);
     world.clock.ahead_ms.store(3_600_000, Ordering::Relaxed);

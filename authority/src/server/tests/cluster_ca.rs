@@ -61,18 +61,18 @@ async fn put<T: Content>(world: &World, content: T) {
     written.await.unwrap();
 }
 
-/// Starts a process over the world's folder.
+/// Starts a process over the world's directory.
 async fn begin(world: &World) -> Process {
     begin_as("one", world).await
 }
 
 async fn begin_as(name: &str, world: &World) -> Process {
-    let folder = world.custody_folder();
+    let directory = world.key_storage_directory();
     let clock = Arc::new(Later(world.clock.clone(), AtomicU64::new(0)));
     let env = Env { clock: clock.clone(), ..Env::system() };
-    let keys = TestIssuer::start(&folder, &world.opener, &env).await;
-    let ca = keys.custody.ca(world.opener()).unwrap();
-    let place = |name: &str| folder.join(name);
+    let keys = TestIssuer::start(&directory, &world.opener, &env).await;
+    let ca = keys.key_storage.ca(world.opener()).unwrap();
+    let place = |name: &str| directory.join(name);
     let files = TlsFiles { ca: place("trusted.pem"), cert: place("us.pem"), key: place("us.key") };
     if !files.ca.exists() {
         fs::write(&files.ca, ca.certificate_pem()).unwrap();
@@ -88,7 +88,7 @@ async fn begin_as(name: &str, world: &World) -> Process {
         certifier: certifier.clone(),
         audit: world.audit.clone(),
         tls: tls.clone(),
-        follower: Arc::new(CaFollower::new(tls.clone(), folder.join(TRUST_FILE)).unwrap()),
+        follower: Arc::new(CaFollower::new(tls.clone(), directory.join(TRUST_FILE)).unwrap()),
         reports: reports.clone(),
         env,
     };
@@ -102,7 +102,7 @@ impl Process {
     }
 
     fn change(&self, world: &World) -> CaChange {
-        world.api.uploads.publisher.directory().read().ca().unwrap().clone()
+        world.api.uploads.publisher.record_index().read().ca().unwrap().clone()
     }
 
     /// Renews this process's certificate, as `Renewals` does.
@@ -119,7 +119,7 @@ struct Node(Identity, NewKey, Vec<u8>);
 impl Node {
     /// `who` is `ROLE/NAME`.
     fn new(who: &str, process: &Process, world: &World) -> Self {
-        let ca = process.keys.custody.ca(world.opener()).unwrap();
+        let ca = process.keys.key_storage.ca(world.opener()).unwrap();
         let (who, env) = (format!("spiffe://acme/{who}").parse().unwrap(), Env::system());
         let issued = ca.issue(&who, &[], Validity::days(7, process.clock.unix_ms()), &*env.rng).unwrap();
         let request_der = NewKey::request_again(&issued.key_pem).unwrap();
@@ -147,8 +147,8 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     assert_eq!((view.change.unwrap().step.as_str(), process.tls.authorities().len()), ("trust", 2));
     process.settle();
     // A voter that has not reported, and then one that does not trust the new CA.
-    let told = process.cluster_ca.finish("eve", None).await.unwrap_err();
-    assert!(told.detail().contains("voter/v1 does not report"), "{}", told.detail());
+    let message = process.cluster_ca.finish("eve", None).await.unwrap_err();
+    assert!(message.detail().contains("voter/v1 does not report"), "{}", message.detail());
     let answer = process.cluster_ca.report(&voter.0, &voter.2, &old);
     assert!(!answer.renew && !answer.ca.is_empty());
     process.cluster_ca.look().await.unwrap();
@@ -167,9 +167,9 @@ async fn each_step_waits_for_every_live_process_and_survives_a_restart() {
     assert_eq!(der(&process.certifier.ca_pem()), change.next);
     process.settle();
     assert!(process.cluster_ca.report(&voter.0, &voter.2, &both).renew);
-    let told = process.cluster_ca.finish("eve", None).await.unwrap_err();
-    assert!(told.detail().contains("voter/v1 has a certificate of the old CA"), "{}", told.detail());
-    assert!(told.detail().contains("authority/us has a certificate of the old CA"), "{}", told.detail());
+    let message = process.cluster_ca.finish("eve", None).await.unwrap_err();
+    assert!(message.detail().contains("voter/v1 has a certificate of the old CA"), "{}", message.detail());
+    assert!(message.detail().contains("authority/us has a certificate of the old CA"), "{}", message.detail());
 
     voter.renew(&process).await;
     assert!(is_issued_by(&voter.2, &change.next));
@@ -239,7 +239,7 @@ async fn a_change_that_began_before_the_theft_was_noticed_is_no_remedy() {
     let world = World::new().await;
     let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
-    // The keys of both CAs were in the same folder.
+    // The keys of both CAs were in the same directory.
     let first = process.change(&world).next;
     let refused = process.cluster_ca.start("eve", false, true).await.unwrap_err();
     assert!(refused.code() == Code::Conflict && refused.advice().unwrap().contains("ca cancel"), "{refused:?}");
@@ -262,15 +262,15 @@ async fn a_change_that_began_before_the_theft_was_noticed_is_no_remedy() {
 #[tokio::test]
 async fn the_old_ca_vouches_for_another_when_the_new_ones_key_is_lost() {
     let world = World::new().await;
-    let folder = world.custody_folder();
-    let kept = ["ca.pem", "ca.sealed"].map(|name| (name, fs::read(folder.join(name)).unwrap()));
+    let directory = world.key_storage_directory();
+    let kept = ["ca.pem", "ca.sealed"].map(|name| (name, fs::read(directory.join(name)).unwrap()));
     let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     process.cluster_ca.finish("eve", Some(CaStep::Trust)).await.unwrap();
     let lost = process.change(&world);
-    // The issuer's folder is restored from a backup that was made before the change.
-    kept.iter().for_each(|(name, bytes)| fs::write(folder.join(name), bytes).unwrap());
-    ["ca.link.pem", "ca.last.pem"].iter().for_each(|name| fs::remove_file(folder.join(name)).unwrap());
+    // The issuer's directory is restored from a backup that was made before the change.
+    kept.iter().for_each(|(name, bytes)| fs::write(directory.join(name), bytes).unwrap());
+    ["ca.link.pem", "ca.last.pem"].iter().for_each(|name| fs::remove_file(directory.join(name)).unwrap());
     let begun = begin(&world).await;
     assert_eq!(begun.cluster_ca.look().await.unwrap_err().code(), Code::Unavailable);
     assert!(begun.cluster_ca.check_issuer().is_err());
@@ -365,8 +365,8 @@ async fn a_process_that_ends_while_it_moves_the_key_finds_the_right_one() {
     let world = World::new().await;
     let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
-    let (change, folder) = (process.change(&world), world.custody_folder());
-    let file = |name: &str| folder.join(name);
+    let (change, directory) = (process.change(&world), world.key_storage_directory());
+    let file = |name: &str| directory.join(name);
     let kept = ["ca.pem", "ca.next.pem"].map(|name| (name, fs::read(file(name)).unwrap()));
     process.cluster_ca.finish("eve", Some(CaStep::Trust)).await.unwrap();
     assert!(!file("ca.next.sealed").exists() && !file("ca.next.pem").exists());
@@ -426,8 +426,8 @@ async fn no_process_of_the_authority_decides_for_those_that_report_to_another() 
     one.cluster_ca.report(&voter.0, &voter.2, &both);
     one.cluster_ca.look().await.unwrap();
     assert_eq!(one.change(&world).step(), CaStep::Trust);
-    let told = one.cluster_ca.finish("eve", None).await.unwrap_err();
-    assert!(told.detail().contains("another process of the authority: 1"), "{}", told.detail());
+    let message = one.cluster_ca.finish("eve", None).await.unwrap_err();
+    assert!(message.detail().contains("another process of the authority: 1"), "{}", message.detail());
     other.cluster_ca.report(&relay.0, &relay.2, &both);
     other.cluster_ca.look().await.unwrap();
     assert_eq!(one.change(&world).step(), CaStep::Issue);
@@ -439,9 +439,9 @@ async fn a_new_ca_whose_key_is_lost_never_issues_and_is_given_up() {
     let process = begin(&world).await;
     process.cluster_ca.start("eve", false, false).await.unwrap();
     let lost = process.change(&world);
-    // As after a restore of the issuer's folder.
+    // As after a restore of the issuer's directory.
     for name in ["ca.next.pem", "ca.next.sealed"] {
-        fs::remove_file(world.custody_folder().join(name)).unwrap();
+        fs::remove_file(world.key_storage_directory().join(name)).unwrap();
     }
     let refused = process.cluster_ca.finish("eve", Some(CaStep::Trust)).await.unwrap_err();
     assert!(refused.advice().unwrap().contains("rotate ca cancel"), "{refused:?}");

@@ -30,7 +30,7 @@ struct Served {
     root: CertificateDer<'static>,
     tls: Arc<Https>,
     files: HttpsFiles,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 fn write(files: &HttpsFiles) -> CertificateDer<'static> {
@@ -42,8 +42,8 @@ fn write(files: &HttpsFiles) -> CertificateDer<'static> {
 
 impl Served {
     async fn new() -> Self {
-        let (world, folder) = (World::new().await, tempfile::tempdir().unwrap());
-        let files = HttpsFiles { cert: folder.path().join("cert.pem"), key: folder.path().join("key.pem") };
+        let (world, directory) = (World::new().await, tempfile::tempdir().unwrap());
+        let files = HttpsFiles { cert: directory.path().join("cert.pem"), key: directory.path().join("key.pem") };
         let root = write(&files);
         let tls = Https::load(files.clone(), Arc::new(SystemClock)).unwrap();
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -51,7 +51,7 @@ impl Served {
         let shutdown = Shutdown::new();
         let room = Connections::new(NEW_PER_SOURCE_MAX);
         tokio::spawn(serve_customers(listener, tls.clone(), room, world.router.clone(), shutdown.clone()));
-        Self { world, address, shutdown, root, tls, files, _folder: folder }
+        Self { world, address, shutdown, root, tls, files, _directory: directory }
     }
 
     async fn connect(
@@ -98,7 +98,7 @@ async fn customers_can_use_two_tls_versions_and_two_http_versions() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_its_whole_body_before_reading_gets_the_refusal() {
+async fn a_client_that_sends_its_whole_body_before_reading_gets_the_rejection() {
     let served = Served::new().await;
     let (good, bad) = (served.world.shop.clone(), "nonsense".to_owned());
     // The last body is longer than the part of a refused body that the server still reads, and only its head is sent.
@@ -203,7 +203,7 @@ async fn idle_connections_keep_nobody_out() {
 /// The port for operators and machines, and the CA of their certificates.
 struct Members {
     authority: CertificateAuthority,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     address: String,
     server: Arc<Tls>,
     shutdown: Shutdown,
@@ -214,10 +214,10 @@ fn validity() -> Validity {
     Validity::days(3_650, SystemClock.unix_ms())
 }
 
-fn certified(authority: &CertificateAuthority, folder: &Path, role: &str) -> Arc<Tls> {
+fn certified(authority: &CertificateAuthority, directory: &Path, role: &str) -> Arc<Tls> {
     let identity: Identity = format!("spiffe://acme/{role}/one").parse().unwrap();
     let (ca, cert, key) = ("ca.pem", format!("{role}.pem"), format!("{role}.key"));
-    let files = TlsFiles { ca: folder.join(ca), cert: folder.join(cert), key: folder.join(key) };
+    let files = TlsFiles { ca: directory.join(ca), cert: directory.join(cert), key: directory.join(key) };
     std::fs::write(&files.ca, authority.certificate_pem()).unwrap();
     // The certificate expires before its CA, which was made a moment ago.
     let issued = authority.issue(&identity, &[], Validity::days(3_600, SystemClock.unix_ms()), &SystemRng).unwrap();
@@ -232,20 +232,20 @@ impl Members {
 
     /// Serves each connection for the time `life`.
     fn serve_for(world: &World, life: Duration) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::create(&"acme".parse().unwrap(), validity(), &SystemRng).unwrap();
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let server = certified(&authority, folder.path(), "authority");
+        let server = certified(&authority, directory.path(), "authority");
         let incoming = Acceptor::new(listener, server.clone(), AcceptorLimits::default());
         let shutdown = Shutdown::new();
         tokio::spawn(serve_members(incoming, world.router.clone(), life, shutdown.clone()));
-        Self { authority, folder, address, server, shutdown }
+        Self { authority, directory, address, server, shutdown }
     }
 
     /// A client with a certificate of this role, and its connection, which ends when the server closes it.
     async fn connect(&self, role: &str) -> (SendRequest<Body>, JoinHandle<hyper::Result<()>>) {
-        let tls = certified(&self.authority, self.folder.path(), role);
+        let tls = certified(&self.authority, self.directory.path(), role);
         let stream = tls.connect(&self.address, &[Role::Authority], None, &SystemNet).await.unwrap();
         let (io, executor) = (hyper_util::rt::TokioIo::new(stream), hyper_util::rt::TokioExecutor::new());
         let (client, connection) = hyper::client::conn::http2::handshake(executor, io).await.unwrap();
@@ -298,17 +298,17 @@ async fn a_revoked_operators_open_connection_ends_and_its_request_changes_nothin
 
     let (role, name) = (Role::Operator, "one".parse().unwrap());
     members.server.revocations().replace([Revocation { role, name, issued_before_ms: u64::MAX }]);
-    let patience = Duration::from_secs(60);
-    let _ = tokio::time::timeout(patience, connection).await.expect("the server closes the connection").unwrap();
+    let timeout = Duration::from_secs(60);
+    let _ = tokio::time::timeout(timeout, connection).await.expect("the server closes the connection").unwrap();
     let _ = finish.send(());
-    assert!(tokio::time::timeout(patience, asked).await.unwrap().unwrap().is_err());
+    assert!(tokio::time::timeout(timeout, asked).await.unwrap().unwrap().is_err());
     assert_eq!(world.call("GET", "/v1/zones/late", Who::Operator, "").await.status, 404);
 }
 
 #[test]
 fn a_missing_certificate_for_customers_is_named_with_its_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let (cert, key) = (folder.path().join("web.pem"), folder.path().join("web.key"));
+    let directory = tempfile::tempdir().unwrap();
+    let (cert, key) = (directory.path().join("web.pem"), directory.path().join("web.key"));
     let files = HttpsFiles { cert: cert.clone(), key };
     let problem = |files: &HttpsFiles| Https::load(files.clone(), Arc::new(SystemClock)).err().unwrap().to_string();
     assert!(problem(&files).starts_with(&format!("customers.cert: cannot read {}", cert.display())));

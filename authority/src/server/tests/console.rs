@@ -21,9 +21,9 @@ use crate::server::console::files::FILES;
 const FILES_BYTES_MAX: usize = 300 * 1024;
 
 #[test]
-fn the_list_of_files_is_the_folder() {
-    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/console")).unwrap();
-    let found: BTreeSet<String> = folder.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+fn the_list_of_files_is_the_directory() {
+    let directory = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/console")).unwrap();
+    let found: BTreeSet<String> = directory.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert_eq!(found, FILES.iter().map(|(name, _)| (*name).to_owned()).collect());
     assert!(FILES.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= FILES_BYTES_MAX);
 }
@@ -137,7 +137,7 @@ async fn streams_that_nobody_reads_replace_their_own_and_hold_up_no_call() {
 }
 
 #[tokio::test]
-async fn a_customer_sees_data_centres_and_losses_but_no_machine() {
+async fn a_customer_sees_data_centers_and_losses_but_no_machine() {
     let world = World::new().await;
     let map = world.call("GET", "/v1/map", Who::Token(&world.shop), "").await;
     let (center, presets) = (&map.json()["data_centers"][0], &map.json()["presets"]);
@@ -213,7 +213,10 @@ async fn the_page_sets_no_rule_for_other_ports_of_its_host() {
 async fn the_end_of_the_audit_log_is_bounded_and_a_changed_file_is_not_shown() {
     let world = World::new().await;
     let append = |text: &str| {
-        world.audit.append(&Entry { actor: "eve", act: "test", subject: "first", details: &[("text", text)] }).unwrap();
+        world
+            .audit
+            .append(&Entry { actor: "eve", action: "test", subject: "first", details: &[("text", text)] })
+            .unwrap();
     };
     for _ in 0..AUDIT_LINES_MAX {
         append("");

@@ -30,7 +30,7 @@ impl World {
 
     fn ending(&self) -> ExpiryCounts {
         let now_s = NOW_S + self.clock.ahead_ms.load(Ordering::Relaxed) / 1000;
-        count(&self.api.uploads.publisher.directory().read(), now_s)
+        count(&self.api.uploads.publisher.record_index().read(), now_s)
     }
 }
 
@@ -38,7 +38,7 @@ impl World {
 async fn a_renewal_replaces_the_certificate_for_its_names_and_keeps_its_policy() {
     let world = World::new().await;
     let name = "www.shop.example";
-    // Only two data centres satisfy this policy: it is refused until its owner has acknowledged that once.
+    // Only two data centers satisfy this policy: it is refused until its owner has acknowledged that once.
     let mut first = upload(&[name]);
     (first["policy"], first["acknowledge"]) = ("country: DE or country: NL".into(), json!(["few-holders"]));
     let (outcome, id) = world.deploy(&first).await;

@@ -83,9 +83,12 @@ async fn keys_that_were_replaced_and_secrets_that_were_stored_again_are_listed_t
     assert_eq!(listed[0]["id"], listed[2]["id"]);
     assert_ne!(listed[0]["key_fingerprint"], listed[2]["key_fingerprint"]);
     {
-        let directory = world.api.uploads.publisher.directory().read();
-        let told = blast_radius(&directory, &["fra-1".parse().unwrap()].into());
-        assert_eq!((told.certificates.len(), told.replaced_certificates.len(), told.secrets.len()), (1, 1, 1));
+        let record_index = world.api.uploads.publisher.record_index().read();
+        let reported = blast_radius(&record_index, &["fra-1".parse().unwrap()].into());
+        assert_eq!(
+            (reported.certificates.len(), reported.replaced_certificates.len(), reported.secrets.len()),
+            (1, 1, 1)
+        );
     }
     put("country: US", true).await;
     assert_eq!(keys(&world, "machines=fra-1").await.0, 2, "its owner says that it is another");
@@ -172,11 +175,11 @@ async fn the_pages_of_exposed_keys_have_each_key_once() {
     for n in 0..5 {
         stored(&world, &format!("w{n}.shop.example"), "country: DE").await;
     }
-    let directory = world.api.uploads.publisher.directory().read();
+    let record_index = world.api.uploads.publisher.record_index().read();
     let (mut seen, mut after, mut pages) = (Vec::new(), None, 0);
     loop {
         // Each certificate counts for two names: its own and its hostname.
-        let page = exposed(&directory, &Suspect::System, after.as_ref(), 4);
+        let page = exposed(&record_index, &Suspect::System, after.as_ref(), 4);
         assert!(page.total == 5 && page.keys.len() <= 2, "{page:?}");
         seen.extend(page.keys.into_iter().map(|key| key.id));
         pages += 1;

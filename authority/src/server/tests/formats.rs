@@ -29,7 +29,7 @@ fn report(reports: &Reports, machine: &MachineId, record_format: u32) {
 async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     let world = World::before_new_format().await;
     let publisher = &world.api.uploads.publisher;
-    let old_edge = publisher.directory().read().verifier().clone().reading(FORMAT);
+    let old_edge = publisher.record_index().read().verifier().clone().reading(FORMAT);
     let refused = || {
         let store = world.store.0.lock();
         // Edge nodes ignore replaced certificates.
@@ -37,11 +37,11 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
         read.filter(|(key, (record, _))| old_edge.read_any(key, record).is_err()).count()
     };
     let reports = Reports::new(Arc::new(SystemClock), Arc::default());
-    let machines: Vec<MachineId> = publisher.directory().read().machines().keys().cloned().collect();
+    let machines: Vec<MachineId> = publisher.record_index().read().machines().keys().cloned().collect();
     let (last, others) = machines.split_last().unwrap();
-    assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT, "nobody has reported");
+    assert_eq!(look(publisher.record_index(), &reports, NEWER), FORMAT, "nobody has reported");
     others.iter().for_each(|machine| report(&reports, machine, NEWER.into()));
-    assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT, "one has not");
+    assert_eq!(look(publisher.record_index(), &reports, NEWER), FORMAT, "one has not");
     report(&reports, last, FORMAT.into());
 
     let key = new_key();
@@ -55,7 +55,7 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     };
     for _ in 0..RENEWALS {
         renew().await;
-        assert_eq!(look(publisher.directory(), &reports, NEWER), FORMAT);
+        assert_eq!(look(publisher.record_index(), &reports, NEWER), FORMAT);
     }
     assert_eq!(refused(), 0);
 
@@ -66,13 +66,13 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
         Ok((plan, ()))
     });
     revoke.await.unwrap();
-    assert_eq!(look(publisher.directory(), &reports, NEWER), NEWER);
+    assert_eq!(look(publisher.record_index(), &reports, NEWER), NEWER);
     renew().await;
     assert_eq!(refused(), 3, "the records of the certificate and of its name, and what its zone accepted");
     // Another process has no reports yet, and continues in the format that the store has.
     let restarted = world.rival_uploads();
     let silent = Reports::new(Arc::new(SystemClock), Arc::default());
-    assert_eq!(look(restarted.publisher.directory(), &silent, NEWER), NEWER);
+    assert_eq!(look(restarted.publisher.record_index(), &silent, NEWER), NEWER);
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn a_wrong_list_of_a_name_is_rewritten_at_the_start() {
     let long = world.stored(&upload_until(name, 90)).await;
     let short = world.stored(&upload_until(name, 3)).await;
     let publisher = &world.api.uploads.publisher;
-    let cut = publisher.transact::<_, Problem>(|directory| {
-        let mut sni = Sni::clone(directory.sni(&name.parse().unwrap()).unwrap());
+    let cut = publisher.transact::<_, Problem>(|record_index| {
+        let mut sni = Sni::clone(record_index.sni(&name.parse().unwrap()).unwrap());
         sni.certs.truncate(1);
         let mut plan = Plan::new();
         plan.put(sni);

@@ -1,4 +1,4 @@
-//! Tests of opening the private halves of policy keys, and of the refusal of any other key in their place.
+//! Tests of opening the private halves of policy keys, and of the rejection of any other key in their place.
 
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_authority_api::records::{PolicyCiphertext, PolicyRef};
@@ -15,9 +15,9 @@ async fn a_policy_key_is_opened_while_unsealed_and_after_it_is_audited() {
     assert_eq!(world.shop("POST", "certificates", &upload(&["www.shop.example"])).await.status, 201);
     let publisher = &world.api.uploads.publisher;
     let (policy, record): (PolicyRef, _) = {
-        let directory = publisher.directory().read();
-        let policy = *directory.uses().policies().next().unwrap();
-        (policy, directory.policy(&policy).unwrap().record.clone())
+        let record_index = publisher.record_index().read();
+        let policy = *record_index.uses().policies().next().unwrap();
+        (policy, record_index.policy(&policy).unwrap().record.clone())
     };
     let is_audited = || std::fs::read_to_string(world.audit_file()).unwrap().contains("open policy key");
     assert_eq!(world.issuer.policy_key(&policy, "a test").await.unwrap_err().code(), Code::Sealed);
@@ -29,8 +29,8 @@ async fn a_policy_key_is_opened_while_unsealed_and_after_it_is_audited() {
     // Signed by mistake: the private half of another key, under the same policy and version.
     let random = &mut generator(&SystemRng).unwrap();
     let (generation, public) = {
-        let directory = publisher.directory().read();
-        let system = directory.active_system().unwrap();
+        let record_index = publisher.record_index().read();
+        let system = record_index.active_system().unwrap();
         (system.generation, system.public_key().unwrap())
     };
     let (compiled, version) = (record.policy().unwrap(), record.version);

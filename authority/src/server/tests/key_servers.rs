@@ -1,4 +1,4 @@
-//! Tests of certificates whose key stays on a key server: the records, the refusals, and changes in both directions.
+//! Tests of certificates whose key stays on a key server: the records, the rejections, and changes in both directions.
 
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::KeyServer;

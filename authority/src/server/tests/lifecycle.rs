@@ -29,7 +29,7 @@ async fn a_certificate_is_stored_shown_changed_and_deleted() {
     let list = ok(&world.shop("GET", "certificates?page=1&per_page=1", &json!({})).await, 200);
     assert_eq!((&list["total"], &list["certificates"][0]["id"]), (&json!(1), &json!(id)));
     assert_eq!(world.shop("POST", "certificates", &body).await.code(), "certificate-stored");
-    // A change of the policy needs the key again. The answer names the data centres that could open the key before.
+    // A change of the policy needs the key again. The answer names the data centers that could open the key before.
     assert_eq!(world.shop("PUT", &one, &json!({ "policy": "region: EU" })).await.code(), "key-required");
     let change = json!({ "policy": "region: EU", "private_key": body["private_key"] });
     let changed = ok(&world.shop("PUT", &one, &change).await, 200);
@@ -49,7 +49,7 @@ async fn a_certificate_is_stored_shown_changed_and_deleted() {
 }
 
 #[tokio::test]
-async fn the_facade_stores_shows_edits_and_deletes() {
+async fn the_cloudflare_api_stores_shows_edits_and_deletes() {
     let world = World::new().await;
     let path = "/client/v4/zones/shop/custom_certificates";
     let as_shop = Who::Token(&world.shop);
@@ -80,7 +80,7 @@ async fn the_facade_stores_shows_edits_and_deletes() {
 }
 
 #[tokio::test]
-async fn the_facade_echoes_fields_that_have_no_effect() {
+async fn the_cloudflare_api_echoes_fields_that_have_no_effect() {
     let world = World::new().await;
     let path = "/client/v4/zones/shop/custom_certificates";
     let call = async |method: &str, path: &str, body: Value| {
@@ -91,18 +91,18 @@ async fn the_facade_echoes_fields_that_have_no_effect() {
         json!({ "certificate": certificate, "private_key": key, "policy": "region: EU", "bundle_method": "force" });
     let made = call("POST", path, body).await;
     let one = format!("{path}/{}", made["id"].as_str().unwrap());
-    let told = async || {
+    let logged = async || {
         let (shown, list) = (call("GET", &one, json!({})).await, call("GET", path, json!({})).await);
         assert_eq!(shown, list[0]);
         (shown["bundle_method"].clone(), shown["geo_restrictions"]["label"].clone())
     };
-    assert_eq!(told().await, (json!("force"), Value::Null), "the policy of a label is none");
+    assert_eq!(logged().await, (json!("force"), Value::Null), "the policy of a label is none");
     call("PATCH", &one, json!({ "geo_restrictions": { "label": "eu" } })).await;
-    assert_eq!(told().await, (json!("force"), json!("eu")));
+    assert_eq!(logged().await, (json!("force"), json!("eu")));
     call("PATCH", &one, json!({ "bundle_method": "optimal" })).await;
-    assert_eq!(told().await, (json!("optimal"), json!("eu")));
+    assert_eq!(logged().await, (json!("optimal"), json!("eu")));
     call("PATCH", &one, json!({ "policy": "region: EU" })).await;
-    assert_eq!(told().await, (json!("optimal"), Value::Null));
+    assert_eq!(logged().await, (json!("optimal"), Value::Null));
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn a_policy_is_explained_before_anything_is_stored() {
     let broken = check(json!({ "policy": "(region: EU) (not country: FR)" })).await;
     let problem = broken.json();
     assert_eq!((broken.status, &problem["code"], &problem["span"]["start"]), (422, &json!("left-over"), &json!(13)));
-    assert_eq!(check(json!({ "policy": "(country: US) and (region: EU)" })).await.code(), "no-data-centre");
+    assert_eq!(check(json!({ "policy": "(country: US) and (region: EU)" })).await.code(), "no-data-center");
     ok(&world.call("POST", "/v1/policies:check", Who::Operator, "{}").await, 200);
     assert_eq!(world.touched(), before);
 }

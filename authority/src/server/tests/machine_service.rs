@@ -66,7 +66,7 @@ async fn a_machine_calls_for_itself_and_others_call_nothing() {
     assert!(matches!(malformed, ClientError::Refused { .. }));
     let before = world.store.touched().1;
     client.report(report("192.0.2.7:7000")).await.unwrap();
-    let address = world.api.uploads.publisher.directory().read().machines()[&id].address.clone();
+    let address = world.api.uploads.publisher.record_index().read().machines()[&id].address.clone();
     assert_eq!((address.as_str(), world.store.touched().1), ("192.0.2.7:7000", before + 1));
     let mut answers = Vec::new();
     for _ in 0..20 {

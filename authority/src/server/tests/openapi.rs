@@ -16,8 +16,8 @@ use crate::limits::{BODY_BYTES_MAX, EXPIRING_DAYS_MAX, JSON_FIELDS_MAX};
 use crate::problem::{CONTENT_TYPE, Code, ProblemDetails};
 use crate::server::answers::Style;
 use crate::server::callers::Kind;
+use crate::server::cloudflare_types::Envelope;
 use crate::server::routes::{ROUTES, Route, SchemaOf};
-use crate::server::shapes::Envelope;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
 
@@ -25,7 +25,7 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
 const VARIANTS: [(&str, &[&str], &[&str]); 5] = [
     ("Upload", &["certificate"], &["compromised"]),
     ("Deployment", &["certificate"], &["compromised"]),
-    ("FacadeUpload", &["certificate", "private_key"], &[]),
+    ("CloudflareUpload", &["certificate", "private_key"], &[]),
     ("OperatorTokenRequest", &["name"], &[]),
     ("UndrainRequest", &[], &["force"]),
 ];
@@ -45,8 +45,8 @@ fn document() -> Value {
         let entry = paths.entry(route.path).or_insert_with(|| json!({}));
         entry[route.method.to_lowercase()] = operation(route, &mut generator);
     }
-    let native = refusal(CONTENT_TYPE, generator.subschema_for::<ProblemDetails>());
-    let facade = refusal("application/json", generator.subschema_for::<Envelope<()>>());
+    let native = rejection(CONTENT_TYPE, generator.subschema_for::<ProblemDetails>());
+    let cloudflare = rejection("application/json", generator.subschema_for::<Envelope<()>>());
     let mut schemas = generator.take_definitions(true);
     for (name, of) in ROUTES.iter().filter_map(|route| route.body.zip(route.request_schema)) {
         let schema = request_schema(name, of);
@@ -59,7 +59,7 @@ fn document() -> Value {
             "title": "Cinnabar authority",
             "version": env!("CARGO_PKG_VERSION"),
             "description": "Certificates and secrets of zones, each under a policy that says which machines may open \
-                            it. Refusals are problem details (RFC 9457); under /client/v4 they come in that \
+                            it. Rejections are problem details (RFC 9457); under /client/v4 they come in that \
                             interface's envelope. docs/errors.md lists every code.",
         },
         "paths": paths,
@@ -73,7 +73,7 @@ fn document() -> Value {
                 "operator": { "type": "mutualTLS", "description": "a certificate with the role operator" },
             },
             "schemas": schemas,
-            "responses": { "Problem": native, "FacadeProblem": facade },
+            "responses": { "Problem": native, "CloudflareProblem": cloudflare },
         },
     })
 }
@@ -108,14 +108,14 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     if !creates || query.contains(&"dry_run") {
         responses.insert("200".to_owned(), answered);
     }
-    let refused = if style == Style::Native { "Problem" } else { "FacadeProblem" };
+    let refused = if style == Style::Native { "Problem" } else { "CloudflareProblem" };
     for status in statuses(route) {
         responses.insert(status.to_string(), json!({ "$ref": format!("#/components/responses/{refused}") }));
     }
     let mut operation = json!({
         "operationId": id,
         "summary": summary,
-        "tags": [if style == Style::Native { "native" } else { "facade" }],
+        "tags": [if style == Style::Native { "native" } else { "cloudflare" }],
         "security": security(route),
         "parameters": parameters,
     });
@@ -127,7 +127,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     operation
 }
 
-/// The statuses of refusals that a call may give, ascending.
+/// The statuses of rejections that a call may give, ascending.
 fn statuses(route: &Route) -> Vec<u16> {
     let mut statuses = vec![400, 404, 405, 413, 500, 503];
     // An enrolling machine has its credentials in the body.
@@ -165,7 +165,7 @@ fn security(route: &Route) -> Value {
     security.into()
 }
 
-fn refusal(media_type: &str, schema: Schema) -> Value {
+fn rejection(media_type: &str, schema: Schema) -> Value {
     json!({
         "description": "Refused; nothing was changed unless the code is `unavailable`",
         "headers": {

@@ -19,7 +19,7 @@ use crate::records::publisher::Plan;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const CENTERS: [&str; 6] = ["fra", "ams", "waw", "par", "iad", "bom"];
 
-/// Policies of three data centres each, all different.
+/// Policies of three data centers each, all different.
 fn texts() -> impl Iterator<Item = String> {
     let three = (0_u32..64).filter(|set| set.count_ones() == 3);
     three.map(|set| {
@@ -46,9 +46,9 @@ impl World {
 
     /// Changes the record of the new policies that the zone has had.
     async fn had_minted(&self, change: impl Fn(&mut Minted)) {
-        let written = self.api.uploads.publisher.transact::<_, Problem>(|directory| {
+        let written = self.api.uploads.publisher.transact::<_, Problem>(|record_index| {
             let none = || Minted { zone: shop(), free_ms: 0, kept_bytes: 0 };
-            let mut minted = directory.minted(&shop()).cloned().unwrap_or_else(none);
+            let mut minted = record_index.minted(&shop()).cloned().unwrap_or_else(none);
             change(&mut minted);
             let mut plan = Plan::new();
             plan.put(minted);
@@ -63,11 +63,11 @@ impl World {
 
     /// The policy key that a secret is wrapped to, as a process sees it.
     fn key_of(uploads: &Uploads, name: &str) -> PolicyRef {
-        uploads.publisher.directory().read().secrets()[&(shop(), name.parse().unwrap())]
+        uploads.publisher.record_index().read().secrets()[&(shop(), name.parse().unwrap())]
     }
 
     fn state(&self, policy: &PolicyRef) -> State {
-        self.api.uploads.publisher.directory().read().policy(policy).unwrap().record.state
+        self.api.uploads.publisher.record_index().read().policy(policy).unwrap().record.state
     }
 
     fn retirement(&self) -> Retirement {
@@ -161,7 +161,7 @@ async fn records_left_by_a_zones_past_policies_are_bounded() {
     world.small().await;
     let mut policies = texts();
     assert_eq!(world.put("one", &policies.next().unwrap()).await.status, 200);
-    let kept = world.api.uploads.publisher.directory().read().minted(&shop()).unwrap().kept_bytes;
+    let kept = world.api.uploads.publisher.record_index().read().minted(&shop()).unwrap().kept_bytes;
     assert!(kept > ENDED_KEY_BYTES, "{kept}");
     // Room for one more of the same length.
     let most = u64::from(ZONE_POLICIES_MIN) * ENDED_BYTES_PER_POLICY;
@@ -211,7 +211,7 @@ async fn an_unused_key_is_destroyed_and_the_policy_has_the_next_version_after_th
     let (uploads, mut retirement) = (&world.api.uploads, world.retirement());
     assert_eq!(world.put("one", "region: EU").await.status, 200);
     let first = World::key_of(uploads, "one");
-    let public = |policy: &PolicyRef| uploads.publisher.directory().read().policy(policy).unwrap().record.public_key;
+    let public = |policy: &PolicyRef| uploads.publisher.record_index().read().policy(policy).unwrap().record.public_key;
     let key = public(&first);
     // A policy key in use stays, for any length of time.
     retirement.look(u64::MAX).await.unwrap();
@@ -228,8 +228,8 @@ async fn an_unused_key_is_destroyed_and_the_policy_has_the_next_version_after_th
     world.retirement().look(u64::MAX).await.unwrap();
     assert_eq!(world.state(&first), State::Destroyed);
     let ciphertext = RecordKey::PolicyCiphertext(first.id.0, first.version, cinnabar_authority_api::Generation::FIRST);
-    assert!(!uploads.publisher.directory().read().standing(&ciphertext).live, "its ciphertext ended");
-    let canonical = uploads.publisher.directory().read().policy(&first).unwrap().record.canonical.clone();
+    assert!(!uploads.publisher.record_index().read().standing(&ciphertext).live, "its ciphertext ended");
+    let canonical = uploads.publisher.record_index().read().policy(&first).unwrap().record.canonical.clone();
     assert_eq!(canonical, "-", "it stays for good, as short as it can be");
     assert_eq!(world.put("one", "region: EU").await.status, 200);
     let second = World::key_of(uploads, "one");
@@ -279,8 +279,8 @@ async fn a_certificate_is_renewed_without_its_key_while_its_policys_key_retires(
     let (publisher, id) = (&world.api.uploads.publisher, made["id"].as_str().unwrap());
     let name = RecordKey::Cert(shop(), id.parse().unwrap());
     let before = publisher.read::<Cert>(&name).await.unwrap().unwrap().into_content().unwrap();
-    let retire = publisher.transact::<_, Problem>(|directory| {
-        let mut record = directory.policy(&before.policy).unwrap().record.clone();
+    let retire = publisher.transact::<_, Problem>(|record_index| {
+        let mut record = record_index.policy(&before.policy).unwrap().record.clone();
         record.state = State::Retiring;
         let mut plan = Plan::new();
         plan.put(record);

@@ -34,8 +34,8 @@ impl World {
 
     /// Kinds and ids of the certificates that serve a name.
     pub fn serving(&self, hostname: &str) -> Vec<(KeyKind, String)> {
-        let directory = self.api.uploads.publisher.directory().read();
-        let sni = directory.sni(&hostname.parse().unwrap());
+        let record_index = self.api.uploads.publisher.record_index().read();
+        let sni = record_index.sni(&hostname.parse().unwrap());
         sni.into_iter().flat_map(|sni| &sni.certs).map(|cert| (cert.kind, cert.id.to_string())).collect()
     }
 }
@@ -53,11 +53,11 @@ async fn a_renewal_keeps_served_by_unless_it_names_another() {
     let answer = world.shop("PUT", &native, &json!({ "certificate": renewed() })).await;
     assert_eq!(answer.status, 200, "{answer:?}");
     assert_eq!(world.served_by(&id).await, compiled, "after a native renewal");
-    let facade = format!("/client/v4/zones/shop/custom_certificates/{id}");
+    let cloudflare = format!("/client/v4/zones/shop/custom_certificates/{id}");
     let edit = json!({ "certificate": renewed() }).to_string();
-    let answer = world.call("PATCH", &facade, Who::Token(&world.shop), edit).await;
+    let answer = world.call("PATCH", &cloudflare, Who::Token(&world.shop), edit).await;
     assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(world.served_by(&id).await, compiled, "after a renewal by the facade");
+    assert_eq!(world.served_by(&id).await, compiled, "after a renewal by the Cloudflare-compatible API");
     let answer = world.shop("PUT", &native, &json!({ "served_by": "country: DE" })).await;
     assert_eq!((answer.status, world.served_by(&id).await.as_deref()), (200, Some("country:DE")));
     let answer = world.shop("PUT", &native, &json!({ "served_by": "" })).await;
@@ -117,8 +117,8 @@ async fn a_machine_that_could_open_an_earlier_policy_may_know_the_key() {
     let (world, key) = (World::new().await, new_key());
     let path = format!("certificates/{}", world.stored(&with_policy(&key, "region: EU")).await);
     let ams_may_know = || {
-        let directory = world.api.uploads.publisher.directory().read();
-        !blast_radius(&directory, &["ams-1".parse().unwrap()].into()).certificates.is_empty()
+        let record_index = world.api.uploads.publisher.record_index().read();
+        !blast_radius(&record_index, &["ams-1".parse().unwrap()].into()).certificates.is_empty()
     };
     assert!(ams_may_know());
     let changes = [(&key, "country: DE", true), (&key, "country: FR", true), (&new_key(), "country: FR", false)];

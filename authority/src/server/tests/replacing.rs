@@ -1,4 +1,4 @@
-//! Calls that replace keys: refusals before any change.
+//! Calls that replace keys: rejections before any change.
 
 use serde_json::json;
 

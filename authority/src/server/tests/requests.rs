@@ -1,4 +1,5 @@
-//! Tests of key pairs that the authority makes: completion, refusals, limits, and what happens to them while they wait.
+//! Tests of key pairs that the authority makes: completion, rejections, limits, and what happens to them while they
+//! wait.
 
 use std::sync::atomic::Ordering;
 
@@ -134,6 +135,6 @@ async fn requests_count_as_keys_and_keep_their_zone_until_they_expire() {
     let late = json!({ "certificate": signed(&world, &request, &[]) });
     assert_eq!(world.shop("POST", "certificates", &late).await.code(), "not-found");
     assert_eq!(world.api.uploads.end_requests().await.unwrap(), 1);
-    assert_eq!(world.api.uploads.publisher.directory().read().uses().policies().count(), 0);
+    assert_eq!(world.api.uploads.publisher.record_index().read().uses().policies().count(), 0);
     assert_eq!(world.call("DELETE", "/v1/zones/shop", Who::Operator, "").await.status, 200);
 }

@@ -11,9 +11,9 @@ use cinnabar_kv_api::{ClientId, Condition, Key, Op, Write};
 use super::world::{World, upload};
 use crate::customers::zones::{LimitsChange, Zones};
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
 use crate::records::follow::apply;
 use crate::records::publisher::{Plan, PublishError};
+use crate::records::record_index::RecordIndex;
 use crate::records::serving;
 
 async fn add(zones: &Zones, id: &str, domain: &str) -> Result<ZoneView, Problem> {
@@ -24,7 +24,7 @@ async fn add(zones: &Zones, id: &str, domain: &str) -> Result<ZoneView, Problem>
 async fn overlapping_zones_added_at_once_are_not_both_created() {
     let world = World::new().await;
     let (one, two) = (world.rival(), world.rival());
-    // Neither process has the other's zone in its directory.
+    // Neither process has the other's zone in its record index.
     let (first, second) = tokio::join!(add(&one, "a", "eu.new.example"), add(&two, "b", "new.example"));
     assert_eq!(u8::from(first.is_ok()) + u8::from(second.is_ok()), 1, "{first:?} {second:?}");
     let refused = first.err().or(second.err()).unwrap();
@@ -55,14 +55,14 @@ async fn a_change_is_written_only_over_the_state_that_it_was_planned_over() {
     world.rival().change("test", &zone, None, limit(7)).await.unwrap();
     let (record, index) = world.store.0.lock().records[&key.to_bytes()].clone();
     let mut planned = Vec::new();
-    let written = publisher.transact(|directory| {
-        let mut found = directory.zones()[&zone].clone();
+    let written = publisher.transact(|record_index| {
+        let mut found = record_index.zones()[&zone].clone();
         planned.push(found.limits.changes_per_minute);
         if planned.len() == 2 {
             // The other process's change arrives between planning under the locks and signing.
-            let (directory, key, record) = (publisher.directory().clone(), key.to_bytes(), record.clone());
-            std::thread::spawn(move || directory.write().take(&key, &record, index).unwrap());
-            while !publisher.directory().is_locked_exclusive() {
+            let (record_index, key, record) = (publisher.record_index().clone(), key.to_bytes(), record.clone());
+            std::thread::spawn(move || record_index.write().take(&key, &record, index).unwrap());
+            while !publisher.record_index().is_locked_exclusive() {
                 std::thread::yield_now();
             }
         }
@@ -73,7 +73,7 @@ async fn a_change_is_written_only_over_the_state_that_it_was_planned_over() {
     });
     written.await.unwrap();
     assert_eq!(planned, [10_000, 10_000, 7, 7], "planned again over what arrived");
-    let limits = publisher.directory().read().zones()[&zone].limits;
+    let limits = publisher.record_index().read().zones()[&zone].limits;
     assert_eq!((limits.keys_max, limits.changes_per_minute), (1, 7), "neither change is lost");
 }
 
@@ -82,21 +82,21 @@ async fn an_answer_that_changes_nothing_is_still_confirmed_by_the_store() {
     let world = World::new().await;
     let (zone, publisher) = ("other".parse::<ZoneId>().unwrap(), world.api.uploads.publisher.clone());
     let answer = || {
-        publisher.transact(|directory| {
+        publisher.transact(|record_index| {
             let mut plan = Plan::new();
             plan.rest_on(RecordKey::Zone(zone.clone()));
-            Ok::<_, PublishError>((plan, directory.zones()[&zone].limits.changes_per_minute))
+            Ok::<_, PublishError>((plan, record_index.zones()[&zone].limits.changes_per_minute))
         })
     };
     assert_eq!(answer().await.unwrap(), (10_000, 0));
     world.rival().change("test", &zone, None, limit(0)).await.unwrap();
-    assert!(matches!(answer().await, Err(PublishError::Contended)), "its directory does not follow the store here");
+    assert!(matches!(answer().await, Err(PublishError::Contended)), "its record index does not follow the store here");
 }
 
 /// Plans another zone.
-fn another_zone(id: String) -> impl FnMut(&Directory) -> Result<(Plan, ()), PublishError> {
-    move |directory| {
-        let zone = directory.zones()[&"shop".parse().unwrap()].clone();
+fn another_zone(id: String) -> impl FnMut(&RecordIndex) -> Result<(Plan, ()), PublishError> {
+    move |record_index| {
+        let zone = record_index.zones()[&"shop".parse().unwrap()].clone();
         let mut plan = Plan::new();
         plan.put(Zone { id: id.parse().unwrap(), domains: vec![format!("{id}.example").parse().unwrap()], ..zone });
         Ok((plan, ()))
@@ -138,11 +138,11 @@ async fn changes_that_must_be_planned_again_hold_up_no_others_meanwhile() {
     let world = World::new().await;
     let (zone, publisher) = ("other".parse::<ZoneId>().unwrap(), world.api.uploads.publisher.clone());
     world.rival().change("test", &zone, None, limit(7)).await.unwrap();
-    // Its directory does not follow the store here, so each of these changes fails at every attempt.
+    // Its record index does not follow the store here, so each of these changes fails at every attempt.
     let change = || {
-        publisher.transact(|directory| {
+        publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            plan.put::<Zone>(directory.zones()[&zone].clone());
+            plan.put::<Zone>(record_index.zones()[&zone].clone());
             Ok::<_, PublishError>((plan, ()))
         })
     };
@@ -164,7 +164,7 @@ async fn a_record_is_not_lost_when_its_precondition_changed_before_its_entry_arr
     let (world, zone) = (World::new().await, "shop".parse::<ZoneId>().unwrap());
     let here = world.rival();
     let publisher = here.publisher.clone();
-    let before = publisher.directory().read().standing(&RecordKey::Zone(zone.clone())).mod_index;
+    let before = publisher.record_index().read().standing(&RecordKey::Zone(zone.clone())).mod_index;
     // An upload by another process; before its entry arrives here, this process changes the zone.
     let stored = world.shop("POST", "certificates", &upload(&["www.shop.example"])).await;
     let id: CertId = stored.header("location").rsplit('/').next().unwrap().parse().unwrap();
@@ -172,8 +172,8 @@ async fn a_record_is_not_lost_when_its_precondition_changed_before_its_entry_arr
     let rests_on = Key::new(RecordKey::Zone(zone.clone()).to_bytes()).unwrap();
     let conditions = vec![Condition { key: rests_on, mod_index: before }];
     let (write, index) = entry(&world, &RecordKey::Cert(zone.clone(), id.clone()), conditions);
-    apply(publisher.client(), publisher.directory(), &write, index).await.unwrap();
-    assert!(publisher.directory().read().certs().contains_key(&(zone, id)), "it stands in the store");
+    apply(publisher.client(), publisher.record_index(), &write, index).await.unwrap();
+    assert!(publisher.record_index().read().certs().contains_key(&(zone, id)), "it stands in the store");
 }
 
 /// A newer version writes new kinds of records, such as `order/` once was, in the entries of known ones.
@@ -186,8 +186,8 @@ async fn an_unknown_kind_of_record_does_not_hide_the_rest_of_its_entry() {
     let conditions = vec![Condition { key: key.clone(), mod_index: 7 }];
     let (mut write, index) = entry(&world, &RecordKey::Cert(zone.clone(), id.clone()), conditions);
     write.ops.insert(0, Op::Put { key, value: "x".into() });
-    apply(publisher.client(), publisher.directory(), &write, index).await.unwrap();
-    assert!(publisher.directory().read().certs().contains_key(&(zone, id)));
+    apply(publisher.client(), publisher.record_index(), &write, index).await.unwrap();
+    assert!(publisher.record_index().read().certs().contains_key(&(zone, id)));
 }
 
 #[tokio::test]
@@ -202,10 +202,10 @@ async fn a_write_that_the_store_refused_is_not_taken_although_its_conditions_hol
     // A later write of the same client, with `answered_below` 6, came before it in the log.
     let write = Write { sequence: 5, answered_below: 5, ..write };
     world.store.0.lock().records.insert(key, before.clone());
-    assert!(!apply(publisher.client(), publisher.directory(), &write, index).await.unwrap());
-    let directory = publisher.directory().read();
-    assert_eq!(directory.zones()[&zone].limits.changes_per_minute, 10_000);
-    assert_eq!(directory.standing(&name).mod_index, before.1);
+    assert!(!apply(publisher.client(), publisher.record_index(), &write, index).await.unwrap());
+    let record_index = publisher.record_index().read();
+    assert_eq!(record_index.zones()[&zone].limits.changes_per_minute, 10_000);
+    assert_eq!(record_index.standing(&name).mod_index, before.1);
 }
 
 #[tokio::test]
@@ -217,11 +217,11 @@ async fn a_record_that_is_written_again_while_the_store_is_asked_for_it_is_not_l
     let (record, index) = world.store.0.lock().records.remove(&key).unwrap();
     let ops = vec![Op::Delete { key: Key::new(key.clone()).unwrap() }];
     let write = Write { client: ClientId([1; 16]), sequence: 1, answered_below: 1, conditions: Vec::new(), ops };
-    let mut taking = std::pin::pin!(apply(publisher.client(), publisher.directory(), &write, index - 1));
+    let mut taking = std::pin::pin!(apply(publisher.client(), publisher.record_index(), &write, index - 1));
     assert!(futures::poll!(taking.as_mut()).is_pending(), "the store is asked");
-    publisher.directory().write().take(&key, &record, index).unwrap();
+    publisher.record_index().write().take(&key, &record, index).unwrap();
     taking.await.unwrap();
-    assert_eq!(publisher.directory().read().standing(&name).mod_index, index);
+    assert_eq!(publisher.record_index().read().standing(&name).mod_index, index);
 }
 
 #[tokio::test]
@@ -236,12 +236,12 @@ async fn a_record_that_was_deleted_from_the_store_can_be_written_again() {
     };
     let ops = vec![Op::Delete { key: Key::new(key.clone()).unwrap() }];
     let write = Write { client: ClientId([1; 16]), sequence: 1, answered_below: 1, conditions: Vec::new(), ops };
-    apply(publisher.client(), publisher.directory(), &write, index).await.unwrap();
-    let version = |directory: &Directory| directory.standing(&RecordKey::Zone(zone.clone())).version;
-    let before = version(&publisher.directory().read());
+    apply(publisher.client(), publisher.record_index(), &write, index).await.unwrap();
+    let version = |record_index: &RecordIndex| record_index.standing(&RecordKey::Zone(zone.clone())).version;
+    let before = version(&publisher.record_index().read());
     world.api.zones.change("test", &zone, None, limit(5)).await.unwrap();
     assert_eq!(
-        version(&publisher.directory().read()),
+        version(&publisher.record_index().read()),
         before + 1,
         "edges take only what follows the version they have"
     );
@@ -258,9 +258,9 @@ async fn an_upload_is_not_ordered_against_a_certificate_that_was_replaced_meanwh
     // The name lists the same id before and after this.
     assert_eq!(world.shop("PUT", &format!("certificates/{id}"), &body()).await.status, 200);
     let second = Cert { id: "0".repeat(32).parse().unwrap(), uploaded_ms: first.uploaded_ms + 1, ..first };
-    let written = stale.transact(|directory| {
+    let written = stale.transact(|record_index| {
         let mut plan = Plan::new();
-        serving::put(directory, &mut plan, &second, &[]);
+        serving::put(record_index, &mut plan, &second, &[]);
         Ok::<_, PublishError>((plan, ()))
     });
     assert!(matches!(written.await, Err(PublishError::Contended)));

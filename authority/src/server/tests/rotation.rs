@@ -31,7 +31,7 @@ use crate::rotation::{Change, Rotations};
 
 const SECOND: Generation = Generation(std::num::NonZeroU32::new(2).unwrap());
 
-/// A process of the authority that has just started: it knows only the data in the store and in its folder.
+/// A process of the authority that has just started: it knows only the data in the store and in its directory.
 struct Process {
     keys: TestIssuer,
     issuer: Arc<Issuer>,
@@ -43,13 +43,13 @@ struct Process {
 
 impl Process {
     async fn new(world: &World) -> Self {
-        Self::over(world, &world.custody_folder()).await
+        Self::over(world, &world.key_storage_directory()).await
     }
 
-    /// A process with its own folder of sealed keys.
-    async fn over(world: &World, folder: &Path) -> Self {
+    /// A process with its own directory of sealed keys.
+    async fn over(world: &World, directory: &Path) -> Self {
         let (env, uploads) = (world.api.uploads.env.clone(), world.rival_uploads());
-        let (keys, cores) = (TestIssuer::start(folder, &world.opener, &env).await, Arc::new(Semaphore::new(2)));
+        let (keys, cores) = (TestIssuer::start(directory, &world.opener, &env).await, Arc::new(Semaphore::new(2)));
         keys.unseal(&world.opener).await;
         let issuer = Arc::new(Issuer {
             publisher: uploads.publisher.clone(),
@@ -69,7 +69,7 @@ impl Process {
             reports: reports.clone(),
             env,
         });
-        let process = folder.display().to_string();
+        let process = directory.display().to_string();
         let rotations = Rotations::new(&process, issuer.clone(), reports.clone(), inventory);
         let wrapping = Wrapping::new(uploads, issuer.clone());
         Self { keys, issuer, machines: machines.unwrap(), reports, rotations, wrapping }
@@ -80,7 +80,7 @@ impl Process {
     }
 
     fn state(&self, generation: Generation) -> Option<State> {
-        self.issuer.publisher.directory().read().systems().get(&generation).map(|system| system.state)
+        self.issuer.publisher.record_index().read().systems().get(&generation).map(|system| system.state)
     }
 }
 
@@ -105,10 +105,10 @@ impl Edge {
     /// Fetches the keys that it lacks, and reports.
     async fn live(&mut self, process: &Process) {
         let (wanted, active) = {
-            let directory = process.issuer.publisher.directory().read();
-            let in_use = directory.systems().values().filter(|system| system.state != State::Destroyed);
+            let record_index = process.issuer.publisher.record_index().read();
+            let in_use = record_index.systems().values().filter(|system| system.state != State::Destroyed);
             let wanted: Vec<Generation> = in_use.map(|system| system.generation).collect();
-            (wanted, directory.active_system().unwrap().generation)
+            (wanted, record_index.active_system().unwrap().generation)
         };
         if wanted.iter().any(|generation| !self.keys.contains_key(generation)) {
             for key in process.machines.keys(&self.caller).await.unwrap() {
@@ -130,11 +130,11 @@ impl Edge {
 
 /// All records of one kind in the store.
 fn records<T: Content>(world: &World, process: &Process) -> Vec<T> {
-    let (store, directory) = (world.store.0.lock(), process.issuer.publisher.directory().read());
+    let (store, record_index) = (world.store.0.lock(), process.issuer.publisher.record_index().read());
     let is_live =
-        |key: &[u8]| RecordKey::parse(key).is_ok_and(|key| key.kind() == T::KIND && directory.standing(&key).live);
+        |key: &[u8]| RecordKey::parse(key).is_ok_and(|key| key.kind() == T::KIND && record_index.standing(&key).live);
     let found = store.records.iter().filter(|(key, _)| is_live(key));
-    found.filter_map(|(key, (record, _))| directory.verifier().read(key, record).unwrap().into_content()).collect()
+    found.filter_map(|(key, (record, _))| record_index.verifier().read(key, record).unwrap().into_content()).collect()
 }
 
 /// Checks with real keys, without the code of the authority and the edge: an attribute key opens exactly the
@@ -142,10 +142,10 @@ fn records<T: Content>(world: &World, process: &Process) -> Vec<T> {
 /// generation.
 fn check_decryption(world: &World, process: &Process, edges: &[Edge]) {
     let found = records::<PolicyCiphertext>(world, process);
-    let directory = process.issuer.publisher.directory().read();
+    let record_index = process.issuer.publisher.record_index().read();
     for one in &found {
-        assert_ne!(directory.systems()[&one.generation].state, State::Destroyed);
-        let key = directory.policies_of(&one.id.0).unwrap()[&one.version].record.clone();
+        assert_ne!(record_index.systems()[&one.generation].state, State::Destroyed);
+        let key = record_index.policies_of(&one.id.0).unwrap()[&one.version].record.clone();
         let (policy, ciphertext) = (key.policy().unwrap(), Ciphertext::from_bytes(&one.ciphertext).unwrap());
         for edge in edges {
             for (generation, held) in &edge.keys {
@@ -162,10 +162,10 @@ fn check_decryption(world: &World, process: &Process, edges: &[Edge]) {
         }
     }
     // The active generation opens every policy key in use.
-    let active = directory.active_system().unwrap().generation;
+    let active = record_index.active_system().unwrap().generation;
     let open: BTreeSet<_> =
         found.iter().filter(|one| one.generation == active).map(|one| (one.id, one.version)).collect();
-    for info in directory.policies() {
+    for info in record_index.policies() {
         assert!(open.contains(&(info.record.id, info.record.version)), "{}", info.record.canonical);
     }
 }
@@ -236,7 +236,7 @@ async fn a_rotation_resumes_after_a_crash_at_any_point() {
     }
     check_decryption(&world, &last, &edges);
     assert_eq!((last.state(Generation::FIRST), last.state(SECOND)), (Some(State::Destroyed), Some(State::Active)));
-    assert_eq!(last.keys.custody.generations().unwrap(), [SECOND], "the old secret key is gone from the folder");
+    assert_eq!(last.keys.key_storage.generations().unwrap(), [SECOND], "the old secret key is gone from the directory");
     assert!(records::<PolicyCiphertext>(&world, &last).iter().all(|one| one.generation == SECOND));
     // A machine that was offline during the whole rotation needs only its certificate to come back.
     let mut late = Edge::all().swap_remove(0);
@@ -333,8 +333,8 @@ async fn after_the_system_secret_key_was_known_its_keys_open_nothing_and_all_sit
     let all: Vec<_> = edges.iter().map(|edge| readable(edge, &kept, &before)).collect();
     first.rotations.start("eve", Because::Compromised, false).await.unwrap();
     let listed = || {
-        let directory = first.issuer.publisher.directory().read();
-        exposed(&directory, &Suspect::Rotations, None, usize::MAX).keys
+        let record_index = first.issuer.publisher.record_index().read();
+        exposed(&record_index, &Suspect::Rotations, None, usize::MAX).keys
     };
     let last = loop {
         let process = Process::new(&world).await;
@@ -361,7 +361,7 @@ async fn after_the_system_secret_key_was_known_its_keys_open_nothing_and_all_sit
     assert_eq!(listed().len(), 4);
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
@@ -371,11 +371,11 @@ fn copy_folder(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_old_one() {
     let (world, mut edges) = (World::new().await, Edge::all());
-    let other_folder = world.custody_folder().with_file_name("other");
-    copy_folder(&world.custody_folder(), &other_folder);
+    let other_directory = world.key_storage_directory().with_file_name("other");
+    copy_directory(&world.key_storage_directory(), &other_directory);
     let one = Process::new(&world).await;
     one.rotations.start("eve", Because::Routine, false).await.unwrap();
-    let other = Process::over(&world, &other_folder).await;
+    let other = Process::over(&world, &other_directory).await;
     assert_eq!(other.issuer.missing(), [SECOND]);
     edges[0].live(&other).await;
     assert_eq!(edges[0].keys.keys().collect::<Vec<_>>(), [&Generation::FIRST]);
@@ -385,9 +385,9 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
     // It cannot start another rotation, and the attempt leaves no secret key behind.
     let refused = other.rotations.start("eve", Because::Routine, false).await.unwrap_err();
     assert_eq!(refused.code(), Code::RotationUnderWay);
-    assert_eq!(other.keys.custody.generations().unwrap(), [Generation::FIRST]);
-    copy_folder(&world.custody_folder(), &other_folder);
-    let other = Process::over(&world, &other_folder).await;
+    assert_eq!(other.keys.key_storage.generations().unwrap(), [Generation::FIRST]);
+    copy_directory(&world.key_storage_directory(), &other_directory);
+    let other = Process::over(&world, &other_directory).await;
     assert!(other.issuer.missing().is_empty());
     edges[0].live(&other).await;
     assert_eq!(edges[0].keys.len(), 2);
@@ -396,11 +396,11 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
 #[tokio::test]
 async fn two_processes_that_hear_half_of_the_machines_each_decide_for_all() {
     let (world, mut edges) = (World::new().await, Edge::all());
-    let other_folder = world.custody_folder().with_file_name("other");
+    let other_directory = world.key_storage_directory().with_file_name("other");
     let one = Process::new(&world).await;
     one.rotations.start("eve", Because::Routine, false).await.unwrap();
-    copy_folder(&world.custody_folder(), &other_folder);
-    let two = Process::over(&world, &other_folder).await;
+    copy_directory(&world.key_storage_directory(), &other_directory);
+    let two = Process::over(&world, &other_directory).await;
     let (half, rest) = edges.split_at_mut(3);
     // Neither process gets reports from the other half of the machines for a minute.
     tokio::time::pause();
@@ -426,8 +426,8 @@ async fn two_processes_that_hear_half_of_the_machines_each_decide_for_all() {
 async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_not_used_again() {
     let (world, mut edges) = (World::new().await, Edge::all());
     add(&world, 0, "region: EU").await;
-    let other_folder = world.custody_folder().with_file_name("other");
-    copy_folder(&world.custody_folder(), &other_folder);
+    let other_directory = world.key_storage_directory().with_file_name("other");
+    copy_directory(&world.key_storage_directory(), &other_directory);
     let lost = Process::new(&world).await;
     for edge in &mut edges {
         edge.live(&lost).await;
@@ -436,7 +436,7 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
     while lost.rotations.look().await.unwrap() {}
     assert!(records::<PolicyCiphertext>(&world, &lost).iter().any(|one| one.generation == SECOND));
     drop(lost);
-    let process = Process::over(&world, &other_folder).await;
+    let process = Process::over(&world, &other_directory).await;
     assert_eq!(process.issuer.missing(), [SECOND]);
     let cancelled = process.rotations.change("eve", Change::Cancel).await.unwrap();
     assert_eq!((cancelled.generation, cancelled.rotation.unwrap().state.as_str()), (1, "cancelled"));
@@ -453,10 +453,10 @@ async fn the_only_secret_key_that_is_left_is_not_given_up() {
     let world = World::new().await;
     Process::new(&world).await.rotations.start("eve", Because::Routine, false).await.unwrap();
     // As after a restore: the records are from a time at which the first key was in use, but that key is destroyed.
-    let folder = world.custody_folder().with_file_name("other");
-    copy_folder(&world.custody_folder(), &folder);
-    ["system.1.sealed", "system.1.public"].iter().for_each(|name| fs::remove_file(folder.join(name)).unwrap());
-    let process = Process::over(&world, &folder).await;
+    let directory = world.key_storage_directory().with_file_name("other");
+    copy_directory(&world.key_storage_directory(), &directory);
+    ["system.1.sealed", "system.1.public"].iter().for_each(|name| fs::remove_file(directory.join(name)).unwrap());
+    let process = Process::over(&world, &directory).await;
     assert_eq!(process.rotations.change("eve", Change::Cancel).await.unwrap_err().code(), Code::Sealed);
     assert_eq!(process.state(SECOND), Some(State::Prepared));
 }
@@ -464,11 +464,14 @@ async fn the_only_secret_key_that_is_left_is_not_given_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_two_concurrent_rotations_starts() {
     let world = World::new().await;
-    let folders = ["one", "two"].map(|name| world.custody_folder().with_file_name(name));
-    folders.iter().for_each(|folder| copy_folder(&world.custody_folder(), folder));
-    let (one, two) = (Process::over(&world, &folders[0]).await, Process::over(&world, &folders[1]).await);
-    // An earlier start in this folder was interrupted: its number is not used again.
-    one.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &cinnabar_runtime::env::SystemRng).unwrap();
+    let directories = ["one", "two"].map(|name| world.key_storage_directory().with_file_name(name));
+    directories.iter().for_each(|directory| copy_directory(&world.key_storage_directory(), directory));
+    let (one, two) = (Process::over(&world, &directories[0]).await, Process::over(&world, &directories[1]).await);
+    // An earlier start in this directory was interrupted: its number is not used again.
+    one.keys
+        .key_storage
+        .add_generation(Generation::FIRST, Generation::FIRST, &cinnabar_runtime::env::SystemRng)
+        .unwrap();
     one.keys.remote.refresh().await;
     let (first, second) = tokio::join!(
         one.rotations.start("eve", Because::Routine, false),
@@ -480,14 +483,14 @@ async fn only_one_of_two_concurrent_rotations_starts() {
     };
     assert_eq!(refused.code(), Code::Conflict, "{refused:?}");
     let later = Process::new(&world).await;
-    let directory = later.issuer.publisher.directory().read();
-    let prepared: Vec<_> = directory.systems().values().filter(|system| system.state == State::Prepared).collect();
-    assert_eq!((prepared.len(), directory.rotations().current().unwrap().generation), (1, prepared[0].generation));
+    let record_index = later.issuer.publisher.record_index().read();
+    let prepared: Vec<_> = record_index.systems().values().filter(|system| system.state == State::Prepared).collect();
+    assert_eq!((prepared.len(), record_index.rotations().current().unwrap().generation), (1, prepared[0].generation));
     // Numbers have no gap, so a write that depends on the next number being unused notices every start.
-    let numbers: Vec<u32> = directory.systems().keys().map(|generation| generation.get()).collect();
+    let numbers: Vec<u32> = record_index.systems().keys().map(|generation| generation.get()).collect();
     assert_eq!(numbers, (1..=prepared[0].generation.get()).collect::<Vec<_>>());
     // Exactly one process has the secret key of the valid generation.
-    let has = |process: &Process| process.keys.custody.opens(prepared[0].generation, &prepared[0].public_key);
+    let has = |process: &Process| process.keys.key_storage.opens(prepared[0].generation, &prepared[0].public_key);
     assert_eq!(u8::from(has(&one)) + u8::from(has(&two)), 1);
 }
 
@@ -546,7 +549,7 @@ async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refus
     while process.rotations.look().await.unwrap() {}
     assert_eq!(process.rotation().state, "ended");
     let log = fs::read_to_string(world.audit_file()).unwrap();
-    for act in ["start rotation", "make system key pair", "force end of rotation", "destroy system secret key"] {
-        assert!(log.contains(act), "{act}");
+    for action in ["start rotation", "make system key pair", "force end of rotation", "destroy system secret key"] {
+        assert!(log.contains(action), "{action}");
     }
 }

@@ -73,7 +73,7 @@ impl World {
             name: name.parse().unwrap(),
             issued_before_ms: NOW_S * 1_000,
         };
-        self.api.uploads.publisher.directory().read().revocations().replace(names.iter().map(revocation));
+        self.api.uploads.publisher.record_index().read().revocations().replace(names.iter().map(revocation));
     }
 
     fn set_ahead_s(&self, seconds: u64) {
@@ -306,13 +306,13 @@ fn these_are_all_calls_of_sessions() {
         let routes = ROUTES.iter().filter(|route| route.allows_sessions() && (route.method == "GET") == is_read);
         routes.map(|route| route.id).collect::<Vec<_>>().join(" ")
     };
-    let changes = "checkPolicy createCertificate replaceCertificate deleteCertificate deployCertificate offerSealing \
-                   undoReplacement createRequest deleteRequest putSecret deleteSecret facadeCreate facadeEdit \
-                   facadeDelete enrol revokeMachines drain undrain restrict liftRestriction signIn signOut";
+    let changes = "checkPolicy createCertificate replaceCertificate deleteCertificate deployCertificate offerPrewrap \
+                   undoReplacement createRequest deleteRequest putSecret deleteSecret cloudflareCreate cloudflareEdit \
+                   cloudflareDelete enrol revokeMachines drain undrain restrict liftRestriction signIn signOut";
     assert_eq!(allowed(false), changes);
     let reads = "openApi listZones getZone listTokens listOperatorTokens listClients listCertificates getCertificate \
-                 listAllCertificates listRequests getRequest listSecrets getSecret facadeList facadeGet \
-                 facadeVerifyToken listMachines listDataCenters getSchema rotationStatus caStatus getRestriction \
+                 listAllCertificates listRequests getRequest listSecrets getSecret cloudflareList cloudflareGet \
+                 cloudflareVerifyToken listMachines listDataCenters getSchema rotationStatus caStatus getRestriction \
                  listExposedKeys getSession events getMap listRoundTrips listNodes getAudit getAlarms getCanaries";
     assert_eq!(allowed(true), reads);
 }

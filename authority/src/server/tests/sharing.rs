@@ -54,7 +54,7 @@ async fn pass(ms: u64) {
 #[tokio::test]
 async fn a_running_process_shares_machine_reports_with_the_others() {
     let world = World::new().await;
-    let all: Vec<MachineId> = world.api.uploads.publisher.directory().read().machines().keys().cloned().collect();
+    let all: Vec<MachineId> = world.api.uploads.publisher.record_index().read().machines().keys().cloned().collect();
     let (first, second) = all.split_at(all.len() / 2);
     let (one, two) = (Process::new(&world, "one", first), Process::new(&world, "two", second));
     pass(SILENT_MS).await;
@@ -70,7 +70,7 @@ async fn a_running_process_shares_machine_reports_with_the_others() {
         assert!(process.silent(&all).is_empty());
         let centers: Vec<_> = all.iter().map(|id| id.as_str().trim_end_matches("-1").parse().unwrap()).collect();
         assert_eq!(process.reports.silent(&centers), []);
-        assert_eq!(format::look(process.publisher.directory(), &process.reports, NEWER), NEWER);
+        assert_eq!(format::look(process.publisher.record_index(), &process.reports, NEWER), NEWER);
         assert_eq!(process.reports.hearing().elsewhere.len(), all.len() / 2);
     }
     let written = world.store.touched().1;
@@ -86,7 +86,7 @@ async fn a_running_process_shares_machine_reports_with_the_others() {
 #[tokio::test]
 async fn a_process_that_starts_listens_first_and_believes_only_those_that_run() {
     let world = World::new().await;
-    let all: Vec<MachineId> = world.api.uploads.publisher.directory().read().machines().keys().cloned().collect();
+    let all: Vec<MachineId> = world.api.uploads.publisher.record_index().read().machines().keys().cloned().collect();
     let (first, second) = all.split_at(all.len() / 2);
     let (one, ended) = (Process::new(&world, "one", first), Process::new(&world, "ended", second));
     pass(SILENT_MS).await;

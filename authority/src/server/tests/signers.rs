@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
 use cinnabar_authority_api::records::{End, Zone};
 use cinnabar_authority_api::{RecordKey, Verifier};
-use cinnabar_custody::directory::{KeyDirectory, Opener};
+use cinnabar_key_storage::directory::{KeyDirectory, Opener};
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::random::generator;
 
@@ -20,8 +20,8 @@ use crate::records::signers::Signers;
 
 fn signers(world: &World) -> Signers {
     let uploads = &world.api.uploads;
-    let (_, custody) = world.reopened();
-    Signers::new(uploads.publisher.clone(), custody, world.audit.clone(), uploads.env.clone())
+    let (_, key_storage) = world.reopened();
+    Signers::new(uploads.publisher.clone(), key_storage, world.audit.clone(), uploads.env.clone())
 }
 
 fn pass_overlap(world: &World) {
@@ -31,9 +31,9 @@ fn pass_overlap(world: &World) {
 
 /// Writes a zone without a change.
 async fn write(publisher: &Publisher) -> Result<u64, PublishError> {
-    let written = publisher.transact(|directory| {
+    let written = publisher.transact(|record_index| {
         let mut plan = Plan::new();
-        plan.put::<Zone>(directory.zones()[&"shop".parse().unwrap()].clone());
+        plan.put::<Zone>(record_index.zones()[&"shop".parse().unwrap()].clone());
         Ok::<_, PublishError>((plan, ()))
     });
     written.await.map(|((), index)| index)
@@ -51,7 +51,7 @@ fn reads_all(world: &World, enrolled: &Verifier) -> bool {
 async fn a_new_record_key_signs_at_once_and_old_records_stay_valid() {
     let world = World::new().await;
     let (signers, publisher) = (signers(&world), &world.api.uploads.publisher);
-    let (enrolled, rival) = (publisher.directory().read().verifier().clone(), world.rival_publisher());
+    let (enrolled, rival) = (publisher.record_index().read().verifier().clone(), world.rival_publisher());
     let made = world.shop("POST", "certificates", &upload(&["a.shop.example"])).await;
     assert_eq!(made.status, 201, "{}", made.text);
     let view = signers.replace("eve", false).await.unwrap();
@@ -73,8 +73,8 @@ async fn a_new_record_key_signs_at_once_and_old_records_stay_valid() {
     assert!(reads_all(&world, &enrolled));
     let id = made.json()["id"].as_str().unwrap().to_owned();
     assert_eq!(world.shop("GET", &format!("certificates/{id}"), &serde_json::Value::Null).await.status, 200);
-    let ended = publisher.directory().read().verifier().signers().keys[0].end;
-    assert!(matches!(ended, End::After { index, .. } if index <= publisher.directory().read().index()));
+    let ended = publisher.record_index().read().verifier().signers().keys[0].end;
+    assert!(matches!(ended, End::After { index, .. } if index <= publisher.record_index().read().index()));
     assert!(signers.replace("eve", false).await.is_ok(), "and again");
     assert!(reads_all(&world, &enrolled));
 }
@@ -91,8 +91,8 @@ async fn a_compromised_key_is_invalid_at_once() {
     // In the middle of an overlap.
     signers.replace("eve", false).await.unwrap();
     assert_eq!(signers.replace("eve", true).await.unwrap().last_ends_on, None);
-    let directory = publisher.directory().read();
-    let keys = &directory.verifier().signers().keys;
+    let record_index = publisher.record_index().read();
+    let keys = &record_index.verifier().signers().keys;
     assert_eq!(keys.iter().filter(|key| key.end == End::Open).count(), 1);
     assert_eq!(keys.len(), 3);
 }
@@ -100,8 +100,8 @@ async fn a_compromised_key_is_invalid_at_once() {
 #[tokio::test]
 async fn a_process_that_ends_anywhere_has_the_right_key_at_its_next_start() {
     let world = World::new().await;
-    let (folder, publisher) = (world.serve_folder(), &world.api.uploads.publisher);
-    let file = |name: &str| folder.join(name);
+    let (directory, publisher) = (world.serve_directory(), &world.api.uploads.publisher);
+    let file = |name: &str| directory.join(name);
     let (sealed, public) = (fs::read(file("records.sealed")).unwrap(), fs::read(file("public.json")).unwrap());
     signers(&world).replace("eve", false).await.unwrap();
     let newest = publisher.record_key();
@@ -116,15 +116,15 @@ async fn a_process_that_ends_anywhere_has_the_right_key_at_its_next_start() {
     fs::write(file("records.next"), &moved).unwrap();
     fs::write(file("records.sealed"), &sealed).unwrap();
     fs::write(file("public.json"), &public).unwrap();
-    let (last, custody) = world.reopened();
-    let next = Arc::new(custody.next_records().unwrap().unwrap());
+    let (last, key_storage) = world.reopened();
+    let next = Arc::new(key_storage.next_records().unwrap().unwrap());
     assert_ne!(last, *newest);
     assert_eq!(next, newest);
     let again = world.rival_publisher();
     again.add_record_key(next);
     assert_eq!(again.record_key(), newest);
     let uploads = &world.api.uploads;
-    let again = Signers::new(again, custody, world.audit.clone(), uploads.env.clone());
+    let again = Signers::new(again, key_storage, world.audit.clone(), uploads.env.clone());
     again.look().await.unwrap();
     assert_eq!(world.reopened().0, *newest);
     let generation = cinnabar_authority_api::Generation::FIRST;
@@ -134,15 +134,15 @@ async fn a_process_that_ends_anywhere_has_the_right_key_at_its_next_start() {
 #[tokio::test]
 async fn the_next_key_is_sealed_to_those_who_can_open_the_last_one_now() {
     let world = World::new().await;
-    let (_, custody) = world.reopened();
+    let (_, key_storage) = world.reopened();
     let uploads = &world.api.uploads;
     let (publisher, env) = (uploads.publisher.clone(), uploads.env.clone());
-    let signers = Signers::new(publisher.clone(), custody.clone(), world.audit.clone(), env);
+    let signers = Signers::new(publisher.clone(), key_storage.clone(), world.audit.clone(), env);
     let newcomer = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
     let to = [Recipient::Operator(newcomer.public_key())];
-    custody.change_record_recipients(world.opener(), &to, &SystemRng).unwrap();
+    key_storage.change_record_recipients(world.opener(), &to, &SystemRng).unwrap();
     signers.replace("eve", false).await.unwrap();
-    let again = KeyDirectory::open(&world.serve_folder()).unwrap();
+    let again = KeyDirectory::open(&world.serve_directory()).unwrap();
     assert!(again.records(world.opener()).is_err(), "who left opens nothing");
     assert_eq!(again.records(Opener::Operator(&newcomer)).unwrap(), *publisher.record_key());
 }
@@ -154,9 +154,9 @@ async fn a_store_from_before_the_replacement_gets_its_record_back() {
     let name = RecordKey::Signers.to_bytes();
     world.store.0.lock().records.remove(&name);
     // Records with a signature of the previous key can still be verified.
-    let (key, custody) = world.reopened();
-    let publisher = world.publisher(Verifier::knowing("acme".parse().unwrap(), custody.signers()), key);
+    let (key, key_storage) = world.reopened();
+    let publisher = world.publisher(Verifier::knowing("acme".parse().unwrap(), key_storage.signers()), key);
     let env = world.api.uploads.env.clone();
-    Signers::new(publisher, custody, world.audit.clone(), env).look().await.unwrap();
+    Signers::new(publisher, key_storage, world.audit.clone(), env).look().await.unwrap();
     assert!(world.store.0.lock().records.contains_key(&name));
 }

@@ -27,8 +27,8 @@ impl World {
 
     fn revoke_before(&self, name: &str, issued_before_ms: u64) {
         let (role, name) = (Role::Operator, name.parse().unwrap());
-        let directory = self.api.uploads.publisher.directory().read();
-        directory.revocations().replace([Revocation { role, name, issued_before_ms }]);
+        let record_index = self.api.uploads.publisher.record_index().read();
+        record_index.revocations().replace([Revocation { role, name, issued_before_ms }]);
     }
 
     async fn make(&self, path: &str, body: Value) -> Value {
@@ -122,7 +122,7 @@ async fn tokens_created_by_a_revoked_certificate_are_refused() {
     let ended = log.lines().find(|line| line.contains("end tokens of a revoked certificate")).unwrap();
     let ended: Value = serde_json::from_str(ended).unwrap();
     assert_eq!(ended["details"]["zones"], "other shop");
-    world.api.uploads.publisher.directory().read().revocations().replace([]);
+    world.api.uploads.publisher.record_index().read().revocations().replace([]);
     assert_eq!(
         (world.status(&program, "/v1/zones").await, world.status(&customer, "/v1/zones/shop").await),
         (401, 401)
@@ -144,7 +144,7 @@ async fn a_revocation_by_mistake_ends_no_token_within_a_day() {
     let customer = world.make("/v1/zones/shop/tokens", json!({})).await;
     let statuses =
         async || (world.status(&program, "/v1/zones").await, world.status(&customer, "/v1/zones/shop").await);
-    let forget = || assert!(world.api.uploads.publisher.directory().read().revocations().replace([]));
+    let forget = || assert!(world.api.uploads.publisher.record_index().read().revocations().replace([]));
 
     world.revoke("eve");
     world.clock.ahead_ms.store(REVOKED_KEPT_MS - 1, Ordering::Relaxed);
@@ -171,8 +171,8 @@ async fn tokens_of_revoked_certificates_give_way_when_there_is_no_other_room() {
     let shop: ZoneId = "shop".parse().unwrap();
     let create = async |by| world.api.zones.create_token(&operator(by), &shop, "", None).await.map(drop);
     let of_shop = || {
-        let directory = world.api.uploads.publisher.directory().read();
-        directory.tokens().filter(|token| token.scope == TokenScope::Zone(shop.clone())).count()
+        let record_index = world.api.uploads.publisher.record_index().read();
+        record_index.tokens().filter(|token| token.scope == TokenScope::Zone(shop.clone())).count()
     };
     // The world has made one token already.
     for _ in 1..ZONE_TOKENS_MAX {
@@ -234,23 +234,23 @@ async fn tokens_that_have_expired_take_no_room() {
     assert_eq!(create(None).await.unwrap_err().code(), Code::Quota);
     world.clock.ahead_ms.store(61_000, Ordering::Relaxed);
     create(None).await.unwrap();
-    let directory = world.api.uploads.publisher.directory().read();
+    let record_index = world.api.uploads.publisher.record_index().read();
     let shop = TokenScope::Zone("shop".parse().unwrap());
-    assert_eq!(directory.tokens().filter(|token| token.scope == shop).count(), 2, "the others were ended");
+    assert_eq!(record_index.tokens().filter(|token| token.scope == shop).count(), 2, "the others were ended");
 }
 
 #[tokio::test]
 async fn the_audit_log_records_each_action_in_full() {
     let world = World::new().await;
-    let told = |act: &str| -> Vec<Value> {
+    let logged = |action: &str| -> Vec<Value> {
         let log = std::fs::read_to_string(world.audit_file()).unwrap();
         let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        lines.filter(|line| line["act"] == act).map(|line| line["details"].clone()).collect()
+        lines.filter(|line| line["action"] == action).map(|line| line["details"].clone()).collect()
     };
     let long = "a".repeat(60);
     let domains: Vec<String> = (0..64).map(|n| format!("{long}.{long}.{long}.{long}.n{n:02}")).collect();
     world.make("/v1/zones", json!({ "id": "long", "domains": domains, "limits": { "keys_max": 7 } })).await;
-    let added = told("add zone");
+    let added = logged("add zone");
     let text: String = added.iter().filter_map(|details| details["domains"].as_str()).collect();
     assert_eq!(text.split(' ').collect::<Vec<_>>(), domains);
     assert!(
@@ -260,7 +260,7 @@ async fn the_audit_log_records_each_action_in_full() {
     let mut body = upload(&["www.shop.example", "shop.example"]);
     body["served_by"] = "country: DE".into();
     assert_eq!(world.shop("POST", "certificates", &body).await.status, 201);
-    let stored = &told("store certificate")[0];
+    let stored = &logged("store certificate")[0];
     assert_eq!(
         (&stored["names"], &stored["served_by"]),
         (&json!("www.shop.example shop.example"), &json!("country:DE"))

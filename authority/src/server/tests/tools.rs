@@ -85,7 +85,7 @@ async fn terraform_changes_a_policy_by_a_replacement_without_a_gap() {
         assert_eq!(call(&world, "DELETE", &old, &Value::Null).await["success"], true);
         assert_no_change_is_planned(&world, &new, &second).await;
         let served =
-            world.api.uploads.publisher.directory().read().names().of(&"www.shop.example".parse().unwrap()).len();
+            world.api.uploads.publisher.record_index().read().names().of(&"www.shop.example".parse().unwrap()).len();
         assert_eq!(served, 1);
         call(&world, "DELETE", &new, &Value::Null).await;
     }
@@ -114,7 +114,7 @@ async fn a_stored_key_gets_no_second_policy_silently() {
     assert!(matches!(twice[..], [one] if one["message"].as_str().unwrap().contains(&expected)), "{wide}");
 }
 
-/// A value with the names of types in place of its contents. Warnings are left out: they depend on the data centres.
+/// A value with the names of types in place of its contents. Warnings are left out: they depend on the data centers.
 fn shape(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {

@@ -39,7 +39,7 @@ impl World {
     }
 
     fn copies(&self) -> usize {
-        self.api.uploads.publisher.directory().read().rotations().replaced().len()
+        self.api.uploads.publisher.record_index().read().rotations().replaced().len()
     }
 }
 
@@ -76,8 +76,8 @@ async fn a_replacement_is_undone_whole_and_once() {
     // A repeated request does not restore the newer certificate.
     assert_eq!(world.undo(&id).await.code(), "not-found");
     assert!(world.record::<Undo>(&undo).await.is_none() && world.copies() == 0);
-    let told = std::fs::read_to_string(world.audit_file()).unwrap();
-    assert!(told.contains("undo replacement"), "{told}");
+    let message = std::fs::read_to_string(world.audit_file()).unwrap();
+    assert!(message.contains("undo replacement"), "{message}");
 }
 
 #[tokio::test]
@@ -134,8 +134,8 @@ async fn a_certificate_that_comes_back_is_under_the_restriction_that_came_meanwh
     restrictions(&world).set("test", "not country: FR", false, false).await.unwrap();
     wrap_all(&world).await;
     assert_eq!(world.undo(&id).await.status, 200);
-    let directory = world.api.uploads.publisher.directory().read();
-    assert!(pending(&directory).is_none(), "it waits for another wrapping");
+    let record_index = world.api.uploads.publisher.record_index().read();
+    assert!(pending(&record_index).is_none(), "it waits for another wrapping");
 }
 
 #[tokio::test]

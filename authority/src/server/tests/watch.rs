@@ -14,7 +14,7 @@ use crate::fleet::preview::RoundTrips;
 use crate::fleet::reports::{Reports, SILENT_MS};
 use crate::watch::Watch;
 
-/// Data centres in the European Union.
+/// Data centers in the European Union.
 const EU: [&str; 4] = ["ams", "fra", "par", "waw"];
 
 struct Watched {
@@ -30,7 +30,7 @@ fn dc(name: &str) -> DataCenterId {
 }
 
 impl Watched {
-    /// Stores a certificate only for the European Union, while all data centres work.
+    /// Stores a certificate only for the European Union, while all data centers work.
     async fn new() -> Self {
         let mut world = World::new().await;
         let (reports, measured) = world.serve_machines();
@@ -81,7 +81,7 @@ async fn customers_and_operators_see_when_a_policy_loses_its_holders() {
     assert_eq!(watched.warnings().await, ["few-holders"]);
     let alarms = watched.alarms().await;
     assert_eq!((&alarms["policies"][0]["holders"], &alarms["policies"][0]["zone"]), (&json!(2), &json!("shop")));
-    assert!(alarms["alarms"][0].as_str().unwrap().contains("Only 2 data centres hold `region: EU`"), "{alarms}");
+    assert!(alarms["alarms"][0].as_str().unwrap().contains("Only 2 data centers hold `region: EU`"), "{alarms}");
     for center in ["par", "waw"] {
         watched.drain(center).await;
     }
@@ -130,11 +130,11 @@ async fn a_region_that_became_much_slower_is_named_with_both_waits() {
     };
     assert!(watched.warnings().await.is_empty(), "no wait was known when it was stored");
     // The customer stores the certificate again after the waits were measured.
-    let directory = watched.world.api.uploads.publisher.directory().clone();
+    let record_index = watched.world.api.uploads.publisher.record_index().clone();
     let accepted = {
-        let directory = directory.read();
-        let policy = directory.certs().values().next().unwrap().policy.id.0;
-        directory.accepted(&"shop".parse().unwrap(), &policy).unwrap().clone()
+        let record_index = record_index.read();
+        let policy = record_index.certs().values().next().unwrap().policy.id.0;
+        record_index.accepted(&"shop".parse().unwrap(), &policy).unwrap().clone()
     };
     let waits_ms = vec![("APAC".to_owned(), 120), ("ENAM".to_owned(), 90)];
     let accepted = cinnabar_authority_api::records::Accepted { waits_ms, ..accepted };

@@ -1,4 +1,4 @@
-//! The tests' world: six data centres, two zones with a token each, and the HTTP interface.
+//! The tests' world: six data centers, two zones with a token each, and the HTTP interface.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,9 +17,9 @@ use cinnabar_authority_api::records::{
     Content, FORMAT, Head, Issued, Machine, MachineState, Mode, SchemaRecord, Signer, State, System, Zone,
 };
 use cinnabar_authority_api::{Generation, Hostname, RecordKey, Schema, SchemaVersion, Verifier};
-use cinnabar_custody::directory::{KeyDirectory, Opener};
-use cinnabar_issuer::custody::{CaSource, NewCustody};
+use cinnabar_issuer::key_storage::{CaSource, NewKeyStorage};
 use cinnabar_issuer::testing::{TestIssuer, new_system};
+use cinnabar_key_storage::directory::{KeyDirectory, Opener};
 use cinnabar_kv_api::{Client, ClientConfig, Target};
 use cinnabar_runtime::env::{SystemClock, SystemRng};
 use cinnabar_runtime::pki::Validity;
@@ -44,8 +44,8 @@ use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
 use crate::machines::{Dependencies, Machines};
-use crate::records::directory::Directory;
 use crate::records::publisher::Publisher;
+use crate::records::record_index::RecordIndex;
 use crate::server::{Api, router};
 use crate::watch::Watch;
 use cinnabar_runtime::random::generator;
@@ -89,7 +89,7 @@ pub struct World {
     pub ca: Arc<Certifier>,
     pub opener: OperatorSecretKey,
     key_bytes: [u8; 32],
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// The caller of a request.
@@ -168,48 +168,49 @@ impl World {
     }
 
     async fn reading(newest: u8) -> Self {
-        let (folder, store, clock) = (tempfile::tempdir().unwrap(), Store::default(), Arc::new(TestClock::default()));
+        let (directory, store, clock) =
+            (tempfile::tempdir().unwrap(), Store::default(), Arc::new(TestClock::default()));
         let cluster: ClusterId = "acme".parse().unwrap();
-        let socket = folder.path().join("kv.sock");
+        let socket = directory.path().join("kv.sock");
         store.serve(&socket);
         let env = Env { clock: clock.clone(), ..Env::system() };
         let opener = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-        let (dir, ca) = (folder.path().join("custody"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
-        let NewCustody { records: key, system_public, .. } = new_system(&dir, &cluster, ca, &opener, &env);
+        let (dir, ca) = (directory.path().join("key-storage"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
+        let NewKeyStorage { records: key, system_public, .. } = new_system(&dir, &cluster, ca, &opener, &env);
         let keys = TestIssuer::start(&dir.join("issuer"), &opener, &env).await;
         let key_bytes = key.to_bytes().expose().try_into().unwrap();
-        let mut directory = Directory::new(Verifier::new(cluster.clone(), key.verifying_key()).reading(newest));
+        let mut record_index = RecordIndex::new(Verifier::new(cluster.clone(), key.verifying_key()).reading(newest));
         let schema = Schema::default();
         let signer = Signer { cluster: &cluster, key: &key };
         let public_key = Bytes::from(system_public.to_bytes());
         let system = System { generation: Generation::FIRST, public_key, state: State::Active, mode: Mode::Production };
-        put(&store, &mut directory, &signer, system);
-        put(&store, &mut directory, &signer, SchemaRecord { version: SchemaVersion::FIRST, schema: schema.clone() });
+        put(&store, &mut record_index, &signer, system);
+        put(&store, &mut record_index, &signer, SchemaRecord { version: SchemaVersion::FIRST, schema: schema.clone() });
         let head = Head { index: 1, chain_head: [1; 32], state_hash: [2; 32], time_ms: NOW_S * 1_000 };
-        put(&store, &mut directory, &signer, head);
+        put(&store, &mut record_index, &signer, head);
         let inventory = inventory(&schema, &cluster);
         for (dc, ..) in CENTERS {
-            put(&store, &mut directory, &signer, machine(&schema, &cluster, &inventory, dc));
+            put(&store, &mut record_index, &signer, machine(&schema, &cluster, &inventory, dc));
         }
         for (id, domain) in [("shop", "shop.example"), ("other", "other.example")] {
             let limits = LimitsChange { changes_per_minute: Some(10_000), ..Default::default() }.over(LIMITS_DEFAULT);
             let domains: Vec<Hostname> = vec![domain.parse().unwrap()];
-            put(&store, &mut directory, &signer, Zone { id: id.parse().unwrap(), domains, limits });
+            put(&store, &mut record_index, &signer, Zone { id: id.parse().unwrap(), domains, limits });
         }
-        let directory = Arc::new(RwLock::new(directory));
+        let record_index = Arc::new(RwLock::new(record_index));
         let client = ClientConfig { target: Target::Unix(socket), env: env.clone(), deadline: Duration::from_secs(10) };
         let client = Client::new(client).unwrap();
-        let publisher = Arc::new(Publisher::new(client, directory.clone(), cluster.clone(), key, env.clone()));
+        let publisher = Arc::new(Publisher::new(client, record_index.clone(), cluster.clone(), key, env.clone()));
         let inventory = Arc::new(ArcSwap::from_pointee(inventory));
-        let policies = Policies::new(cluster.clone(), directory, inventory, Arc::default(), env.rng.clone());
+        let policies = Policies::new(cluster.clone(), record_index, inventory, Arc::default(), env.rng.clone());
         let policies = Arc::new(policies);
-        let audit = Arc::new(Audit::open(&folder.path().join("audit"), &cluster, clock.clone()).unwrap());
+        let audit = Arc::new(Audit::open(&directory.path().join("audit"), &cluster, clock.clone()).unwrap());
         let cores = Arc::new(Semaphore::new(2));
-        let (publisher_again, told) = (publisher.clone(), audit.clone());
+        let (publisher_again, audit_again) = (publisher.clone(), audit.clone());
         let issuer = Issuer {
             publisher: publisher_again,
             keys: keys.remote.clone(),
-            audit: told,
+            audit: audit_again,
             env: env.clone(),
             cores: cores.clone(),
         };
@@ -222,7 +223,7 @@ impl World {
         let robot = made.text.expose().to_owned();
         let ca = Arc::new(Certifier::new(keys.remote.clone(), keys.directory.clone()).unwrap());
         let router = router(api.clone());
-        Self { api, router, store, clock, audit, shop, other, robot, issuer, keys, ca, opener, key_bytes, folder }
+        Self { api, router, store, clock, audit, shop, other, robot, issuer, keys, ca, opener, key_bytes, directory }
     }
 
     /// Opens the system secret keys.
@@ -230,7 +231,7 @@ impl World {
         self.keys.unseal(&self.opener).await;
     }
 
-    /// Also serves machines. Each data centre has a second machine that has not enrolled yet. Returns the machines'
+    /// Also serves machines. Each data center has a second machine that has not enrolled yet. Returns the machines'
     /// reports and the round trips that they measured.
     pub fn serve_machines(&mut self) -> (Arc<Reports>, Arc<ArcSwap<RoundTrips>>) {
         let (env, schema, cluster) = (self.api.env.clone(), Schema::default(), "acme".parse().unwrap());
@@ -265,20 +266,20 @@ impl World {
     pub fn rival_uploads(&self) -> Arc<Uploads> {
         let (ours, publisher) = (&self.api.uploads, self.rival_publisher());
         let (cluster, audit, env) = (ours.cluster.clone(), self.audit.clone(), ours.env.clone());
-        let (directory, inventory) = (publisher.directory().clone(), ours.policies.inventory());
+        let (record_index, inventory) = (publisher.record_index().clone(), ours.policies.inventory());
         let inventory = Arc::new(ArcSwap::new(inventory));
-        let policies = Policies::new(cluster.clone(), directory, inventory, Arc::default(), env.rng.clone());
+        let policies = Policies::new(cluster.clone(), record_index, inventory, Arc::default(), env.rng.clone());
         Arc::new(Uploads { cluster, publisher, policies: Arc::new(policies), audit, env, cores: ours.cores.clone() })
     }
 
     /// Brings a process up to date; returns the log index that it has reached.
     pub fn follow(&self, publisher: &Publisher) -> u64 {
-        let (store, mut directory) = (self.store.0.lock(), publisher.directory().write());
+        let (store, mut record_index) = (self.store.0.lock(), publisher.record_index().write());
         // In the order of kinds, as a scan reads them.
         let mut records: Vec<_> = store.records.iter().filter(|(key, _)| RecordKey::parse(key).is_ok()).collect();
         records.sort_by_key(|(key, _)| RecordKey::parse(key).unwrap().kind());
         for (key, (record, index)) in records {
-            directory.take(key, record, *index).unwrap();
+            record_index.take(key, record, *index).unwrap();
         }
         store.index
     }
@@ -290,11 +291,11 @@ impl World {
 
     /// The publisher of a process that starts with these keys and has read the store.
     pub fn publisher(&self, verifier: Verifier, key: RecordSigningKey) -> Arc<Publisher> {
-        let (cluster, directory) = (verifier.cluster().clone(), Directory::new(verifier));
+        let (cluster, record_index) = (verifier.cluster().clone(), RecordIndex::new(verifier));
         let env = self.api.uploads.env.clone();
-        let target = Target::Unix(self.folder.path().join("kv.sock"));
+        let target = Target::Unix(self.directory.path().join("kv.sock"));
         let client = Client::new(ClientConfig { target, env: env.clone(), deadline: Duration::from_secs(10) }).unwrap();
-        let publisher = Arc::new(Publisher::new(client, Arc::new(RwLock::new(directory)), cluster, key, env));
+        let publisher = Arc::new(Publisher::new(client, Arc::new(RwLock::new(record_index)), cluster, key, env));
         self.follow(&publisher);
         publisher
     }
@@ -304,24 +305,24 @@ impl World {
         Opener::Operator(&self.opener)
     }
 
-    /// Opens the folder of `serve` again, as a process does at its start; also returns the record-signing key.
+    /// Opens the directory of `serve` again, as a process does at its start; also returns the record-signing key.
     pub fn reopened(&self) -> (RecordSigningKey, Arc<KeyDirectory>) {
-        let custody = KeyDirectory::open(&self.serve_folder()).unwrap();
-        (custody.records(Opener::Operator(&self.opener)).unwrap(), Arc::new(custody))
+        let key_storage = KeyDirectory::open(&self.serve_directory()).unwrap();
+        (key_storage.records(Opener::Operator(&self.opener)).unwrap(), Arc::new(key_storage))
     }
 
-    /// The folder with the record-signing key.
-    pub fn serve_folder(&self) -> PathBuf {
-        self.folder.path().join("custody/serve")
+    /// The directory with the record-signing key.
+    pub fn serve_directory(&self) -> PathBuf {
+        self.directory.path().join("key_storage/serve")
     }
 
-    /// The folder with the issuer's sealed keys.
-    pub fn custody_folder(&self) -> PathBuf {
-        self.folder.path().join("custody/issuer")
+    /// The directory with the issuer's sealed keys.
+    pub fn key_storage_directory(&self) -> PathBuf {
+        self.directory.path().join("key_storage/issuer")
     }
 
     pub fn audit_file(&self) -> PathBuf {
-        self.folder.path().join("audit")
+        self.directory.path().join("audit")
     }
 
     pub async fn send(&self, request: Request) -> Answered {
@@ -365,14 +366,14 @@ async fn token(api: &Api, zone: &str) -> String {
     made.text.expose().to_owned()
 }
 
-fn put<T: Content>(store: &Store, directory: &mut Directory, signer: &Signer<'_>, content: T) {
+fn put<T: Content>(store: &Store, record_index: &mut RecordIndex, signer: &Signer<'_>, content: T) {
     let key = content.key().to_bytes();
     let record = signer.sign(content, 0, NOW_S * 1_000).unwrap();
     let mut inner = store.0.lock();
     inner.index += 1;
     let index = inner.index;
     inner.records.insert(key.clone(), (record.clone(), index));
-    directory.take(&key, &record, index).unwrap();
+    record_index.take(&key, &record, index).unwrap();
 }
 
 pub fn request(method: &str, path: &str, who: Who<'_>, body: impl Into<Body>) -> Request {

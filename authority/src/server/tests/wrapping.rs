@@ -51,7 +51,7 @@ pub fn restrictions(world: &World) -> Arc<Restrictions> {
 
 pub async fn wrap_all(world: &World) {
     let left = wrapping(world).look().await.unwrap();
-    assert_eq!((left, pending(&world.api.uploads.publisher.directory().read())), (Pending::default(), left));
+    assert_eq!((left, pending(&world.api.uploads.publisher.record_index().read())), (Pending::default(), left));
 }
 
 async fn read<T: Content>(world: &World, key: &RecordKey) -> T {
@@ -96,17 +96,17 @@ pub struct Machine {
 
 impl Machine {
     pub fn new(world: &World, name: &str, generation: Generation) -> Self {
-        let directory = world.api.uploads.publisher.directory().read();
-        let attributes = directory.machines()[&name.parse().unwrap()].attributes(generation).unwrap();
+        let record_index = world.api.uploads.publisher.record_index().read();
+        let attributes = record_index.machines()[&name.parse().unwrap()].attributes(generation).unwrap();
         let random = &mut generator(&SystemRng).unwrap();
-        let key = world.keys.custody.with_system_key(generation, |system| system.keygen(random, attributes));
+        let key = world.keys.key_storage.with_system_key(generation, |system| system.keygen(random, attributes));
         Self { generation, key: key.unwrap().unwrap(), known: Vec::new() }
     }
 
     /// Can the machine read the private key of a certificate, by any means?
     pub async fn reads(&mut self, world: &World, cert: &Cert) -> bool {
         let name = RecordKey::PolicyCiphertext(cert.policy.id.0, cert.policy.version, self.generation);
-        if world.api.uploads.publisher.directory().read().standing(&name).live {
+        if world.api.uploads.publisher.record_index().read().standing(&name).live {
             let found: PolicyCiphertext = read(world, &name).await;
             self.known.extend(self.open(&found.ciphertext, &cert.policy));
         }
@@ -139,7 +139,7 @@ impl Machine {
 async fn a_restriction_and_its_end_wake_whoever_wraps_keys_again_and_an_upload_does_not() {
     let world = World::new().await;
     world.unseal().await;
-    let changed = world.api.uploads.publisher.directory().read().rewrap().clone();
+    let changed = world.api.uploads.publisher.record_index().read().rewrap().clone();
     let is_woken = || changed.notified().now_or_never().is_some();
     while is_woken() {}
     stored(&world, "www.shop.example", "region: EU").await;
@@ -240,7 +240,7 @@ async fn a_process_that_reads_the_store_again_narrows_no_policy_twice() {
     for prefix in prefixes() {
         for (key, (record, index)) in &world.store.0.lock().records {
             if key.starts_with(prefix.as_bytes()) {
-                late.publisher.directory().write().take(key, record, *index).unwrap();
+                late.publisher.record_index().write().take(key, record, *index).unwrap();
             }
         }
         Wrapping::new(late.clone(), world.issuer.clone()).look().await.unwrap();
@@ -263,7 +263,7 @@ async fn uploads_are_under_the_restriction_at_once_and_previews_say_so() {
     // A policy that only the restriction leaves without enough holders is still accepted: its owner cannot change that.
     let id = stored(&world, "www.shop.example", "country: FR or country: DE or country: NL").await;
     world.unseal().await;
-    assert!(pending(&world.api.uploads.publisher.directory().read()).is_none());
+    assert!(pending(&world.api.uploads.publisher.record_index().read()).is_none());
     let mut par = Machine::new(&world, "par-1", Generation::FIRST);
     assert!(!par.reads(&world, &cert(&world, &id).await).await);
 }
@@ -288,7 +288,7 @@ async fn a_restriction_reports_its_cost_and_needs_confirmation_to_leave_a_key_wi
     let long = ["not country: RU"; 12].join(" and ");
     for (text, code) in [
         ("", Code::InvalidField),
-        ("country: AT", Code::NoDataCentre),
+        ("country: AT", Code::NoDataCenter),
         ("country: XX", Code::UnknownValue),
         (&long, Code::PolicySyntax),
     ] {
@@ -304,7 +304,7 @@ async fn a_restriction_reports_its_cost_and_needs_confirmation_to_leave_a_key_wi
 // === LostAccess machines ===
 
 async fn set_generation(world: &World, generation: Generation, state: State) {
-    let system = world.api.uploads.publisher.directory().read().systems()[&generation].clone();
+    let system = world.api.uploads.publisher.record_index().read().systems()[&generation].clone();
     put(world, System { state, ..system }).await;
 }
 
@@ -324,7 +324,7 @@ pub async fn rotate(world: &World) -> Generation {
         ended_ms: 0,
     };
     put(world, rotation).await;
-    let machines = world.api.uploads.publisher.directory().read().machines().clone();
+    let machines = world.api.uploads.publisher.record_index().read().machines().clone();
     for (id, info) in machines.iter().filter(|(id, _)| id.as_str() != "par-1") {
         let mut record = info.record(id);
         record.issued.push(Issued { generation, attributes: record.issued[0].attributes.clone() });
@@ -335,10 +335,10 @@ pub async fn rotate(world: &World) -> Generation {
 
 /// Prepares another generation, as a routine.
 pub async fn next_is_routine(world: &World, replaces: Generation) {
-    let system = world.api.uploads.publisher.directory().read().systems()[&replaces].clone();
+    let system = world.api.uploads.publisher.record_index().read().systems()[&replaces].clone();
     let generation = replaces.next().unwrap();
     put(world, System { generation, state: State::Prepared, ..system }).await;
-    let rotation = world.api.uploads.publisher.directory().read().rotations().newest().unwrap().clone();
+    let rotation = world.api.uploads.publisher.record_index().read().rotations().newest().unwrap().clone();
     put(world, Rotation { generation, replaces, because: Because::Routine, ..rotation }).await;
 }
 
@@ -364,9 +364,9 @@ async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_
     // This key is encrypted for both generations: the lost machine can open it until the switch.
     let during = stored(&world, "during.shop.example", "region: WEUR").await;
     assert!(par.reads(&world, &cert(&world, &during).await).await);
-    assert!(pending(&publisher.directory().read()).is_none(), "not before the switch");
+    assert!(pending(&publisher.record_index().read()).is_none(), "not before the switch");
     switch(&world, next).await;
-    assert_eq!(pending(&publisher.directory().read()), Pending { policy_keys: 2, customer_keys: 2 });
+    assert_eq!(pending(&publisher.record_index().read()), Pending { policy_keys: 2, customer_keys: 2 });
     // An upload does not wait for the others.
     let after = stored(&world, "after.shop.example", "region: EU").await;
     assert!(!par.reads(&world, &cert(&world, &after).await).await);
@@ -379,7 +379,7 @@ async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_
     }
     assert_eq!(cert(&world, &german).await, untouched, "no machine that is lost could open it");
     end_unused(&world, POLICY_REPLACED_MS).await;
-    assert_eq!(publisher.directory().read().policy(&before.policy).unwrap().record.state, State::Destroyed);
+    assert_eq!(publisher.record_index().read().policy(&before.policy).unwrap().record.state, State::Destroyed);
 }
 
 #[tokio::test]
@@ -393,14 +393,14 @@ async fn exposed_keys_are_still_reported_after_their_policy_key_is_destroyed() {
     restrictions(&world).set("test", NOT_FRANCE, false, false).await.unwrap();
     wrap_all(&world).await;
     end_unused(&world, POLICY_UNUSED_MS).await;
-    let directory = world.api.uploads.publisher.directory().read();
-    assert_eq!(directory.policy(&before.policy).unwrap().record.state, State::Destroyed);
-    let told = blast_radius(&directory, &["par-1".parse().unwrap()].into());
-    assert!(told.policies.is_empty(), "it opens nothing now");
-    assert_eq!(told.certificates.iter().map(|cert| cert.id.as_str()).collect::<Vec<_>>(), [id]);
+    let record_index = world.api.uploads.publisher.record_index().read();
+    assert_eq!(record_index.policy(&before.policy).unwrap().record.state, State::Destroyed);
+    let reported = blast_radius(&record_index, &["par-1".parse().unwrap()].into());
+    assert!(reported.policies.is_empty(), "it opens nothing now");
+    assert_eq!(reported.certificates.iter().map(|cert| cert.id.as_str()).collect::<Vec<_>>(), [id]);
     let suspect = Suspect::Machines(["par-1".parse().unwrap()].into());
-    let listed = exposed(&directory, &suspect, None, usize::MAX);
-    assert_eq!((told.secrets.len(), listed.total), (1, 2), "both reports have the same keys");
+    let listed = exposed(&record_index, &suspect, None, usize::MAX);
+    assert_eq!((reported.secrets.len(), listed.total), (1, 2), "both reports have the same keys");
 }
 
 #[tokio::test]
@@ -411,7 +411,7 @@ async fn a_paused_rotation_leaves_keys_and_a_restriction_does_not_wait_for_it() 
     let before = cert(&world, &id).await;
     let next = rotate(&world).await;
     switch(&world, next).await;
-    let rotation = world.api.uploads.publisher.directory().read().rotations().current().unwrap().clone();
+    let rotation = world.api.uploads.publisher.record_index().read().rotations().current().unwrap().clone();
     put(&world, Rotation { paused: true, ..rotation.clone() }).await;
     assert_eq!(wrapping(&world).look().await.unwrap().customer_keys, 1);
     assert_eq!(cert(&world, &id).await, before);
@@ -475,15 +475,15 @@ async fn a_policy_key_that_misses_a_generation_or_the_restriction_is_never_store
     let world = World::new().await;
     world.unseal().await;
     let (uploads, user) = (&world.api.uploads, RecordKey::Secret(shop(), "one".parse().unwrap()));
-    let directory = uploads.publisher.directory();
-    let zone = directory.read().zones()[&shop()].clone();
+    let record_index = uploads.publisher.record_index();
+    let zone = record_index.read().zones()[&shop()].clone();
     let decide = || {
         let decision = uploads.policies.decide("region: EU", "/policy").unwrap();
         uploads.policies.key(&zone, user.clone(), &decision, 0).unwrap()
     };
     let settle = |key: &PolicyKey| {
         let mut plan = Plan::new();
-        let settled = key.settle(&directory.read(), &mut plan, &zone, 0).unwrap();
+        let settled = key.settle(&record_index.read(), &mut plan, &zone, 0).unwrap();
         settled.map(|_| plan.keys().filter(|key| key.kind() == Kind::PolicyCiphertext).count())
     };
     let key = decide();
@@ -573,8 +573,12 @@ async fn sealed_keys_are_wrapped_again_once_an_operator_opens_them() {
     restrictions(&world).set("test", NOT_FRANCE, false, false).await.unwrap();
     let wrapping = wrapping(&world);
     assert_eq!(wrapping.look().await.unwrap_err().code(), Code::Sealed);
-    let directory = world.api.uploads.publisher.directory();
-    assert_eq!(pending(&directory.read()), Pending { policy_keys: 0, customer_keys: 1 }, "the policy has its next key");
+    let record_index = world.api.uploads.publisher.record_index();
+    assert_eq!(
+        pending(&record_index.read()),
+        Pending { policy_keys: 0, customer_keys: 1 },
+        "the policy has its next key"
+    );
     stored(&world, "new.shop.example", "region: EU").await;
     world.unseal().await;
     assert!(wrapping.look().await.unwrap().is_none());

@@ -21,7 +21,7 @@ use crate::commands::report::{Format, LiveOutput};
 /// Path of the change of CA in the authority's HTTP interface.
 const CA: &str = "/v1/ca";
 /// Interval at which `--watch` asks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Most processes in the text output; JSON has all.
 const SHOWN_MAX: usize = 10;
 
@@ -47,7 +47,7 @@ pub enum Ca {
     /// Let the new CA issue now, even if some processes do not trust it: these refuse peers that have a certificate of
     /// it.
     Issue,
-    /// End the old CA. Refused while a process still needs it; the refusal names it.
+    /// End the old CA. Refused while a process still needs it; the rejection names it.
     Finish {
         /// End it in any case: processes that need it are cut off until they have a new certificate. Not before the new
         /// CA issues.
@@ -84,7 +84,7 @@ fn end(forced: Option<&str>) -> Call<'static> {
 /// Prevents operators from locking themselves out: their own certificate may be of the old CA.
 fn check_own(at: &AuthorityArgs) -> Result<(), CliError> {
     let Some(answer) = at.call::<CaView>(&Call::get(CA))? else { return Ok(()) };
-    let (_, files) = at.asker()?;
+    let (_, files) = at.address_and_files()?;
     let Some(change) = answer.body.change else { return Ok(()) };
     let Ok(next) = CertificateDer::from_pem_slice(change.certificate.as_bytes()) else { return Ok(()) };
     let tls = Tls::load_client(&files, Env::system().clock).map_err(CliError::tls)?;
@@ -148,7 +148,7 @@ fn is_ready(change: &CaChangeView) -> bool {
 fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (mut live, mut seen) = (LiveOutput::new(format), String::new());
     loop {
-        let (told, is_over) = match at.call::<CaView>(&Call::get(CA)) {
+        let (message, is_over) = match at.call::<CaView>(&Call::get(CA)) {
             Ok(None) => return Ok(()),
             Ok(Some(Reply { json, body })) => {
                 let is_running = |change: &CaChangeView| matches!(change.step.as_str(), "trust" | "issue");
@@ -159,14 +159,14 @@ fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
             Err(error) if !seen.is_empty() && error.may_pass() => (seen.clone(), false),
             Err(error) => return Err(error),
         };
-        if told != seen {
-            live.show(&told)?;
-            seen = told;
+        if message != seen {
+            live.show(&message)?;
+            seen = message;
         }
         if is_over {
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -189,8 +189,8 @@ mod tests {
             typed::<CaView>(&json!({ "sha256": "ab", "change": change }))
         };
         let wait = json!([{ "process": "voter/voter1", "reason": "does not trust the new CA yet" }]);
-        let told = text(&status("trust", wait));
-        assert!(told.contains("3 of 4 processes trust it\nwaits for\n  voter/voter1: does not trust"), "{told}");
+        let message = text(&status("trust", wait));
+        assert!(message.contains("3 of 4 processes trust it\nwaits for\n  voter/voter1: does not trust"), "{message}");
         assert!(text(&status("issue", json!([]))).ends_with("`cinnabar rotate ca finish` ends the old CA\n"));
         assert!(text(&status("ended", json!([]))).contains("the one before it ended"));
         assert!(text(&status("cancelled", json!([]))).contains("was cancelled"));

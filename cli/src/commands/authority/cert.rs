@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, PreviousAccess, SealingRequest, SecretPut, SecretText,
+    CertView, CertificateAnswer, CertificatePage, Deleted, PreviousAccess, PrewrapRequest, SecretPut, SecretText,
     SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
 };
 use cinnabar_authority_api::records::TlsVersion;
@@ -12,8 +12,8 @@ use hyper::Method;
 use serde_json::json;
 
 use super::policy::preview;
+use super::prewrap::{Prewrap, Target, prewrapped_to};
 use super::rest::{AuthorityArgs, Call, Next};
-use super::seal::{Sealing, Target, sealed_to};
 use super::{Reply, deploy, names, request, show, show_as, show_list};
 use crate::commands::edge::{self, Local};
 use crate::commands::error::CliError;
@@ -57,7 +57,7 @@ pub enum Cert {
         #[command(flatten)]
         upload: Upload,
     },
-    /// Have the authority make a key pair under a policy. `add` without a key, or ACME, stores its certificate.
+    /// Generate a key pair and a CSR under a policy. `add` without a key, or ACME, stores its certificate.
     Request(request::Request),
     /// List key pairs that wait for their certificates and automatic renewals, or show one.
     Requests {
@@ -109,7 +109,7 @@ pub struct Upload {
     #[command(flatten)]
     pub key_server: Box<KeyServer>,
     #[command(flatten)]
-    pub sealing: Sealing,
+    pub prewrap: Prewrap,
     /// Policy for the machines that may hold the key; left out of a new certificate, all machines.
     #[arg(long, value_name = "POLICY")]
     policy: Option<String>,
@@ -237,10 +237,10 @@ impl Upload {
         let (method, rest) = id.as_ref().map_or((Method::POST, String::new()), |id| (Method::PUT, format!("/{id}")));
         let path = format!("/v1/zones/{zone}/certificates{rest}{}", self.query());
         let mut body = UploadRequest { compromised: compromised.then_some(true), ..self.body()? };
-        let target = Target { zone, method, path, offer: SealingRequest { id, ..SealingRequest::default() } };
-        let sent = self.sealing.send(at, &target, &mut body, |answer: &Uploaded| answer.index)?;
+        let target = Target { zone, method, path, offer: PrewrapRequest { id, ..PrewrapRequest::default() } };
+        let sent = self.prewrap.send(at, &target, &mut body, |answer: &Uploaded| answer.index)?;
         sent.map_or(Ok(()), |sent| {
-            show_as(format, &sent, |answer| stored(answer, &sealed_to(&sent.json), self.dry_run))
+            show_as(format, &sent, |answer| stored(answer, &prewrapped_to(&sent.json), self.dry_run))
         })
     }
 
@@ -250,7 +250,7 @@ impl Upload {
     }
 }
 
-fn stored(answer: &Uploaded, sealed: &str, dry_run: bool) -> String {
+fn stored(answer: &Uploaded, prewrapped: &str, dry_run: bool) -> String {
     let certificate = &answer.certificate;
     let mut out = preview(&certificate.policy, &answer.placement, None) + &serves(certificate);
     if let Some(servers) = certificate.key_servers.as_ref().filter(|servers| !servers.is_empty()) {
@@ -259,7 +259,7 @@ fn stored(answer: &Uploaded, sealed: &str, dry_run: bool) -> String {
     if let Some(machines) = &certificate.served_by {
         out += &format!("Asked by {}\n", people::plain(machines));
     }
-    out += sealed;
+    out += prewrapped;
     match dry_run {
         true => out += "checked; nothing was stored\n",
         false => out += &format!("stored as {}, entry {}\n", certificate.id, answer.index),

@@ -1,4 +1,4 @@
-//! `cinnabar client`: the clients of the Keyless door.
+//! `cinnabar client`: the clients of the Keyless listener.
 
 use cinnabar_authority_api::http::{ClientList, ClientRemoved, ClientView, NewClient};
 use clap::Subcommand;
@@ -23,7 +23,8 @@ pub enum Client {
         /// A zone whose keys it may use; may be repeated.
         #[arg(long, required = true)]
         zone: Vec<String>,
-        /// A data centre whose doors it may use; may be repeated. Every machine there can act as the client.
+        /// A data center whose Keyless listeners it may use; may be repeated. Every machine there can act as the
+        /// client.
         #[arg(long, value_name = "DC", required = true)]
         data_center: Vec<String>,
     },

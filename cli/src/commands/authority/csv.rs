@@ -52,11 +52,11 @@ mod tests {
             "id": "c1", "issuer": "=HYPERLINK(\"https://evil.example\",\"a\nb\")", "hostnames": ["a.example", "b.example"],
             "not_after": 1_800_000_000, "serial": null,
         });
-        let told = rows(&[row], &["id", "issuer", "hostnames", "not_after", "serial"]);
+        let message = rows(&[row], &["id", "issuer", "hostnames", "not_after", "serial"]);
         let expected = "id,issuer,hostnames,not_after,serial\r\n\
                         c1,\"'=HYPERLINK(\"\"https://evil.example\"\",\"\"a\nb\"\")\",a.example b.example,\
                         2027-01-15T08:00:00Z,\r\n";
-        assert_eq!(told, expected);
+        assert_eq!(message, expected);
         for begins in ["+1", "-1", "@a", "\ta"] {
             assert!(quoted(begins).starts_with('\''), "{begins}");
         }

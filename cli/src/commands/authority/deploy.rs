@@ -8,12 +8,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cinnabar_authority_api::http::{Deployed, Outcome, SealingRequest};
+use cinnabar_authority_api::http::{Deployed, Outcome, PrewrapRequest};
 use hyper::Method;
 
 use super::cert::{Upload, serves, way_back};
+use super::prewrap::{Target, prewrapped_to};
 use super::rest::AuthorityArgs;
-use super::seal::{Target, sealed_to};
 use super::show_as;
 use crate::commands::error::CliError;
 use crate::commands::people;
@@ -24,7 +24,7 @@ const ATTEMPTS_MAX: u32 = 7;
 /// Pause between two of them: a minute in all, less than lego lets a hook run.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The folder of a renewed certificate, as certbot names it.
+/// The directory of a renewed certificate, as certbot names it.
 const CERTBOT: &str = "RENEWED_LINEAGE";
 /// The files of chain and key: lego 5, lego 4, acme.sh.
 const FILES: [(&str, &str); 3] = [
@@ -36,8 +36,8 @@ const FILES: [(&str, &str); 3] = [
 /// Chain and key that the client of this hook names.
 fn files(variable: impl Fn(&str) -> Option<OsString>) -> Option<(PathBuf, PathBuf)> {
     let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    if let Some(folder) = path(CERTBOT) {
-        return Some((folder.join("fullchain.pem"), folder.join("privkey.pem")));
+    if let Some(directory) = path(CERTBOT) {
+        return Some((directory.join("fullchain.pem"), directory.join("privkey.pem")));
     }
     FILES.iter().find_map(|(chain, key)| Some((path(chain)?, path(key)?)))
 }
@@ -59,7 +59,7 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
         _ => return Err(CliError::Usage("--certificate and --key-file go together".to_owned())),
     }
     let path = format!("/v1/zones/{zone}/certificates:deploy{}", upload.query());
-    let offer = SealingRequest { deploy: true, ..SealingRequest::default() };
+    let offer = PrewrapRequest { deploy: true, ..PrewrapRequest::default() };
     let (target, mut body) = (Target { zone, method: Method::POST, path, offer }, upload.body()?);
     let wait = |error: &CliError| {
         if format == Format::Text {
@@ -67,9 +67,9 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
         }
         std::thread::sleep(PAUSE);
     };
-    let answer = persist(|| upload.sealing.send(at, &target, &mut body, |answer: &Deployed| answer.index), wait)?;
+    let answer = persist(|| upload.prewrap.send(at, &target, &mut body, |answer: &Deployed| answer.index), wait)?;
     let chain = upload.certificate.unwrap_or_default();
-    answer.map_or(Ok(()), |sent| show_as(format, &sent, |answer| text(answer, &sealed_to(&sent.json), &chain)))
+    answer.map_or(Ok(()), |sent| show_as(format, &sent, |answer| text(answer, &prewrapped_to(&sent.json), &chain)))
 }
 
 /// Repeats a call that may succeed a moment later.
@@ -85,10 +85,10 @@ fn persist<T>(mut call: impl FnMut() -> Result<T, CliError>, mut wait: impl FnMu
 
 fn may_pass(error: &CliError) -> bool {
     // Another change came first, or there were too many requests.
-    error.may_pass() || matches!(error, CliError::Refused(refusal) if matches!(refusal.status, 409 | 429))
+    error.may_pass() || matches!(error, CliError::Refused(rejection) if matches!(rejection.status, 409 | 429))
 }
 
-fn text(answer: &Deployed, sealed: &str, chain: &Path) -> String {
+fn text(answer: &Deployed, prewrapped: &str, chain: &Path) -> String {
     let (id, entry) = (&answer.certificate.id, answer.index);
     let mut out = match answer.outcome {
         Outcome::Unchanged => format!("unchanged: {id} is {} already\n", chain.display()),
@@ -97,7 +97,7 @@ fn text(answer: &Deployed, sealed: &str, chain: &Path) -> String {
         Outcome::Stored => format!("stored as {id}, entry {entry}\n"),
     };
     out += &serves(&answer.certificate);
-    out += sealed;
+    out += prewrapped;
     for warning in &answer.warnings {
         out += &format!("Warning  {} [{}]\n", people::plain(&warning.message), people::plain(&warning.code));
     }
@@ -109,7 +109,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::authority::Refusal;
+    use crate::commands::authority::Rejection;
 
     #[test]
     fn every_client_names_its_files() {
@@ -128,12 +128,12 @@ mod tests {
     }
 
     #[test]
-    fn transient_errors_are_retried_and_refusals_are_final() {
-        let refusal = |status| CliError::Refused(Box::new(Refusal { status, problem: json!({}), policy: None }));
+    fn transient_errors_are_retried_and_rejections_are_final() {
+        let rejection = |status| CliError::Refused(Box::new(Rejection { status, problem: json!({}), policy: None }));
         let away = || CliError::Unreachable(String::new());
         for (failures, calls, done) in [
-            (vec![away(), refusal(503), refusal(409)], 4, true),
-            (vec![refusal(422)], 1, false),
+            (vec![away(), rejection(503), rejection(409)], 4, true),
+            (vec![rejection(422)], 1, false),
             ((0..ATTEMPTS_MAX).map(|_| away()).collect(), ATTEMPTS_MAX, false),
         ] {
             let (mut failures, mut made) = (failures.into_iter(), 0);

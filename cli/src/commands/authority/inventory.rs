@@ -1,4 +1,4 @@
-//! `cinnabar machine`, `cinnabar dc`, `cinnabar schema` and `cinnabar inventory`: machines, data centres and
+//! `cinnabar machine`, `cinnabar dc`, `cinnabar schema` and `cinnabar inventory`: machines, data centers and
 //! attributes.
 
 use std::collections::BTreeMap;
@@ -51,11 +51,11 @@ pub enum Machine {
 /// `cinnabar dc ...`
 #[derive(Subcommand)]
 pub enum DataCenter {
-    /// List data centres.
+    /// List data centers.
     List,
-    /// Send no new requests to a data centre. Shows the affected policies first.
+    /// Send no new requests to a data center. Shows the affected policies first.
     Drain {
-        /// The data centre.
+        /// The data center.
         id: String,
         /// Drain even if a policy has no holder left.
         #[arg(long)]
@@ -64,9 +64,9 @@ pub enum DataCenter {
         #[arg(long)]
         dry_run: bool,
     },
-    /// End the drain of a data centre.
+    /// End the drain of a data center.
     Undrain {
-        /// The data centre.
+        /// The data center.
         id: String,
     },
 }
@@ -210,7 +210,7 @@ fn effects(effects: &[Effect]) -> String {
         return "No policy gains or loses a holder.\n".to_owned();
     }
     let policies = count(effects.len(), "policy");
-    format!("Data centres that hold the keys of {policies}:\n") + &effects_table(effects)
+    format!("Data centers that hold the keys of {policies}:\n") + &effects_table(effects)
 }
 
 /// Runs `inventory`.
@@ -274,7 +274,7 @@ fn schema(labels: &BTreeMap<String, LabelView>, rest: &[(&str, Value)]) -> Strin
     for (name, label) in labels {
         let (values, default) = match label {
             LabelView::Country => ("a country of ISO 3166-1, such as DE".to_owned(), None),
-            LabelView::DataCenter => ("the id of a data centre".to_owned(), None),
+            LabelView::DataCenter => ("the id of a data center".to_owned(), None),
             LabelView::Set { members } => (format!("any of {}", names(members)), None),
             LabelView::Values { values, default } => (format!("one of {}", names(values)), default.as_deref()),
         };
@@ -337,7 +337,7 @@ mod tests {
                     lon-1    region_EU            1     0\n\
                     lon-2    not listed any more  -     -\n\
                     Once machines have keys that match the files:\n\
-                    Data centres that hold the keys of 1 policy:\n\
+                    Data centers that hold the keys of 1 policy:\n\
                     BEFORE  AFTER  LEAST  KEYS  ZONES  POLICY\n\
                     3       2      3      1     shop   region: EU\n  \
                     certificate shop/c1  a.example\n\

@@ -57,21 +57,21 @@ pub fn preview(policy: &str, placement: &Placement, check: Option<&PolicyCheck>)
     if placement.canonical != policy {
         out += &format!("         {}\n", people::plain(&placement.canonical));
     }
-    let (of, countries) = (count(holders.of, "data centre"), names(&holders.countries));
+    let (of, countries) = (count(holders.of, "data center"), names(&holders.countries));
     out += &format!("Holders  {} of {of} in {countries}: {}\n", holders.count, names(&holders.data_centers));
     if let Some(check) = check.filter(|check| !check.silent.is_empty()) {
         out += &format!("Silent   {}: no machine there has reported for a minute\n", names(&check.silent));
     }
     out += match (survives.any_one_data_center, survives.any_one_country) {
-        (true, true) => "Survives the loss of any one data centre or country\n",
-        (true, false) => "Survives the loss of any one data centre, not of any one country\n",
-        (false, _) => "Survives no loss of a data centre\n",
+        (true, true) => "Survives the loss of any one data center or country\n",
+        (true, false) => "Survives the loss of any one data center, not of any one country\n",
+        (false, _) => "Survives no loss of a data center\n",
     };
     if check.is_some_and(|check| check.verdict == "needs_acknowledgement") {
         out += "Refused  unless you add --acknowledge few-holders when you store a key\n";
     }
     if check.is_some_and(|check| check.matches_new_data_centers) {
-        out += "Later    new data centres like these will hold the key, too\n";
+        out += "Later    new data centers like these will hold the key, too\n";
     }
     for warning in &placement.warnings {
         let word = if warning.severity == "warning" { "Warning" } else { "Note   " };
@@ -94,7 +94,7 @@ fn latency(Latency { basis, regions, global, unknown }: &Latency) -> String {
     }
     out.extend(global.map(|wait| row("all", String::new(), wait)));
     if *unknown > 0 {
-        out += &format!("           {} at an unknown place not counted\n", count(*unknown, "data centre"));
+        out += &format!("           {} at an unknown place not counted\n", count(*unknown, "data center"));
     }
     out
 }
@@ -107,7 +107,7 @@ mod tests {
     use crate::commands::authority::tests::{typed, with_placement};
 
     #[test]
-    fn a_dead_data_centre_is_marked_among_the_holders() {
+    fn a_dead_data_center_is_marked_among_the_holders() {
         let text = |silent: Value| {
             checked(&typed(&with_placement(json!({
                 "silent": silent, "compiled": "", "verdict": "accepted", "advised": 2, "equivalent_today": "",

@@ -1,4 +1,4 @@
-//! `cinnabar status --profiles`: the share of successful probes for each canary, and the worst data centres.
+//! `cinnabar status --profiles`: the share of successful probes for each canary, and the worst data centers.
 //!
 //! Invariant: a share is rounded down, so 100 % means that no probe failed.
 
@@ -24,7 +24,7 @@ pub fn status(at: Option<AuthorityArgs>, within: std::time::Duration, format: Fo
 
 fn text(answer: &Shares) -> String {
     let head = |second: &str| ["PROFILE", second].into_iter().chain(TITLES).map(str::to_owned).collect::<Vec<_>>();
-    let (mut all, mut worst) = (vec![head("POLICY")], vec![head("WORST DATA CENTRES")]);
+    let (mut all, mut worst) = (vec![head("POLICY")], vec![head("WORST DATA CENTERS")]);
     for profile in &answer.profiles {
         let row =
             |second: &str, of| [vec![people::plain(&profile.profile), people::plain(second)], counts(of)].concat();
@@ -46,7 +46,7 @@ fn text(answer: &Shares) -> String {
     text
 }
 
-/// The cells for the counts of a profile or of a data centre.
+/// The cells for the counts of a profile or of a data center.
 fn counts(of: ProbeCounts) -> Vec<String> {
     let periods = [of.hours_2, of.hours_24, of.days_31].map(|period| [period.probes, period.signed]);
     let Probes { probes, signed } = of.days_31;

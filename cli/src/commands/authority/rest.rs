@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_runtime::http::{self, Client, HttpError, Limits, SetupError};
-use cinnabar_runtime::mtls::{REVOKED, certificate_refusal, server_refusal};
+use cinnabar_runtime::mtls::{REVOKED, certificate_rejection, server_rejection};
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles, file};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::AUTHORIZATION;
@@ -67,7 +67,7 @@ pub struct AuthorityArgs {
 
 /// A call that was answered with a problem.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct Rejection {
     /// Status of the answer.
     pub status: u16,
     /// The problem (RFC 9457).
@@ -216,7 +216,7 @@ impl AuthorityArgs {
             return Reply::decode(answer);
         }
         let policy = call.body.as_ref().and_then(|body| body.get("policy")?.as_str().map(str::to_owned));
-        Err(CliError::Refused(Box::new(Refusal { status, problem: answer, policy })))
+        Err(CliError::Refused(Box::new(Rejection { status, problem: answer, policy })))
     }
 
     /// The paths that a context saves.
@@ -283,7 +283,7 @@ impl AuthorityArgs {
     }
 
     /// The address of the authority and the certificate files of the caller, who is an operator.
-    pub fn asker(&self) -> Result<(String, TlsFiles), CliError> {
+    pub fn address_and_files(&self) -> Result<(String, TlsFiles), CliError> {
         if self.curl {
             return Err(CliError::Usage("--curl: this command makes no call over HTTP".to_owned()));
         }
@@ -309,9 +309,9 @@ impl AuthorityArgs {
         let mut channel = tls.channel(address, &[Role::Authority], None, env.net.clone());
         let unreachable = |error: tonic::transport::Error| {
             let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-            match certificate_refusal(&Status::from_error(Box::new(error))) {
-                Some(refusal) if refusal == REVOKED => CliError::Denied(refusal),
-                Some(refusal) => CliError::Certificate(refusal),
+            match certificate_rejection(&Status::from_error(Box::new(error))) {
+                Some(rejection) if rejection == REVOKED => CliError::Denied(rejection),
+                Some(rejection) => CliError::Certificate(rejection),
                 None => CliError::Unreachable(format!("the authority at {address} does not answer: {cause}")),
             }
         };
@@ -330,10 +330,10 @@ impl AuthorityArgs {
         let response = client.stream(request.map(http::Body::new)).await.map_err(|error| {
             let (address, ca) = (client.address(), self.ca.as_ref());
             let trusted = ca.map_or("this system's trust store".to_owned(), |ca| ca.display().to_string());
-            let refusal =
-                if let HttpError::Connect(error) = &error { server_refusal(error, address, &trusted) } else { None };
+            let rejection =
+                if let HttpError::Connect(error) = &error { server_rejection(error, address, &trusted) } else { None };
             let unreachable = || CliError::Unreachable(format!("the authority at {address} does not answer: {error}"));
-            refusal.map_or_else(unreachable, CliError::Certificate)
+            rejection.map_or_else(unreachable, CliError::Certificate)
         })?;
         Ok(response.map(Body::new))
     }
@@ -376,10 +376,10 @@ fn token(path: &Path) -> Result<String, CliError> {
     Ok(text.trim().to_owned())
 }
 
-impl Refusal {
+impl Rejection {
     /// The problem's code.
     pub fn code(&self) -> &str {
-        // The facade of another product is not called from here: problems always have a code.
+        // The Cloudflare-compatible API is not called from here: problems always have a code.
         self.problem.get("code").and_then(Value::as_str).unwrap_or("refused")
     }
 
@@ -392,7 +392,7 @@ impl Refusal {
 
     /// Policy 6, credentials 4, absence or conflict 5, an authority that cannot 3, everything else 1.
     pub fn exit_code(&self) -> u8 {
-        let policy = self.problem.get("span").is_some() || matches!(self.code(), "few-holders" | "no-data-centre");
+        let policy = self.problem.get("span").is_some() || matches!(self.code(), "few-holders" | "no-data-center");
         match self.status {
             401 | 403 => 4,
             404 | 409 => 5,
@@ -430,7 +430,7 @@ impl Refusal {
 /// The option that a field of the request comes from, by its JSON pointer; none for arguments without a name.
 fn option(pointer: &str) -> Option<String> {
     match pointer.trim_start_matches('/').split('/').find(|part| *part != "limits")? {
-        "private_key" | "sealed_key" => Some("key-file".to_owned()),
+        "private_key" | "prewrapped_key" => Some("key-file".to_owned()),
         "secret" => Some("file".to_owned()),
         "domains" => Some("domain".to_owned()),
         "hostnames" => Some("hosts".to_owned()),
@@ -445,8 +445,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_options_instead_of_json() {
-        let text = |problem| Refusal { status: 422, problem, policy: None }.text();
+    fn a_rejection_names_options_instead_of_json() {
+        let text = |problem| Rejection { status: 422, problem, policy: None }.text();
         let few = json!({ "code": "few-holders", "detail": "Two.", "pointer": "/policy",
             "hint": "Widen the policy, or send \"acknowledge\": [\"few-holders\"]." });
         let expected = "error[few-holders]: Two.\n  option: --policy\n  hint: widen the policy, or add --acknowledge few-holders\n";

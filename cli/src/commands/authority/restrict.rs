@@ -87,7 +87,7 @@ fn changed(answer: &Restricted, dry_run: bool) -> String {
     }
     match answer.few_holders.as_slice() {
         [] => out + "This change takes no policy below the advised number of holders.\n",
-        effects => out + "Held by fewer data centres than advised:\n" + &effects_table(effects),
+        effects => out + "Held by fewer data centers than advised:\n" + &effects_table(effects),
     }
 }
 
@@ -107,7 +107,7 @@ mod tests {
             "slower": [{ "region": "EEUR", "keys": 12, "extra_ms": { "p50": 10.5, "p95": 40.0 } }],
             "loses_keys": { "dme": 12 }, "regains_keys": {}, "index": 812,
         });
-        let told = changed(&typed(&answer), false);
+        let message = changed(&typed(&answer), false);
         for line in [
             "keys are used only where `not country: RU` holds, entry 812\n",
             "3000 customer keys under 2 policies are wrapped again\n",
@@ -115,7 +115,7 @@ mod tests {
             "new connections in EEUR wait longer, for 12 keys: half of them up to 10.5 ms, 95 % up to 40.0 ms\n",
             "BEFORE  AFTER  LEAST  KEYS  ZONES  POLICY\n3       1      3      12    shop   region:EEUR\n",
         ] {
-            assert!(told.contains(line), "no {line:?} in\n{told}");
+            assert!(message.contains(line), "no {line:?} in\n{message}");
         }
         let lifted = Restricted { keys: 1, policies: 1, ..Restricted::default() };
         assert!(changed(&lifted, true).starts_with("the restriction would be lifted\n1 customer key under 1 policy "));

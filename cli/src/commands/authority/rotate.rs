@@ -20,7 +20,7 @@ use crate::commands::report::{Format, LiveOutput, print_error, print_text};
 /// Path of the rotation in the authority's HTTP interface.
 const ROTATION: &str = "/v1/rotation";
 /// Interval at which `--watch` asks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Entries of a list that are shown when the user did not ask for the list itself.
 const SHOWN_MAX: usize = 10;
 /// Columns of the report, for people and for spreadsheets.
@@ -141,7 +141,7 @@ fn start(
         return Ok(());
     }
     let found = at.call(&Call::get(exposed(machines, compromised)))?;
-    found.map_or(Ok(()), |found| print_text(&told(&found.body, machines)))
+    found.map_or(Ok(()), |found| print_text(&message(&found.body, machines)))
 }
 
 /// Path of the list of keys that these machines could open. Without a machine: all keys, or those of the machines that
@@ -155,7 +155,7 @@ fn exposed(machines: &[String], all: bool) -> String {
 }
 
 /// The first keys of a report, and how to get all of them.
-fn told(ExposedKeys { keys, total, .. }: &ExposedKeys, machines: &[String]) -> String {
+fn message(ExposedKeys { keys, total, .. }: &ExposedKeys, machines: &[String]) -> String {
     if keys.is_empty() {
         return "No customer's key has to be replaced.\n".to_owned();
     }
@@ -304,17 +304,17 @@ pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
 fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let (mut live, mut seen) = (LiveOutput::new(format), String::new());
     loop {
-        let (told, is_over) = match at.call(&Call::get(ROTATION)) {
+        let (message, is_over) = match at.call(&Call::get(ROTATION)) {
             Ok(None) => return Ok(()),
             Ok(Some(Reply { json, body: answer })) => {
                 let (line, is_whole) = (line(&answer), live.is_terminal());
                 let is_over = line.is_none();
-                let told = match (format, line) {
+                let message = match (format, line) {
                     (Format::Json, _) => format!("{json}\n"),
                     (Format::Text, Some(line)) if !is_whole => format!("{line}\n"),
                     (Format::Text, _) => text(&answer),
                 };
-                (told, is_over)
+                (message, is_over)
             }
             // The authority may be restarted meanwhile: the rotation resumes.
             Err(error) if !seen.is_empty() && error.may_pass() => match format {
@@ -323,14 +323,14 @@ fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
             },
             Err(error) => return Err(error),
         };
-        if told != seen {
-            live.show(&told)?;
-            seen = told;
+        if message != seen {
+            live.show(&message)?;
+            seen = message;
         }
         if is_over {
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -365,10 +365,10 @@ mod tests {
 
     #[test]
     fn a_status_prints_finished_steps_progress_and_blockers() {
-        let told = text(&status());
+        let message = text(&status());
         let expected = "generation 1 is in use\n\
                         rotation from 1 to 2, because of gru-1: the machines fetch their keys\n";
-        assert!(told.starts_with(expected), "{told}");
+        assert!(message.starts_with(expected), "{message}");
         for line in [
             "  policy keys    ████████████████████  50 of 50\n",
             "  machine keys   █████████████████░░░  7 of 8\n",
@@ -377,9 +377,9 @@ mod tests {
             "machines continue automatically; to exclude one that does not: cinnabar rotate exclude iad-1\n",
             "not waited for: syd-3\n",
         ] {
-            assert!(told.contains(line), "no {line:?} in\n{told}");
+            assert!(message.contains(line), "no {line:?} in\n{message}");
         }
-        assert!(!told.contains("customer keys"), "nothing is to be wrapped: {told}");
+        assert!(!message.contains("customer keys"), "nothing is to be wrapped: {message}");
         let line = line(&status()).unwrap();
         assert_eq!(line, "rotation from 1 to 2: the machines fetch their keys, 7 of 8; waits for iad-1");
     }
@@ -419,11 +419,14 @@ mod tests {
     fn a_long_list_of_keys_is_truncated_with_a_hint() {
         let key = json!({ "kind": "certificate", "zone": "shop", "id": "c1", "hostnames": ["a.example"] });
         let found = json!({ "keys": vec![key; 12], "total": 100_000 });
-        let told = told(&typed(&found), &["gru-1".to_owned()]);
-        assert!(told.contains("100000 customer keys may be known") && told.contains("and 99990 more\n"), "{told}");
-        assert!(told.ends_with("cinnabar rotate report gru-1 -o csv\n"), "{told}");
+        let message = message(&typed(&found), &["gru-1".to_owned()]);
+        assert!(
+            message.contains("100000 customer keys may be known") && message.contains("and 99990 more\n"),
+            "{message}"
+        );
+        assert!(message.ends_with("cinnabar rotate report gru-1 -o csv\n"), "{message}");
         assert_eq!(
-            super::told(&typed(&json!({ "keys": [], "total": 0 })), &[]),
+            super::message(&typed(&json!({ "keys": [], "total": 0 })), &[]),
             "No customer's key has to be replaced.\n"
         );
     }

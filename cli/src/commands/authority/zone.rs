@@ -56,7 +56,7 @@ pub enum Zone {
 /// Limits of a zone.
 #[derive(clap::Args)]
 pub struct Limits {
-    /// Least number of data centres that should hold a key.
+    /// Least number of data centers that should hold a key.
     #[arg(long, value_name = "N")]
     data_centers_min: Option<u16>,
     /// Most certificates and secrets.

@@ -1,4 +1,4 @@
-//! `cinnabar edge enrol --init`: the configuration of a new machine's edge node and terminator, and its folders.
+//! `cinnabar edge enrol --init`: the configuration of a new machine's edge node and terminator, and its directories.
 //!
 //! Flow: [`NewMachine::write`] writes both files before the request to the authority, so that a full or read-only disk
 //! costs no token, and again with the addresses in the answer. Invariant: no existing file is changed, and the files
@@ -23,13 +23,13 @@ use crate::commands::store;
 
 /// Default path of the edge node's file.
 const CONFIG: &str = "/etc/cinnabar/edge.toml";
-/// Name of the terminator's file, in the same folder.
+/// Name of the terminator's file, in the same directory.
 const TERMINATOR_FILE: &str = "terminate.toml";
 /// Prefix of the terminator's keys in `--set`.
 const TERMINATOR: &str = "terminator.";
 /// The user of the terminator's unit, which requests signatures from the edge node.
 const TERMINATOR_USER: &str = "cinnabar-terminate";
-/// Folders of the units below `deploy/systemd`.
+/// Directories of the units below `deploy/systemd`.
 const DATA_DIR: &str = "/var/lib/cinnabar/edge";
 const SEALING_KEY: &str = "/var/lib/cinnabar/edge-key/sealing.key";
 /// Usual ports of the authority and of a voter, until the authority's answer contains the addresses.
@@ -71,14 +71,14 @@ impl NewMachine {
         Ok(Self { files, cluster: token.cluster.clone(), host, own, set, drafts: Vec::new() })
     }
 
-    /// Writes both files, with the addresses in the authority's answer if it has arrived, and creates the folders that
-    /// they name. Returns the edge node's configuration.
+    /// Writes both files, with the addresses in the authority's answer if it has arrived, and creates the directories
+    /// that they name. Returns the edge node's configuration.
     pub fn write(&mut self, answer: Option<&Enrolled>) -> Result<EdgeConfig, CliError> {
         let (edge, edge_text) = self.edge(answer)?;
         let (terminator, terminator_text) = self.terminator(&edge)?;
         let checked = edge.check().and_then(|()| terminator.check());
         checked.map_err(|error| store::process_error(cinnabar_runtime::process::config(error)))?;
-        make_folders(&edge)?;
+        make_directories(&edge)?;
         for (path, text) in self.files.iter().zip([edge_text, terminator_text]) {
             let wrong = |error| CliError::file(path, error);
             if self.drafts.contains(path) {
@@ -175,12 +175,12 @@ fn own_address(host: &str) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-fn make_folders(conf: &EdgeConfig) -> Result<(), CliError> {
+fn make_directories(conf: &EdgeConfig) -> Result<(), CliError> {
     let above = |path: &Path| path.parent().unwrap_or(path).to_owned();
-    let mut folders = vec![(conf.replica.data_dir.clone(), 0o700), (above(&conf.local.socket), file::PASSABLE)];
-    folders.extend(conf.machine.sealing_key.as_ref().map(|key| (above(key), 0o700)));
-    for (folder, mode) in folders.iter().filter(|(folder, _)| !folder.as_os_str().is_empty()) {
-        file::make_folder(folder, *mode).map_err(|error| CliError::file(folder, error))?;
+    let mut directories = vec![(conf.replica.data_dir.clone(), 0o700), (above(&conf.local.socket), file::PASSABLE)];
+    directories.extend(conf.machine.sealing_key.as_ref().map(|key| (above(key), 0o700)));
+    for (directory, mode) in directories.iter().filter(|(directory, _)| !directory.as_os_str().is_empty()) {
+        file::make_directory(directory, *mode).map_err(|error| CliError::file(directory, error))?;
     }
     Ok(())
 }
@@ -238,8 +238,8 @@ mod tests {
 
     use super::*;
 
-    fn new_machine(folder: &Path, set: &[&str]) -> NewMachine {
-        let at = |name: &str| folder.join(name).display().to_string();
+    fn new_machine(directory: &Path, set: &[&str]) -> NewMachine {
+        let at = |name: &str| directory.join(name).display().to_string();
         let own = [
             format!("replica.data_dir={}", at("data")),
             format!("machine.sealing_key={}", at("key/sealing.key")),
@@ -247,7 +247,7 @@ mod tests {
         ];
         let set: Vec<String> = own.into_iter().chain(set.iter().map(|set| (*set).to_owned())).collect();
         NewMachine {
-            files: ["edge.toml", "terminate.toml"].map(|name| folder.join("etc").join(name)),
+            files: ["edge.toml", "terminate.toml"].map(|name| directory.join("etc").join(name)),
             cluster: "prod".parse().unwrap(),
             host: "keys.example".to_owned(),
             own: [10, 0, 0, 7].into(),
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn the_files_contain_the_authoritys_answer_and_the_chosen_options() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut new = new_machine(folder.path(), &["terminator.upstream=site:80", "replica.cache_bytes=64MiB"]);
+        let directory = tempfile::tempdir().unwrap();
+        let mut new = new_machine(directory.path(), &["terminator.upstream=site:80", "replica.cache_bytes=64MiB"]);
         new.write(None).unwrap();
         let answer =
             json!({ "certificate": "", "ca": "", "authority": ":7555", "upstreams": ["relay:7450", "core-1:7410"] });
@@ -274,7 +274,7 @@ mod tests {
             ("keys.example:7555", "10.0.0.7:7601")
         );
         assert_eq!(loaded.replica.cache_bytes.0, 64 << 20);
-        assert!(folder.path().join("data").is_dir() && folder.path().join("key").is_dir());
+        assert!(directory.path().join("data").is_dir() && directory.path().join("key").is_dir());
         let terminator: TerminatorConfig = config::load_with(Some(&terminator), ENV_PREFIX, [], &[]).unwrap();
         assert_eq!(terminator.upstream.unwrap().to_string(), "site:80");
         assert_eq!(terminator.edge_socket, loaded.local.socket);
@@ -283,8 +283,8 @@ mod tests {
 
     #[test]
     fn nothing_is_left_of_a_machine_that_was_not_let_in() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut new = new_machine(folder.path(), &[]);
+        let directory = tempfile::tempdir().unwrap();
+        let mut new = new_machine(directory.path(), &[]);
         new.write(None).unwrap();
         assert!(new.files.iter().all(|path| path.exists()));
         let answer = Enrolled { certificate: String::new(), ca: String::new(), network: None };
@@ -293,7 +293,7 @@ mod tests {
         let files = new.files.clone();
         drop(new);
         assert!(!files.iter().any(|path| path.exists()));
-        let wrong = new_machine(folder.path(), &["replica.colour=red"]).write(None).unwrap_err().to_string();
+        let wrong = new_machine(directory.path(), &["replica.colour=red"]).write(None).unwrap_err().to_string();
         assert!(wrong.contains("unknown key `replica.colour`"), "{wrong}");
     }
 }

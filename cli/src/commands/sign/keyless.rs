@@ -1,4 +1,4 @@
-//! `cinnabar sign --keyless`: one signature through a Keyless door, as its clients request it.
+//! `cinnabar sign --keyless`: one signature through a Keyless listener, as its clients request it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,15 +19,15 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// Largest certificate or key file, in bytes.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 
-/// A Keyless door, and the credentials of its client.
+/// A Keyless listener, and the credentials of its client.
 #[derive(clap::Args)]
-#[command(next_help_heading = "Through a Keyless door")]
+#[command(next_help_heading = "Through a Keyless listener")]
 pub struct Keyless {
-    /// Ask this door, as a Keyless client: HOST:PORT, or the path of a socket, whose certificate must then be for
+    /// Ask this listener, as a Keyless client: HOST:PORT, or the path of a socket, whose certificate must then be for
     /// `localhost`. The input itself is hashed and signed.
     #[arg(long, value_name = "ADDRESS", requires_all = ["ca", "cert", "key"], conflicts_with = "socket")]
     keyless: Option<String>,
-    /// The CA of the door's certificate, PEM.
+    /// The CA of the listener's certificate, PEM.
     #[arg(long, value_name = "FILE", requires = "keyless")]
     ca: Option<PathBuf>,
     /// The client's certificate, PEM.
@@ -39,8 +39,8 @@ pub struct Keyless {
 }
 
 impl Keyless {
-    /// The door's address and the client's side of TLS; none without `--keyless`.
-    pub fn door(&self) -> Result<Option<(&str, TlsConnector)>, CliError> {
+    /// The listener's address and the client's side of TLS; none without `--keyless`.
+    pub fn listener(&self) -> Result<Option<(&str, TlsConnector)>, CliError> {
         let Self { keyless: Some(address), ca: Some(ca), cert: Some(cert), key: Some(key) } = self else {
             return Ok(None);
         };
@@ -92,7 +92,7 @@ fn refused(address: &str, error: &ClientError) -> CliError {
             CliError::Conflict(format!("{message}, or this client may not use it; the edge node's log has the reason"))
         }
         ClientError::Refused(ErrorCode::Remote) => CliError::Unreachable(message),
-        // In TLS 1.3 a refusal of the client's certificate arrives after the handshake.
+        // In TLS 1.3 a rejection of the client's certificate arrives after the handshake.
         ClientError::Closed | ClientError::Broken(_) => {
             CliError::Denied(format!("{message}; check that `cinnabar client list` has this certificate"))
         }

@@ -14,7 +14,7 @@ const DE: &[(&str, &str)] = &[("country", "DE")];
 struct Node {
     world: World,
     policy: Arc<MadePolicy>,
-    directory: Directory,
+    record_index: RecordIndex,
     machine: MachineKeys,
     keyring: Keyring,
     cert: Cert,
@@ -69,11 +69,11 @@ impl Node {
 
     fn over(mut world: World, policy: Arc<MadePolicy>, cert: Cert, key: &AttributeKey) -> Self {
         world.store.cover();
-        let (directory, machine) = (world.store.directory(None), MachineKeys::default());
+        let (record_index, machine) = (world.store.record_index(None), MachineKeys::default());
         machine.take(BTreeMap::from([(generation(1), again(key))]));
         machine.settle();
-        let keyring = Keyring::new(directory.clone(), machine.clone());
-        Self { world, policy, directory, machine, keyring, cert }
+        let keyring = Keyring::new(record_index.clone(), machine.clone());
+        Self { world, policy, record_index, machine, keyring, cert }
     }
 
     fn arrives(&mut self, arrival: Arrival, second: &SecondGeneration) {
@@ -84,19 +84,19 @@ impl Node {
             Key => self.machine.take(BTreeMap::from([(generation(2), again(&second.key))])),
             Switch => self.world.set_states(&[(2, State::Active), (1, State::Retiring)]),
         }
-        self.directory.catch_up();
+        self.record_index.catch_up();
     }
 
     /// Signs with the keys in memory, and as a process that starts at this moment.
     async fn signs(&self) -> Result<(), KeyUnavailable> {
-        let cert = view(&self.directory, &self.cert);
+        let cert = view(&self.record_index, &self.cert);
         self.keyring.key(&cert).await?;
-        Keyring::new(self.directory.clone(), self.machine.clone()).key(&cert).await.map(drop)
+        Keyring::new(self.record_index.clone(), self.machine.clone()).key(&cert).await.map(drop)
     }
 
     async fn prove(&self) -> u32 {
         self.keyring.open_all().await;
-        self.keyring.prove(&self.directory.watch()).await;
+        self.keyring.prove(&self.record_index.watch()).await;
         self.keyring.proven_generation()
     }
 
@@ -105,7 +105,7 @@ impl Node {
         let name = self.policy.0;
         self.world.store.end::<PolicyCiphertext>(RecordKey::PolicyCiphertext(name.id.0, name.version, generation(1)));
         self.machine.forget(&[generation(1)]);
-        self.directory.catch_up();
+        self.record_index.catch_up();
     }
 }
 
@@ -150,7 +150,7 @@ async fn a_generation_is_proven_once_every_policy_key_was_opened_with_only_its_k
     let mut node = Node::new();
     let second = SecondGeneration::of(&node);
     let other = node.world.policy("not country: US");
-    node.directory.catch_up();
+    node.record_index.catch_up();
     assert_eq!((node.prove().await, node.keyring.decryptions()), (1, 2), "nothing is opened twice");
     for arrival in [Prepared, Sealed, Record, Key, Switch] {
         node.arrives(arrival, &second);
@@ -162,7 +162,7 @@ async fn a_generation_is_proven_once_every_policy_key_was_opened_with_only_its_k
     node.signs().await.unwrap();
     assert_eq!(node.keyring.decryptions(), before, "no handshake waits for one");
     node.world.store.put(second.system.encrypt("not country: US", &other));
-    node.directory.catch_up();
+    node.record_index.catch_up();
     assert_eq!((node.prove().await, node.keyring.unproven()), (2, 0));
     assert_eq!(node.keyring.decryptions(), before + 1);
 }
@@ -182,11 +182,15 @@ async fn without_a_key_of_the_new_generation_others_are_asked_and_nothing_is_pro
     node.world.store.put(second.system.encrypt("country: DE or country: FR", &made));
     let cert = node.world.cert("b.example", 2, &made);
     node.world.serve(&cert);
-    node.directory.catch_up();
-    let refused = node.keyring.key(&view(&node.directory, &cert)).await.unwrap_err();
+    node.record_index.catch_up();
+    let refused = node.keyring.key(&view(&node.record_index, &cert)).await.unwrap_err();
     assert_eq!(refused, KeyUnavailable::NoCiphertext);
-    let refusal = cinnabar_edge_api::Refusal::from(refused);
-    assert_eq!(refusal.code, cinnabar_edge_api::refusal::RefusalCode::NotPermitted, "the router asks other machines");
+    let rejection = cinnabar_edge_api::Rejection::from(refused);
+    assert_eq!(
+        rejection.code,
+        cinnabar_edge_api::rejection::RejectionCode::NotPermitted,
+        "the router asks other machines"
+    );
 }
 
 #[tokio::test]
@@ -199,7 +203,7 @@ async fn an_attribute_key_and_the_record_about_it_arrive_in_any_order() {
         let (first, again) = (key(&node.world.secret), key(&node.world.secret));
         if record_first {
             node.world.issue("fra-1", "fra", &[(1, more)]);
-            node.directory.catch_up();
+            node.record_index.catch_up();
             node.signs().await.unwrap();
         }
         // Twice, because the same request may be repeated.
@@ -208,8 +212,8 @@ async fn an_attribute_key_and_the_record_about_it_arrive_in_any_order() {
             node.signs().await.unwrap();
         }
         node.world.issue("fra-1", "fra", &[(1, more)]);
-        node.directory.catch_up();
-        let me = node.directory.machine(node.directory.me()).unwrap();
+        node.record_index.catch_up();
+        let me = node.record_index.machine(node.record_index.me()).unwrap();
         node.machine.forget_earlier(&me);
         assert_eq!(node.machine.usable(generation(1), &me).unwrap().attributes(), &attributes);
         node.signs().await.unwrap();
@@ -248,13 +252,13 @@ async fn a_key_opens_if_and_only_if_its_attributes_satisfy_and_its_generation_is
                 }
                 // Its ciphertexts still exist: only the state prevents their use.
                 node.world.set_states(&[(1, states[0])]);
-                node.directory.catch_up();
+                node.record_index.catch_up();
                 let machine = MachineKeys::default();
                 let given = keys.iter().filter(|(number, _)| held.contains(number));
                 machine.take(given.map(|(number, key)| (generation(*number), again(key))).collect());
                 machine.settle();
                 let opened =
-                    Keyring::new(node.directory.clone(), machine).key(&view(&node.directory, &node.cert)).await;
+                    Keyring::new(node.record_index.clone(), machine).key(&view(&node.record_index, &node.cert)).await;
                 let in_use = held.iter().any(|number| states[*number as usize - 1].decrypts());
                 assert_eq!(opened.is_ok(), satisfies && in_use, "{country}, keys of {held:?}, {states:?}");
             }

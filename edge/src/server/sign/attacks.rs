@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_authority_api::records::TlsVersion;
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use rcgen::{CertificateParams, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
 
@@ -45,15 +45,15 @@ fn certificate_request(public_key: &[u8]) -> Vec<u8> {
 /// socket of the holder, through that of a machine without the key, and from a peer, which checks nothing.
 async fn forgeries() -> usize {
     let cluster = Cluster::new();
-    let (holder, mut asker) = (cluster.node("fra-1", "fra"), cluster.node("ams-1", "ams"));
-    asker.holds = false;
-    let (holder, asker) = (holder.start().await, asker.start().await);
+    let (holder, mut requester) = (cluster.node("fra-1", "fra"), cluster.node("ams-1", "ams"));
+    requester.holds = false;
+    let (holder, requester) = (holder.start().await, requester.start().await);
     holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
-    asker.records.set_holders(&[&holder]);
+    requester.records.set_holders(&[&holder]);
     let peer = cluster.peer("spiffe://acme/edge/ams-1", &holder);
     let (public_key, handshake) = (cluster.key(EC).public_key(), cluster.request(EC, Scheme::EcdsaSecp256r1Sha256));
     let mut forged = 0;
-    for client in [holder.local(), asker.local(), &peer] {
+    for client in [holder.local(), requester.local(), &peer] {
         client.sign(handshake.clone()).await.expect("a handshake is signed");
         for message in [TOKEN.to_vec(), certificate_request(public_key)] {
             let hashed = digest(&SHA256, &message).as_ref().to_vec();
@@ -64,7 +64,7 @@ async fn forgeries() -> usize {
                         verifier.verify(&message, &signed.signature).unwrap();
                         forged += 1;
                     }
-                    Err(refusal) => assert_eq!(refusal.code, RefusalCode::BadScheme, "{refusal}"),
+                    Err(rejection) => assert_eq!(rejection.code, RejectionCode::BadScheme, "{rejection}"),
                 }
             }
         }
@@ -82,14 +82,14 @@ async fn a_site_that_needs_tls_1_3_gets_no_signature_of_a_key_exchange() {
     let cluster = Cluster::new();
     let handshake = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
     let input = Input::Message([&[7; 64][..], &[3, 0, 29, 32], &[9; 32]].concat().into());
-    for (name, version, refusal) in
-        [("a-1", TlsVersion::Tls12, None), ("b-1", TlsVersion::Tls13, Some(RefusalCode::BadScheme))]
+    for (name, version, rejection) in
+        [("a-1", TlsVersion::Tls12, None), ("b-1", TlsVersion::Tls13, Some(RejectionCode::BadScheme))]
     {
         let mut holder = cluster.node(name, "fra");
         holder.site.min_tls_version = version;
         let holder = holder.start().await;
         holder.local().sign(handshake.clone()).await.unwrap();
         let answer = holder.local().sign(SignRequest { input: input.clone(), ..handshake.clone() }).await;
-        assert_eq!(answer.err().map(|refusal| refusal.code), refusal);
+        assert_eq!(answer.err().map(|rejection| rejection.code), rejection);
     }
 }

@@ -4,12 +4,12 @@
 //! its own time limit, so it never takes a silent key server for a silent machine.
 
 use cinnabar_edge_api::proto::Signature;
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Refusal, SignRequest};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Rejection, SignRequest};
 use tokio::time::Instant;
 
 use super::{RequestPermit, SignService, refuse};
-use crate::directory::CertRef;
+use crate::record_index::CertRef;
 
 impl SignService {
     /// Asks the key server for a local service. If this machine does not dial it, or gets no signature, the router asks
@@ -20,27 +20,27 @@ impl SignService {
         request: &SignRequest,
         arrived: Instant,
         permit: &mut RequestPermit,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         *permit = RequestPermit::Remote(self.open_remote.admit(cert.cert.zone.clone()));
         let asking = async {
             let own = match self.ask_key_server(cert, request, arrived).await {
-                Err(refusal) if refusal.code == RefusalCode::NotPermitted => None,
-                Err(refusal) if refusal.code == RefusalCode::KeyServer => Some(refusal.message),
+                Err(rejection) if rejection.code == RejectionCode::NotPermitted => None,
+                Err(rejection) if rejection.code == RejectionCode::KeyServer => Some(rejection.message),
                 answer => return answer,
             };
             let holders = self.params.records.holders(cert);
-            self.params.router.sign_unhedged(request, &holders, arrived + request.budget).await.map_err(|refusal| {
-                let reported = refusal.tried.iter().find(|attempt| attempt.code() == RefusalCode::KeyServer);
+            self.params.router.sign_unhedged(request, &holders, arrived + request.budget).await.map_err(|rejection| {
+                let reported = rejection.tried.iter().find(|attempt| attempt.code() == RejectionCode::KeyServer);
                 match own.or_else(|| reported.map(|attempt| attempt.message.clone())) {
-                    Some(message) => Refusal { code: RefusalCode::KeyServer, message, ..refusal },
-                    None => refusal,
+                    Some(message) => Rejection { code: RejectionCode::KeyServer, message, ..rejection },
+                    None => rejection,
                 }
             })
         };
         tokio::select! {
             biased;
             answer = asking => answer,
-            () = permit.revoked() => refuse(RefusalCode::Overloaded, "too many requests wait for other machines"),
+            () = permit.revoked() => refuse(RejectionCode::Overloaded, "too many requests wait for other machines"),
         }
     }
 
@@ -50,7 +50,7 @@ impl SignService {
         cert: &CertRef,
         request: &SignRequest,
         arrived: Instant,
-    ) -> Result<Signature, Refusal> {
+    ) -> Result<Signature, Rejection> {
         // The last third is for the way back to a peer, or for other machines' attempts.
         let deadline = arrived + request.budget * 2 / 3;
         let signed = self.params.keys.ask_key_server(cert, request, deadline).await?;

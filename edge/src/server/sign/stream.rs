@@ -2,23 +2,23 @@
 //!
 //! Invariant: the server stops reading from a caller that does not read its answers, and a stream counts until its last
 //! answer was read. A stream ends at once if newer streams of the same machine replace it, if the machine is revoked,
-//! or if an answer is not read for [`ANSWER_WAIT_MAX`]. At a shutdown it ends after [`STREAM_FAREWELL`]: the client
+//! or if an answer is not read for [`ANSWER_WAIT_MAX`]. At a shutdown it ends after [`DRAIN_GRACE`]: the client
 //! repeats its unanswered requests on the next node.
 
 use std::sync::Arc;
 
-use cinnabar_edge_api::Refusal;
+use cinnabar_edge_api::Rejection;
 use cinnabar_edge_api::limits::STREAM_OPEN_MAX;
 use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::{self, SignAnswer, Signature};
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::admission::Permit;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::{Caller, SignService};
-use crate::limits::{ANSWER_WAIT_MAX, REVOKED_LOOK_EVERY, STREAM_FAREWELL};
+use crate::limits::{ANSWER_WAIT_MAX, DRAIN_GRACE, REVOKED_POLL_INTERVAL};
 use crate::server::answers::Cut;
 use crate::server::connections::PeerPermit;
 
@@ -51,7 +51,7 @@ impl SignService {
         };
         if stops {
             // Most open requests are answered in this time.
-            let _ = timeout(STREAM_FAREWELL, cut.read_to_its_end()).await;
+            let _ = timeout(DRAIN_GRACE, cut.read_to_its_end()).await;
         }
         cut.cut();
     }
@@ -61,7 +61,7 @@ impl SignService {
         let revoked = async {
             let Caller::Peer(peer) = caller else { return std::future::pending().await };
             while !self.params.records.is_revoked(peer) {
-                tokio::time::sleep(REVOKED_LOOK_EVERY).await;
+                tokio::time::sleep(REVOKED_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -88,16 +88,16 @@ impl SignService {
                 connection.renew();
             }
             let of_stream = match &*caller {
-                // A refusal would end a visitor's handshake, so reading pauses until a permit is free.
+                // A rejection would end a visitor's handshake, so reading pauses until a permit is free.
                 Caller::Local(_) => open.clone().acquire_owned().await.ok(),
                 Caller::Peer(_) => open.clone().try_acquire_owned().ok(),
             };
             let of_stream = of_stream
-                .ok_or_else(|| Refusal::new(RefusalCode::Overloaded, "too many requests are open on the stream"));
+                .ok_or_else(|| Rejection::new(RejectionCode::Overloaded, "too many requests are open on the stream"));
             let mut permit = match of_stream.and_then(|place| self.permit(&caller, Some(place), message.scheme)) {
                 Ok(permit) => permit,
-                Err(refusal) => {
-                    if answers.send(Ok(answer(id, Err(refusal)))).await.is_err() {
+                Err(rejection) => {
+                    if answers.send(Ok(answer(id, Err(rejection)))).await.is_err() {
                         return;
                     }
                     continue;
@@ -122,10 +122,10 @@ impl SignService {
     }
 }
 
-fn answer(id: u64, outcome: Result<Signature, Refusal>) -> SignAnswer {
+fn answer(id: u64, outcome: Result<Signature, Rejection>) -> SignAnswer {
     let outcome = match outcome {
         Ok(signature) => Outcome::Signature(signature),
-        Err(refusal) => Outcome::Refusal(refusal.into()),
+        Err(rejection) => Outcome::Rejection(rejection.into()),
     };
     SignAnswer { id, outcome: Some(outcome) }
 }

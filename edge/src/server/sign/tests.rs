@@ -21,9 +21,9 @@ use super::*;
 use crate::limits::{PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX};
 use crate::testing::{Cluster, DIGEST, EC, Node, RSA, verify_ec};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn code<T: std::fmt::Debug>(answer: Result<T, Refusal>) -> RefusalCode {
+fn code<T: std::fmt::Debug>(answer: Result<T, Rejection>) -> RejectionCode {
     answer.unwrap_err().code
 }
 
@@ -65,16 +65,16 @@ async fn every_wrong_request_of_a_local_service_is_refused_for_its_reason() {
     let both = |code| (code, code);
 
     let other_key = SignRequest { spki_sha256: [9; 32], ..good.clone() };
-    assert_eq!(refused(other_key).await, both(RefusalCode::UnknownCertificate));
+    assert_eq!(refused(other_key).await, both(RejectionCode::UnknownCertificate));
     let unknown = SignRequest { certificate: "f".repeat(32), ..good.clone() };
-    assert_eq!(refused(unknown).await, both(RefusalCode::UnknownCertificate));
+    assert_eq!(refused(unknown).await, both(RejectionCode::UnknownCertificate));
     for name in ["UPPER", "a/b", "-"] {
         let named = SignRequest { zone: name.to_owned(), ..good.clone() };
-        assert_eq!(refused(named).await, both(RefusalCode::Malformed), "{name}");
+        assert_eq!(refused(named).await, both(RejectionCode::Malformed), "{name}");
     }
     for digest in [&DIGEST[..31], &[&DIGEST[..], &[0]].concat()] {
         let cut = SignRequest { input: Input::Digest(Bytes::copy_from_slice(digest)), ..good.clone() };
-        assert_eq!(refused(cut).await, both(RefusalCode::BadScheme));
+        assert_eq!(refused(cut).await, both(RejectionCode::BadScheme));
     }
     // A scheme for the other kind of key, and one for another curve: no key is requested.
     let opened = node.keys_opened();
@@ -86,11 +86,11 @@ async fn every_wrong_request_of_a_local_service_is_refused_for_its_reason() {
     ] {
         let mut other = cluster.request(certificate, scheme);
         other.input = Input::Message(Bytes::from_static(b"m"));
-        assert_eq!(refused(other).await, both(RefusalCode::BadScheme), "{scheme}");
+        assert_eq!(refused(other).await, both(RejectionCode::BadScheme), "{scheme}");
     }
     assert_eq!(node.keys_opened(), opened);
     node.records.stale.store(true, Ordering::SeqCst);
-    assert_eq!(refused(good.clone()).await, both(RefusalCode::Stale));
+    assert_eq!(refused(good.clone()).await, both(RejectionCode::Stale));
     assert_eq!(node.service.counts().here, 1);
 }
 
@@ -110,8 +110,8 @@ async fn a_user_who_is_not_on_the_list_is_refused() {
     node.uids = vec![rustix::process::getuid().as_raw() + 1];
     let node = node.start().await;
     let request = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
-    assert_eq!(code(node.local().sign(request.clone()).await), RefusalCode::NotPermitted);
-    assert_eq!(code(node.local().sign_once(request).await), RefusalCode::NotPermitted);
+    assert_eq!(code(node.local().sign(request.clone()).await), RejectionCode::NotPermitted);
+    assert_eq!(code(node.local().sign_once(request).await), RejectionCode::NotPermitted);
     assert_eq!(node.keys_opened(), 0);
 }
 
@@ -129,29 +129,29 @@ async fn a_peer_gets_signatures_and_every_other_caller_is_refused() {
 
     for identity in ["voter/v1", "replica/r1", "operator/o1", "authority/a1"] {
         let other = cluster.peer(&format!("spiffe://acme/{identity}"), &node);
-        assert_eq!(code(other.sign(request.clone()).await), RefusalCode::NotPermitted, "{identity}");
-        assert_eq!(code(other.sign_once(request.clone()).await), RefusalCode::NotPermitted, "{identity}");
+        assert_eq!(code(other.sign(request.clone()).await), RejectionCode::NotPermitted, "{identity}");
+        assert_eq!(code(other.sign_once(request.clone()).await), RejectionCode::NotPermitted, "{identity}");
     }
-    let stranger = cluster.peer("spiffe://acme/edge/xxx-1", &node);
-    assert_eq!(code(stranger.sign(request.clone()).await), RefusalCode::NotPermitted);
+    let untrusted = cluster.peer("spiffe://acme/edge/xxx-1", &node);
+    assert_eq!(code(untrusted.sign(request.clone()).await), RejectionCode::NotPermitted);
 
     // Its key and scheme are checked like those of a local request.
     let other_key = SignRequest { spki_sha256: [9; 32], ..request.clone() };
-    assert_eq!(code(peer.sign(other_key).await), RefusalCode::UnknownCertificate);
+    assert_eq!(code(peer.sign(other_key).await), RejectionCode::UnknownCertificate);
     let cut = SignRequest { input: Input::Digest(Bytes::from_static(&[0; 31])), ..request.clone() };
-    assert_eq!(code(peer.sign(cut).await), RefusalCode::BadScheme);
+    assert_eq!(code(peer.sign(cut).await), RejectionCode::BadScheme);
     let opened = node.keys_opened();
-    assert_eq!(code(peer.sign(cluster.request(EC, Scheme::RsaPkcs1Sha256)).await), RefusalCode::BadScheme);
+    assert_eq!(code(peer.sign(cluster.request(EC, Scheme::RsaPkcs1Sha256)).await), RejectionCode::BadScheme);
     assert_eq!(node.keys_opened(), opened);
 
     // Revoked inside the open stream: the next request is refused.
     node.records.revoke("ams-1");
-    assert_eq!(code(peer.sign(request.clone()).await), RefusalCode::NotPermitted);
-    assert_eq!(code(peer.sign_once(request.clone()).await), RefusalCode::NotPermitted);
+    assert_eq!(code(peer.sign(request.clone()).await), RejectionCode::NotPermitted);
+    assert_eq!(code(peer.sign_once(request.clone()).await), RejectionCode::NotPermitted);
     let waw = cluster.peer("spiffe://acme/edge/waw-1", &node);
     waw.sign(request.clone()).await.unwrap();
     node.records.stale.store(true, Ordering::SeqCst);
-    assert_eq!(code(waw.sign(request).await), RefusalCode::Stale);
+    assert_eq!(code(waw.sign(request).await), RejectionCode::Stale);
 }
 
 #[tokio::test]
@@ -166,12 +166,12 @@ async fn served_by_limits_which_peers_may_ask() {
     for _ in 0..2 {
         cluster.peer("spiffe://acme/edge/ams-1", &node).sign(request.clone()).await.unwrap();
         let waw = cluster.peer("spiffe://acme/edge/waw-1", &node);
-        assert_eq!(code(waw.sign(request.clone()).await), RefusalCode::NotPermitted);
+        assert_eq!(code(waw.sign(request.clone()).await), RejectionCode::NotPermitted);
     }
     // Its current attributes count, not the earlier ones.
     node.records.add(&cluster, "ams-1", "ams", &[("country", "DE")]);
     let moved = cluster.peer("spiffe://acme/edge/ams-1", &node);
-    assert_eq!(code(moved.sign(request).await), RefusalCode::NotPermitted);
+    assert_eq!(code(moved.sign(request).await), RejectionCode::NotPermitted);
 }
 
 #[tokio::test]
@@ -193,7 +193,7 @@ async fn a_peers_request_is_never_forwarded() {
     assert!(signature.remote && signature.machine == "iad-1" && signature.data_center == "iad");
     verify_ec(&cluster, &signature);
     let peer = cluster.peer("spiffe://acme/edge/ams-1", &middle);
-    assert_eq!(code(peer.sign(request).await), RefusalCode::NotPermitted);
+    assert_eq!(code(peer.sign(request).await), RejectionCode::NotPermitted);
     assert_eq!(holder.service.counts().for_others, 1);
     assert_eq!(middle.service.counts(), SignCounts { here: 0, elsewhere: 1, for_others: 0 });
 }
@@ -211,8 +211,8 @@ async fn a_peer_that_asks_too_often_is_refused_and_this_machine_is_not() {
     for _ in 0..20 {
         match peer.sign(request.clone()).await {
             Ok(_) => {}
-            Err(refusal) => {
-                assert_eq!(refusal.code, RefusalCode::Overloaded);
+            Err(rejection) => {
+                assert_eq!(rejection.code, RejectionCode::Overloaded);
                 refused += 1;
             }
         }
@@ -256,8 +256,8 @@ async fn a_peers_stream_with_too_many_open_requests_refuses_the_next_one_at_once
     }
     let answer = answers.message().await.unwrap().unwrap();
     assert_eq!(answer.id, STREAM_OPEN_MAX as u64);
-    let Some(Outcome::Refusal(refusal)) = answer.outcome else { panic!("a signature") };
-    assert_eq!(refusal.code(), RefusalCode::Overloaded);
+    let Some(Outcome::Rejection(rejection)) = answer.outcome else { panic!("a signature") };
+    assert_eq!(rejection.code(), RejectionCode::Overloaded);
 }
 
 #[tokio::test]
@@ -301,9 +301,9 @@ async fn a_peers_streams_share_one_bound_of_unanswered_requests() {
     // The first stream has used up the machine's limit of open requests: the second one is refused.
     let (second, mut answers) = stream(&cluster, &node).await.unwrap();
     second.send(SignRequest { id: 7, ..request.clone() }.into()).await.unwrap();
-    let answer = tokio::time::timeout(PATIENCE, answers.message()).await.expect("it is refused at once");
-    let Some(Outcome::Refusal(refusal)) = answer.unwrap().unwrap().outcome else { panic!("a signature") };
-    assert_eq!(refusal.code(), RefusalCode::Overloaded);
+    let answer = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("it is refused at once");
+    let Some(Outcome::Rejection(rejection)) = answer.unwrap().unwrap().outcome else { panic!("a signature") };
+    assert_eq!(rejection.code(), RejectionCode::Overloaded);
     // Another machine has its own share.
     node.records.add(&cluster, "waw-1", "waw", &[("country", "PL")]);
     let other = cluster.peer("spiffe://acme/edge/waw-1", &node);
@@ -319,7 +319,7 @@ async fn a_peer_keeps_only_its_newest_streams() {
     for _ in 0..=PEER_STREAMS_MAX {
         streams.push(stream(&cluster, &node).await.unwrap());
     }
-    let ended = tokio::time::timeout(PATIENCE, streams[0].1.message()).await.expect("the oldest stream ends");
+    let ended = tokio::time::timeout(TIMEOUT, streams[0].1.message()).await.expect("the oldest stream ends");
     assert!(matches!(ended, Ok(None) | Err(_)));
     let (requests, answers) = &mut streams[PEER_STREAMS_MAX];
     requests.send(cluster.request(EC, Scheme::EcdsaSecp256r1Sha256).into()).await.unwrap();
@@ -333,7 +333,7 @@ async fn a_revoked_machine_opens_no_stream_and_its_open_one_ends() {
     node.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
     let (_requests, mut answers) = stream(&cluster, &node).await.unwrap();
     node.records.revoke("ams-1");
-    let ended = tokio::time::timeout(PATIENCE, answers.message()).await.expect("the open stream ends");
+    let ended = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("the open stream ends");
     assert!(matches!(ended, Ok(None) | Err(_)));
     assert_eq!(stream(&cluster, &node).await.unwrap_err().code(), tonic::Code::PermissionDenied);
 }
@@ -347,8 +347,8 @@ async fn a_throttled_zone_is_refused_here_and_for_peers_until_the_operator_ends_
     let request = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
     *node.records.throttle.write() = Some(0);
     for client in [node.local(), &peer] {
-        let refusal = client.sign(request.clone()).await.unwrap_err();
-        assert!(refusal.code == RefusalCode::Overloaded && refusal.message.contains("operator"), "{refusal}");
+        let rejection = client.sign(request.clone()).await.unwrap_err();
+        assert!(rejection.code == RejectionCode::Overloaded && rejection.message.contains("operator"), "{rejection}");
     }
     *node.records.throttle.write() = None;
     for client in [node.local(), &peer] {
@@ -360,15 +360,15 @@ async fn a_throttled_zone_is_refused_here_and_for_peers_until_the_operator_ends_
 fn black_hole() -> (std::net::TcpListener, Holders) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let holder = crate::directory::Holder { machine: "iad-1".parse().unwrap(), address };
+    let holder = crate::record_index::Holder { machine: "iad-1".parse().unwrap(), address };
     (listener, Holders { data_centers: [("iad".parse().unwrap(), vec![holder])].into() })
 }
 
 #[tokio::test]
-async fn a_dead_data_centre_takes_no_slot_from_local_keys() {
+async fn a_dead_data_center_takes_no_slot_from_local_keys() {
     let cluster = Cluster::new();
     let mut node = cluster.node("fra-1", "fra");
-    (node.config.deadline, node.config.attempt_timeout) = (PATIENCE, PATIENCE);
+    (node.config.deadline, node.config.attempt_timeout) = (TIMEOUT, TIMEOUT);
     let node = node.start().await;
     let (_listener, holders) = black_hole();
     node.records.set_all(holders);
@@ -376,7 +376,7 @@ async fn a_dead_data_centre_takes_no_slot_from_local_keys() {
     let (sender, requests) = mpsc::channel(STREAM_OPEN_MAX + 1);
     let channel = cinnabar_runtime::mtls::uds_channel(&node.socket);
     let mut answers = SignerClient::new(channel).sign_stream(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    let elsewhere = SignRequest { id: 1, budget: PATIENCE, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
+    let elsewhere = SignRequest { id: 1, budget: TIMEOUT, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
     for _ in 0..STREAM_OPEN_MAX {
         sender.send(elsewhere.clone().into()).await.unwrap();
     }
@@ -410,7 +410,7 @@ async fn a_caller_that_does_not_read_loses_its_stream_and_its_slots() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, freed).await.expect("all is free again");
+    tokio::time::timeout(TIMEOUT, freed).await.expect("all is free again");
 }
 
 #[tokio::test]
@@ -437,7 +437,7 @@ async fn a_node_that_stops_lets_go_of_a_stream_whose_answers_are_late() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     node.shutdown.trigger();
-    let ended = tokio::time::timeout(PATIENCE, answers.message()).await.expect("the stream ends");
+    let ended = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("the stream ends");
     assert!(matches!(ended, Ok(None) | Err(_)));
 }
 
@@ -445,7 +445,7 @@ async fn a_node_that_stops_lets_go_of_a_stream_whose_answers_are_late() {
 async fn a_handshake_waits_for_room_on_the_stream() {
     let cluster = Cluster::new();
     let node = cluster.node("fra-1", "fra").start().await;
-    let request = SignRequest { budget: PATIENCE, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
+    let request = SignRequest { budget: TIMEOUT, ..cluster.request(EC, Scheme::EcdsaSecp256r1Sha256) };
     node.keys.park(EC);
     let sign = || {
         let (client, request) = (node.local().clone(), request.clone());
@@ -457,7 +457,7 @@ async fn a_handshake_waits_for_room_on_the_stream() {
     }
     let (client, last) = (node.local().clone(), request.clone());
     let waiting = tokio::spawn(async move { client.sign_through_restarts(last).await });
-    // Time for the refusal.
+    // Time for the rejection.
     tokio::time::sleep(Duration::from_millis(100)).await;
     node.keys.release();
     waiting.await.unwrap().unwrap();
@@ -483,12 +483,12 @@ impl PeerStream {
 
     async fn signs(&mut self) -> bool {
         let _ = self.sender.send(self.request.clone()).await;
-        matches!(tokio::time::timeout(PATIENCE, self.answers.message()).await.unwrap(), Ok(Some(_)))
+        matches!(tokio::time::timeout(TIMEOUT, self.answers.message()).await.unwrap(), Ok(Some(_)))
     }
 
     /// Waits for its end without a request.
     async fn ends(&mut self) {
-        let ended = tokio::time::timeout(PATIENCE, self.answers.message()).await.expect("the stream ends");
+        let ended = tokio::time::timeout(TIMEOUT, self.answers.message()).await.expect("the stream ends");
         assert!(matches!(ended, Ok(None) | Err(_)), "{ended:?}");
     }
 }

@@ -53,7 +53,7 @@ struct Bench {
 }
 
 const MESSAGE: &[u8] = b"what is signed";
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Bench {
     fn new() -> Self {
@@ -73,15 +73,15 @@ impl Bench {
     fn work(&self, key: &Arc<SigningKey>, lane: Lane) -> Work {
         let scheme = if key.is_rsa() { Scheme::RsaPssRsaeSha256 } else { Scheme::EcdsaSecp256r1Sha256 };
         let input = Input::Message(Bytes::from_static(MESSAGE));
-        Work { key: key.clone(), scheme, input, deadline: SystemClock.now() + PATIENCE, lane }
+        Work { key: key.clone(), scheme, input, deadline: SystemClock.now() + TIMEOUT, lane }
     }
 
-    fn rsa(&self, lane: Lane) -> impl Future<Output = Result<Vec<u8>, Refusal>> {
+    fn rsa(&self, lane: Lane) -> impl Future<Output = Result<Vec<u8>, Rejection>> {
         self.signer.sign(self.work(&self.rsa, lane))
     }
 
     /// Gives the only worker a job that it cannot finish yet.
-    async fn occupied(&self) -> impl Future<Output = Result<Vec<u8>, Refusal>> {
+    async fn occupied(&self) -> impl Future<Output = Result<Vec<u8>, Rejection>> {
         let mut first = Box::pin(self.rsa(Lane::Forwarded));
         assert!((&mut first).now_or_never().is_none());
         while self.signer.rsa.waiting() > 0 {
@@ -98,7 +98,7 @@ async fn a_full_lane_refuses_at_once_and_the_other_lane_and_kind_go_on() {
     let mut waiting: Vec<_> = (0..RSA_QUEUE_PER_CORE).map(|_| Box::pin(bench.rsa(Lane::Forwarded))).collect();
     assert!(waiting.iter_mut().all(|work| work.now_or_never().is_none()));
     let refused = bench.rsa(Lane::Forwarded).now_or_never().expect("it is refused without a wait").unwrap_err();
-    assert_eq!(refused.code, RefusalCode::Overloaded);
+    assert_eq!(refused.code, RejectionCode::Overloaded);
     let mut local = Box::pin(bench.rsa(Lane::Local));
     assert!((&mut local).now_or_never().is_none(), "its lane has room");
 
@@ -140,9 +140,9 @@ async fn an_expired_request_is_not_signed() {
     tokio::time::sleep_until(deadline).await;
     bench.gate.open(2);
     first.await.unwrap();
-    assert_eq!(queued.await.unwrap_err().code, RefusalCode::Deadline);
+    assert_eq!(queued.await.unwrap_err().code, RejectionCode::Deadline);
     let refused = late(Lane::Local).now_or_never().expect("it is not even queued").unwrap_err();
-    assert_eq!(refused.code, RefusalCode::Deadline);
+    assert_eq!(refused.code, RejectionCode::Deadline);
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn an_abandoned_request_is_not_signed_and_shutdown_answers_the_rest() {
     kept.await.unwrap();
 
     let other = Work { scheme: Scheme::EcdsaSecp384r1Sha384, ..bench.work(&bench.p256, Lane::Local) };
-    assert_eq!(bench.signer.sign(other).await.unwrap_err().code, RefusalCode::BadScheme);
+    assert_eq!(bench.signer.sign(other).await.unwrap_err().code, RejectionCode::BadScheme);
 
     let first = bench.occupied().await;
     let (answer, answered) = oneshot::channel();
@@ -203,10 +203,10 @@ async fn a_peer_is_served_on_its_thread_only_with_a_permit_and_after_waiting_loc
 
 #[test]
 fn a_key_that_cannot_sign_is_no_fault_of_the_machine() {
-    // Its factor p is a product of two primes. Its owner can prove possession with the real factors, and seal this.
+    // Its factor p is a product of two primes. Its owner can prove possession with the real factors, and prewrap this.
     let pkcs8 = include_bytes!("../../../testdata/rsa-composite-factor.der");
     let key = Arc::new(SigningKey::from_pkcs8(pkcs8).unwrap());
     let (scheme, input) = (Scheme::RsaPssRsaeSha256, Input::Message(Bytes::from_static(b"handshake")));
     let work = Work { key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
-    assert_eq!(work.sign().unwrap_err().code, RefusalCode::UnknownCertificate);
+    assert_eq!(work.sign().unwrap_err().code, RejectionCode::UnknownCertificate);
 }

@@ -1,4 +1,4 @@
-//! The keys that the edge node shares with the other machines of its data centre.
+//! The keys that the edge node shares with the other machines of its data center.
 //!
 //! Invariant: these keys are used only while the node confirms them. Without the node, this process would not learn of
 //! their replacement after a revocation, so it drops them and uses its own.

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cinnabar_terminator::limits::RENEW_EVERY;
+use cinnabar_terminator::limits::RENEW_INTERVAL;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS12, TLS13, World, echo};
+use crate::world::{TIMEOUT, TLS12, TLS13, World, echo};
 
 async fn ends(stream: &mut TcpStream) -> Vec<u8> {
     let mut read = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut read)).await.expect("it is cut");
+    let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut read)).await.expect("it is cut");
     read
 }
 
@@ -40,7 +40,7 @@ async fn silent_and_slow_clients_are_disconnected() {
     // An open connection without data is also closed.
     let mut idle = terminator.connect(&world.client(TLS13), "a.example").await.unwrap();
     let mut read = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, idle.read_to_end(&mut read)).await.expect("it is cut");
+    let _ = tokio::time::timeout(TIMEOUT, idle.read_to_end(&mut read)).await.expect("it is cut");
     assert_eq!(terminator.metric("cinnabar_terminator_connections_open", &[]).await, 0.0);
 }
 
@@ -73,13 +73,13 @@ async fn newcomers_replace_clients_that_are_silent_after_the_handshake() {
     let mut busy = terminator.connect(&client, "a.example").await.unwrap();
     let mut silent = terminator.connect(&client, "a.example").await.unwrap();
     // Activity is checked once a second.
-    tokio::time::sleep(RENEW_EVERY).await;
+    tokio::time::sleep(RENEW_INTERVAL).await;
     busy.write_all(b"first\n").await.unwrap();
     busy.read_exact(&mut echoed).await.unwrap();
     for _ in 0..3 {
         terminator.visit(&client, "a.example").await;
     }
-    tokio::time::timeout(PATIENCE, silent.read(&mut echoed)).await.expect("it is closed").unwrap();
+    tokio::time::timeout(TIMEOUT, silent.read(&mut echoed)).await.expect("it is closed").unwrap();
     busy.write_all(b"again\n").await.unwrap();
     busy.read_exact(&mut echoed).await.unwrap();
     assert_eq!(&echoed, b"again\n");

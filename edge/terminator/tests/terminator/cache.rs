@@ -10,7 +10,7 @@ use cinnabar_terminator::resolver::Resolver;
 use tokio::time::Instant;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS12, TLS13, World, echo, eventually};
+use crate::world::{TIMEOUT, TLS12, TLS13, World, echo, eventually};
 
 /// A clock with which no answer becomes too old.
 struct Stopped(Instant);
@@ -33,7 +33,7 @@ async fn an_answer_is_cached_until_a_notice_or_the_end_of_their_stream() {
     world.edge.serve("*.shop.example", &[&held]);
     let env = Env { clock: Arc::new(Stopped(now)), ..Env::system() };
     let resolver = Resolver::new(&LimitsConfig::default(), EdgeClient::new(&world.socket), env, Metrics::new());
-    let fill = async || resolver.request(NAME, now + PATIENCE).await.is_ok() && resolver.cached(NAME).is_some();
+    let fill = async || resolver.request(NAME, now + TIMEOUT).await.is_ok() && resolver.cached(NAME).is_some();
     assert!(!fill().await, "nothing is cached without the stream");
     tokio::spawn(resolver.clone().watch());
     for notice in [NAME, "*.shop.example", &held.record.id, ""] {

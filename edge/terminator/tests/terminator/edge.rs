@@ -15,8 +15,8 @@ use cinnabar_edge_api::proto::sign_answer::Outcome;
 use cinnabar_edge_api::proto::signer_server::{Signer, SignerServer};
 use cinnabar_edge_api::proto::tickets_server::{Tickets, TicketsServer};
 use cinnabar_edge_api::proto::{self, Certificate, KeyKind, SignAnswer, Signature};
-use cinnabar_edge_api::refusal::RefusalCode;
-use cinnabar_edge_api::{Input, Refusal, Scheme, SignRequest, handshake};
+use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest, handshake};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use rcgen::{
@@ -106,8 +106,8 @@ impl Ca {
 }
 
 impl Key {
-    fn sign(&self, request: &SignRequest) -> Result<Vec<u8>, Refusal> {
-        let bad = || Refusal::new(RefusalCode::BadScheme, format!("{} does not fit the key", request.scheme));
+    fn sign(&self, request: &SignRequest) -> Result<Vec<u8>, Rejection> {
+        let bad = || Rejection::new(RejectionCode::BadScheme, format!("{} does not fit the key", request.scheme));
         let Input::Message(message) = &request.input else { return Err(bad()) };
         handshake::check(request.scheme, message).map_err(|_| bad())?;
         match self {
@@ -168,10 +168,10 @@ impl State {
         self.signed.load(Ordering::SeqCst)
     }
 
-    async fn sign(&self, request: proto::SignRequest) -> Result<Signature, Refusal> {
+    async fn sign(&self, request: proto::SignRequest) -> Result<Signature, Rejection> {
         let request = SignRequest::try_from(request)?;
         if self.refuse.load(Ordering::SeqCst) {
-            return Err(Refusal::new(RefusalCode::NoHolder, "nobody has it"));
+            return Err(Rejection::new(RejectionCode::NoHolder, "nobody has it"));
         }
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(self.delay_ms.load(Ordering::SeqCst))).await;
@@ -181,7 +181,7 @@ impl State {
             let found = names.values().flatten().find(|held| {
                 held.record.id == request.certificate && held.record.spki_sha256.as_ref() == request.spki_sha256
             });
-            found.cloned().ok_or_else(|| Refusal::new(RefusalCode::UnknownCertificate, "no such key"))?
+            found.cloned().ok_or_else(|| Rejection::new(RejectionCode::UnknownCertificate, "no such key"))?
         };
         let signature = held.key.sign(&request)?;
         self.signed.fetch_add(1, Ordering::SeqCst);
@@ -220,7 +220,7 @@ impl Signer for Served {
                 tokio::spawn(async move {
                     let outcome = match state.sign(request).await {
                         Ok(signature) => Outcome::Signature(signature),
-                        Err(refusal) => Outcome::Refusal(refusal.into()),
+                        Err(rejection) => Outcome::Rejection(rejection.into()),
                     };
                     let _ = answers.send(Ok(SignAnswer { id, outcome: Some(outcome) })).await;
                 });

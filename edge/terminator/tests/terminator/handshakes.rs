@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS12, TLS13, Terminator, World, echo};
+use crate::world::{TIMEOUT, TLS12, TLS13, Terminator, World, echo};
 
 #[tokio::test]
 async fn both_tls_versions_work_with_every_kind_of_key() {
@@ -218,7 +218,7 @@ async fn answered(terminator: &Terminator, hello: Vec<u8>) -> [u8; 7] {
     let mut stream = TcpStream::connect(terminator.address).await.unwrap();
     stream.write_all(&hello).await.unwrap();
     let mut answer = [0; 7];
-    let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut answer)).await.unwrap();
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut answer)).await.unwrap();
     read.unwrap_or_else(|error| panic!("no answer: {error}"));
     answer
 }

@@ -13,14 +13,14 @@ use tokio::net::UnixListener;
 use tokio::process::Command;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS12, TLS13, World, kind};
+use crate::world::{TIMEOUT, TLS12, TLS13, World, kind};
 
 #[tokio::test]
 async fn the_upstream_learns_the_visitors_address() {
     let world = World::new();
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["a.example"]));
     world.edge.serve("a.example", &[&held]);
-    let socket = world.folder.path().join("upstream.sock");
+    let socket = world.directory.path().join("upstream.sock");
     let upstream = UnixListener::bind(&socket).unwrap();
     let terminator = world.terminate(&format!("upstream = \"unix:{}\"\nproxy_protocol = true", socket.display())).await;
     for (version, label) in [(TLS12, "TLSv1.2"), (TLS13, "TLSv1.3")] {
@@ -86,7 +86,7 @@ async fn the_demo_names_the_signer() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, ready).await.unwrap();
+    tokio::time::timeout(TIMEOUT, ready).await.unwrap();
     for version in [TLS12, TLS13] {
         let client = world.client(version);
         let (full, kind) = get(&terminator, &client).await;
@@ -104,7 +104,7 @@ async fn the_demo_names_the_signer() {
 /// The output of a command; a program that is not installed is added to `missing`.
 async fn run(command: &mut Command, missing: &mut BTreeSet<String>) -> Option<std::process::Output> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(PATIENCE, output).await.expect("it ends");
+    let output = tokio::time::timeout(TIMEOUT, output).await.expect("it ends");
     if output.is_err() {
         missing.insert(command.as_std().get_program().display().to_string());
     }
@@ -113,7 +113,7 @@ async fn run(command: &mut Command, missing: &mut BTreeSet<String>) -> Option<st
 
 /// curl and openssl, if installed, end without an error.
 async fn others(world: &World, terminator: &crate::world::Terminator) {
-    let ca = world.folder.path().join("ca.pem");
+    let ca = world.directory.path().join("ca.pem");
     std::fs::write(&ca, &world.ca.pem).unwrap();
     let (port, mut missing) = (terminator.address.port(), BTreeSet::new());
     for version in ["1.2", "1.3"] {

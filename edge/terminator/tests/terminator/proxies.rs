@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS12, TLS13, Terminator, World};
+use crate::world::{TIMEOUT, TLS12, TLS13, Terminator, World};
 
 /// The name that clients send.
 const NAME: &str = "a.example";
@@ -23,7 +23,7 @@ struct Reader {
     args: &'static [&'static str],
     /// The part of its answer after the client's address and port; older versions of nginx do not return the name.
     more: &'static str,
-    config: fn(at: SocketAddr, folder: &Path) -> String,
+    config: fn(at: SocketAddr, directory: &Path) -> String,
 }
 
 const READERS: [Reader; 2] = [
@@ -39,8 +39,8 @@ fn haproxy(at: SocketAddr, _: &Path) -> String {
     )
 }
 
-fn nginx(at: SocketAddr, folder: &Path) -> String {
-    let dir = folder.display();
+fn nginx(at: SocketAddr, directory: &Path) -> String {
+    let dir = directory.display();
     let kept = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let kept: String = kept.iter().map(|kind| format!("{kind}_temp_path {dir}/{kind};\n")).collect();
     format!(
@@ -52,11 +52,11 @@ fn nginx(at: SocketAddr, folder: &Path) -> String {
 
 /// Starts the server, and waits until it listens; none if it is not installed. It ends when the returned value is
 /// dropped.
-async fn start(reader: &Reader, folder: &Path) -> Option<(Child, SocketAddr)> {
+async fn start(reader: &Reader, directory: &Path) -> Option<(Child, SocketAddr)> {
     let at = crate::free_address();
-    let file = folder.join(format!("{}.conf", reader.program));
-    std::fs::write(&file, (reader.config)(at, folder)).unwrap();
-    // The PATH of a normal user may not include the folder of such programs.
+    let file = directory.join(format!("{}.conf", reader.program));
+    std::fs::write(&file, (reader.config)(at, directory)).unwrap();
+    // The PATH of a normal user may not include the directory of such programs.
     let places = [reader.program.to_owned(), format!("/usr/sbin/{}", reader.program)];
     let mut child = places.iter().find_map(|program| {
         let mut command = Command::new(program);
@@ -69,7 +69,7 @@ async fn start(reader: &Reader, folder: &Path) -> Option<(Child, SocketAddr)> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, listening).await.expect("it listens");
+    tokio::time::timeout(TIMEOUT, listening).await.expect("it listens");
     Some((child, at))
 }
 
@@ -80,7 +80,7 @@ async fn ask(terminator: &Terminator, tls: &Arc<rustls::ClientConfig>) -> (Socke
     let request = format!("GET / HTTP/1.1\r\nhost: {NAME}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer)).await;
+    let read = tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut answer)).await;
     read.expect("it answers").expect("close_notify");
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     (us, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
@@ -93,7 +93,7 @@ async fn third_party_servers_read_the_proxy_header() {
     world.edge.serve(NAME, &[&held]);
     let mut asked = Vec::new();
     for reader in &READERS {
-        let Some((_running, at)) = start(reader, world.folder.path()).await else { continue };
+        let Some((_running, at)) = start(reader, world.directory.path()).await else { continue };
         let terminator = world.terminate(&format!("upstream = \"{at}\"\nproxy_protocol = true")).await;
         for version in [TLS12, TLS13] {
             let (us, body) = ask(&terminator, &world.client(version)).await;

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS13, World, echo};
+use crate::world::{TIMEOUT, TLS13, World, echo};
 
 #[tokio::test]
 async fn a_handshake_outlives_its_edge_node() {
@@ -65,7 +65,7 @@ async fn visitors_in_the_backlog_are_served_at_the_end() {
         let name = rustls::pki_types::ServerName::try_from("a.example").unwrap();
         visits.spawn(async move {
             let connecting = tokio_rustls::TlsConnector::from(client).connect(name, socket);
-            tokio::time::timeout(PATIENCE, connecting).await.unwrap().map(drop)
+            tokio::time::timeout(TIMEOUT, connecting).await.unwrap().map(drop)
         });
     }
     terminator.signal(Signal::TERM);

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::edge::Kind;
-use crate::world::{PATIENCE, TLS13, Terminator, World, echo};
+use crate::world::{TIMEOUT, TLS13, Terminator, World, echo};
 
 /// A group that no server knows.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ async fn a_second_hello_that_never_ends_is_cut() {
     hello.extend(message.chunks(1000).flat_map(record));
     let mut stream = TcpStream::connect(terminator.address).await.unwrap();
     let _ = stream.write_all(&hello).await;
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.unwrap();
+    let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap();
     terminator.until("cinnabar_terminator_handshakes_total", &["protocol"], 1.0).await;
     assert_eq!(world.edge.signed(), 0);
 }

@@ -20,12 +20,12 @@ use crate::edge::{Ca, Server, State};
 pub const TLS12: &SupportedProtocolVersion = &rustls::version::TLS12;
 pub const TLS13: &SupportedProtocolVersion = &rustls::version::TLS13;
 /// Maximum wait for any expected event.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub type Stream = TlsStream<TcpStream>;
 
 pub struct World {
-    pub folder: TempDir,
+    pub directory: TempDir,
     pub socket: PathBuf,
     pub edge: Arc<State>,
     pub ca: Ca,
@@ -34,9 +34,9 @@ pub struct World {
 
 impl World {
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("edge.sock");
-        let mut world = Self { folder, socket, edge: Arc::default(), ca: Ca::new(), server: None };
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("edge.sock");
+        let mut world = Self { directory, socket, edge: Arc::default(), ca: Ca::new(), server: None };
         world.start_edge();
         world
     }
@@ -56,7 +56,7 @@ impl World {
             "listen = [\"127.0.0.1:0\"]\nedge_socket = {:?}\nadmin_listen = \"{admin}\"\n{more}\n",
             self.socket.display().to_string(),
         );
-        let path = self.folder.path().join(format!("terminate-{}.toml", admin.port()));
+        let path = self.directory.path().join(format!("terminate-{}.toml", admin.port()));
         std::fs::write(&path, text).unwrap();
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child", "--ignored", "--nocapture"])
@@ -76,7 +76,7 @@ impl World {
                 }
             }
         });
-        let address = tokio::task::spawn_blocking(move || address.recv_timeout(PATIENCE)).await.unwrap();
+        let address = tokio::task::spawn_blocking(move || address.recv_timeout(TIMEOUT)).await.unwrap();
         terminator.address = address.expect("it listens").parse().unwrap();
         terminator
     }
@@ -162,7 +162,7 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Full or resumed; a request for another key share before it makes no difference.
@@ -188,7 +188,7 @@ impl Terminator {
         let tcp = TcpStream::connect(self.address).await?;
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let connecting = tokio_rustls::TlsConnector::from(client.clone()).connect(name, tcp);
-        tokio::time::timeout(PATIENCE, connecting).await.expect("the handshake ends")
+        tokio::time::timeout(TIMEOUT, connecting).await.expect("the handshake ends")
     }
 
     /// Connects, sends a line that is echoed, and disconnects; returns the kind of handshake.
@@ -231,7 +231,7 @@ impl Terminator {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("{name} {with:?} stays below {least}"));
+        tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("{name} {with:?} stays below {least}"));
     }
 
     pub fn signal(&self, signal: rustix::process::Signal) {
@@ -247,7 +247,7 @@ impl Terminator {
 
     /// Waits for the end of the process; returns the exit code.
     pub async fn wait(&mut self) -> Option<i32> {
-        for _ in 0..PATIENCE.as_millis() / 20 {
+        for _ in 0..TIMEOUT.as_millis() / 20 {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
             }

@@ -1,4 +1,4 @@
-//! The key server over real TLS, with keys in a folder.
+//! The key server over real TLS, with keys in a directory.
 
 use std::net::SocketAddr;
 
@@ -34,7 +34,7 @@ impl Credential {
 
 /// A customer's files: the key server's own certificate, the client that it trusts, and keys.
 struct Home {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     server: Credential,
     client: Credential,
 }
@@ -42,13 +42,13 @@ struct Home {
 impl Home {
     fn new(keys: &[&KeyPair]) -> Self {
         let (server, client) = (Credential::new(&[NAME, "127.0.0.1"]), Credential::new(&["edge.example"]));
-        let home = Self { folder: tempfile::tempdir().unwrap(), server, client };
+        let home = Self { directory: tempfile::tempdir().unwrap(), server, client };
         keys.iter().enumerate().for_each(|(n, key)| drop(home.write(&format!("{n}.key"), &key.serialize_pem())));
         home
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         file::write_synced(&path, text.as_bytes(), file::PRIVATE, true).unwrap();
         path
     }
@@ -65,7 +65,7 @@ impl Home {
     /// Starts a key server, which ends with the test.
     fn start(&self) -> SocketAddr {
         let (listener, address) = listen();
-        tokio::spawn(serve(listener, self.tls(), Keys::of_folder(self.folder.path()).unwrap(), Shutdown::new()));
+        tokio::spawn(serve(listener, self.tls(), Keys::of_directory(self.directory.path()).unwrap(), Shutdown::new()));
         address
     }
 
@@ -129,13 +129,13 @@ async fn every_scheme_is_signed_over_tls_12_and_13() {
 }
 
 #[tokio::test]
-async fn strangers_get_nothing_and_clients_no_decryption() {
+async fn untrusted_callers_get_nothing_and_clients_no_decryption() {
     let rsa = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
     let home = Home::new(&[&rsa]);
     let address = home.start();
-    let stranger = Credential::new(&["edge.example"]);
+    let untrusted = Credential::new(&["edge.example"]);
     for version in [&TLS12, &TLS13] {
-        for credential in [None, Some(&stranger)] {
+        for credential in [None, Some(&untrusted)] {
             if let Ok(stream) = home.connect(address, version, credential).await {
                 assert!(client(stream).ping().await.is_err());
             }
@@ -159,9 +159,9 @@ async fn strangers_get_nothing_and_clients_no_decryption() {
 }
 
 #[test]
-fn a_folder_with_an_unusable_key_is_refused_and_the_file_named() {
+fn a_directory_with_an_unusable_key_is_refused_and_the_file_named() {
     let home = Home::new(&[]);
-    let problem = || Keys::of_folder(home.folder.path()).unwrap_err().message;
+    let problem = || Keys::of_directory(home.directory.path()).unwrap_err().message;
     assert!(problem().ends_with("has no file *.key"));
     home.write("shop.key", &home.server.certificate.pem());
     assert!(problem().contains("shop.key: ") && problem().ends_with("without a passphrase"), "{}", problem());

@@ -2,7 +2,7 @@
 //! call for each write cannot.
 //!
 //! A voter that refuses the stream gets single calls: it is older, or the call's error gives the reason.
-//! Invariant: the end of a stream is never a final refusal of a write, because the write may have been applied.
+//! Invariant: the end of a stream is never a final rejection of a write, because the write may have been applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

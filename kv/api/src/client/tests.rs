@@ -14,7 +14,7 @@ use crate::Key;
 use crate::proto::kv_server::{Kv, KvServer};
 
 /// Longest wait for an answer that must come.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline of a client that must get no answer.
 const REFUSED: Duration = Duration::from_millis(500);
 
@@ -56,24 +56,24 @@ impl Kv for Impostor {
 
 struct Cluster {
     authority: CertificateAuthority,
-    folder: TempDir,
+    directory: TempDir,
     env: Env,
 }
 
 impl Cluster {
     fn new() -> Self {
-        let (env, folder) = (Env::system(), tempfile::tempdir().unwrap());
+        let (env, directory) = (Env::system(), tempfile::tempdir().unwrap());
         let validity = Validity::days(2, env.clock.unix_ms());
         let authority = CertificateAuthority::create(&"prod".parse().unwrap(), validity, &*env.rng).unwrap();
-        authority.write(&folder.path().join("ca.pem"), &folder.path().join("ca.key"), false).unwrap();
-        Self { authority, folder, env }
+        authority.write(&directory.path().join("ca.pem"), &directory.path().join("ca.key"), false).unwrap();
+        Self { authority, directory, env }
     }
 
     fn tls(&self, role: Role) -> Arc<Tls> {
         let validity = Validity::days(1, self.env.clock.unix_ms());
         let identity = format!("spiffe://prod/{role}/x").parse().unwrap();
-        let path = |end: &str| self.folder.path().join(format!("{role}{end}"));
-        let files = TlsFiles { ca: self.folder.path().join("ca.pem"), cert: path(".pem"), key: path(".key") };
+        let path = |end: &str| self.directory.path().join(format!("{role}{end}"));
+        let files = TlsFiles { ca: self.directory.path().join("ca.pem"), cert: path(".pem"), key: path(".key") };
         let issued = self.authority.issue(&identity, &[], validity, &*self.env.rng).unwrap();
         issued.write(&files.cert, &files.key, true).unwrap();
         Tls::load(&files, self.authority.cluster(), self.env.clock.clone()).unwrap()
@@ -113,7 +113,7 @@ async fn only_a_voter_acknowledges_a_write() {
             let deceived = cluster.client(&[&impostor], roles, REFUSED).write(Vec::new(), put()).await;
             assert!(matches!(deceived, Err(ClientError::Certificate(_))), "{role}: {deceived:?}");
             // The client asks the next node instead.
-            let client = cluster.client(&[&impostor, &voter], roles, PATIENCE);
+            let client = cluster.client(&[&impostor, &voter], roles, TIMEOUT);
             assert_eq!(client.write(Vec::new(), put()).await.unwrap(), WriteOutcome::Written { index: 7 }, "{role}");
         }
     }
@@ -125,8 +125,8 @@ async fn a_voters_error_is_preferred_over_not_a_voter_errors() {
     let (voter, edge) = (cluster.serve(Role::Voter, LEADERLESS), cluster.serve(Role::Edge, 666));
     // A context names all nodes of a system.
     let nodes: Vec<&String> = std::iter::once(&voter).chain([&edge; 12]).collect();
-    let told = cluster.client(&nodes, COPY_ROLES, REFUSED).write(Vec::new(), put()).await.unwrap_err();
-    assert!(told.to_string().contains("no leader"), "{told}");
+    let outcome = cluster.client(&nodes, COPY_ROLES, REFUSED).write(Vec::new(), put()).await.unwrap_err();
+    assert!(outcome.to_string().contains("no leader"), "{outcome}");
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn a_copy_is_read_where_the_target_allows_it_and_never_for_voter_only_call
     let cluster = Cluster::new();
     let replica = cluster.serve(Role::Replica, 3);
     let request = |linearizable| GetRequest { linearizable, ..Client::get_request("a") };
-    let found = cluster.client(&[&replica], COPY_ROLES, PATIENCE).get(request(false)).await.unwrap();
+    let found = cluster.client(&[&replica], COPY_ROLES, TIMEOUT).get(request(false)).await.unwrap();
     assert_eq!(found.mod_index, 3);
     for (roles, linearizable) in [(COPY_ROLES, true), (VOTER_ROLES, false), (VOTER_ROLES, true)] {
         let refused = cluster.client(&[&replica], roles, REFUSED).get(request(linearizable)).await;
@@ -152,12 +152,12 @@ async fn a_revoked_caller_gets_that_error_once_every_node_refuses_it() {
         cluster.serve_as(tls, 666)
     };
     let (one, other, good) = (refusing(), refusing(), cluster.serve(Role::Voter, 7));
-    let told = cluster.client(&[&one, &other], VOTER_ROLES, PATIENCE).status().await;
-    assert!(matches!(told, Err(ClientError::Revoked)), "{told:?}");
-    let client = cluster.client(&[&one, &good], VOTER_ROLES, PATIENCE);
+    let outcome = cluster.client(&[&one, &other], VOTER_ROLES, TIMEOUT).status().await;
+    assert!(matches!(outcome, Err(ClientError::Revoked)), "{outcome:?}");
+    let client = cluster.client(&[&one, &good], VOTER_ROLES, TIMEOUT);
     assert_eq!(client.write(Vec::new(), put()).await.unwrap(), WriteOutcome::Written { index: 7 });
     // However often one refuses it, the other has not: it is no voter.
     let silent = cluster.serve(Role::Replica, 3);
-    let told = cluster.client(&[&one, &silent], VOTER_ROLES, REFUSED).status().await;
-    assert!(matches!(told, Err(ClientError::Certificate(_))), "{told:?}");
+    let outcome = cluster.client(&[&one, &silent], VOTER_ROLES, REFUSED).status().await;
+    assert!(matches!(outcome, Err(ClientError::Certificate(_))), "{outcome:?}");
 }

@@ -8,16 +8,16 @@ fn entries_that_wait_for_a_truncation_are_read_as_they_will_be() {
     let (options, begins, go) = gated();
     let log = Log::open_sized(dir.path(), options, SEGMENT, 0).unwrap();
     let mut answers = Vec::new();
-    let mut act = |act: &dyn Fn(Done)| {
+    let mut action = |action: &dyn Fn(Done)| {
         let (done, answer) = waiting();
-        act(done);
+        action(done);
         answers.push(answer);
     };
-    act(&|done| log.append(entries(1..=10, 1), done).unwrap());
+    action(&|done| log.append(entries(1..=10, 1), done).unwrap());
     begins.recv().unwrap();
-    act(&|done| log.append(entries(11..=20, 1), done).unwrap());
-    act(&|done| log.truncate_after(12, done).unwrap());
-    act(&|done| log.append(entries(13..=15, 2), done).unwrap());
+    action(&|done| log.append(entries(11..=20, 1), done).unwrap());
+    action(&|done| log.truncate_after(12, done).unwrap());
+    action(&|done| log.append(entries(13..=15, 2), done).unwrap());
     let terms = || contents(&log).iter().map(|entry| entry.point.term).collect::<Vec<_>>();
     let expected = [[1; 12].as_slice(), &[2; 3]].concat();
     assert_eq!(terms(), expected);

@@ -40,7 +40,7 @@ pub const NAME_BYTES_MAX: usize = 128;
 /// Bytes of a client's text that an error repeats, before they are escaped.
 pub const QUOTED_BYTES_MAX: usize = 128;
 /// One of this many reads is timed: reading a clock twice costs about as much as a read.
-pub const TIMED_READ_EVERY: u64 = 16;
+pub const READ_SAMPLE_INTERVAL: u64 = 16;
 /// Keys that `MGET` reads before it lets other tasks run.
 pub const KEYS_PER_TURN: usize = 128;
 

@@ -14,7 +14,7 @@ use cinnabar_runtime::threads::blocking;
 use super::commands::{self, Kind};
 use super::failure::{Failure, Unknown};
 use super::glob::Glob;
-use super::limits::{AT_LEAST_WAIT_MS, PATTERN_BYTES_MAX, SCAN_KEYS_DEFAULT, SCAN_KEYS_MAX, TIMED_READ_EVERY};
+use super::limits::{AT_LEAST_WAIT_MS, PATTERN_BYTES_MAX, READ_SAMPLE_INTERVAL, SCAN_KEYS_DEFAULT, SCAN_KEYS_MAX};
 use super::parser::Args;
 use super::reply::Reply;
 use super::{Endpoint, Keys, Source};
@@ -153,10 +153,10 @@ impl<S: Source> Session<S> {
         }
     }
 
-    /// Reads a key; counts it, and measures one read of [`TIMED_READ_EVERY`].
+    /// Reads a key; counts it, and measures one read of [`READ_SAMPLE_INTERVAL`].
     pub(super) fn read(&mut self, key: &[u8]) -> Result<Read, ReadError> {
         let source = &self.endpoint.source;
-        let timed = self.reads.is_multiple_of(TIMED_READ_EVERY);
+        let timed = self.reads.is_multiple_of(READ_SAMPLE_INTERVAL);
         self.reads += 1;
         if !timed {
             return source.get(key);

@@ -22,7 +22,7 @@ struct Model {
 impl Model {
     fn apply(&mut self, entry: &LogEntry) -> Outcome {
         let index = entry.point.index;
-        let refused = |refusal| Outcome::Refused { index, refusal };
+        let refused = |rejection| Outcome::Refused { index, rejection };
         match entry.payload.first() {
             Some(&Entry::BLANK) => return Outcome::Done { index },
             Some(&Entry::MEMBERSHIP) if entry.payload.len() - 1 <= MEMBERSHIP_BYTES_MAX => {
@@ -30,16 +30,16 @@ impl Model {
                 return Outcome::Done { index };
             }
             Some(&Entry::COMMAND) => {}
-            _ => return refused(Refusal::Malformed),
+            _ => return refused(Rejection::Malformed),
         }
         match Command::decode(&entry.payload[1..]) {
-            Err(_) => refused(Refusal::Malformed),
-            Ok(Command::Genesis { .. }) if self.named => refused(Refusal::SecondGenesis),
+            Err(_) => refused(Rejection::Malformed),
+            Ok(Command::Genesis { .. }) if self.named => refused(Rejection::SecondGenesis),
             Ok(Command::Genesis { .. }) => {
                 self.named = true;
                 Outcome::Done { index }
             }
-            Ok(_) if !self.named => refused(Refusal::NoGenesis),
+            Ok(_) if !self.named => refused(Rejection::NoGenesis),
             Ok(Command::AllocateNode) => Outcome::Done { index },
             Ok(Command::Write(write)) => self.write(index, write.client, write),
         }
@@ -51,7 +51,7 @@ impl Model {
                 return answer.clone();
             }
             if write.sequence < session.answered_below {
-                return Outcome::Refused { index, refusal: Refusal::AnsweredBefore };
+                return Outcome::Refused { index, rejection: Rejection::AnsweredBefore };
             }
         }
         let actual = |key: &Key| self.records.get(key.as_bytes()).map_or(0, |record| record.mod_index);
@@ -341,7 +341,7 @@ fn bounds_hold_at_the_limit_and_are_refused_beyond() {
         writer.apply_range(&[entry]).unwrap().outcomes.remove(0)
     };
     let fits = |outcome: Outcome| matches!(outcome, Outcome::Written { .. });
-    let refused = |outcome: Outcome| matches!(outcome, Outcome::Refused { refusal: Refusal::Malformed, .. });
+    let refused = |outcome: Outcome| matches!(outcome, Outcome::Refused { rejection: Rejection::Malformed, .. });
     let many = |count: usize| (0..count).map(|n| put(n.to_be_bytes(), "v")).collect::<Vec<_>>();
     let longest = vec![b'x'; KEY_BYTES_MAX];
     let largest = RECORD_BYTES_MAX - KEY_BYTES_MAX;
@@ -399,7 +399,7 @@ fn once_the_engine_has_failed_nothing_is_applied_or_called_durable() {
 fn a_dropped_state_no_longer_uses_its_engine() {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..20 {
-        // The folder stays locked while any thread uses the engine.
+        // The directory stays locked while any thread uses the engine.
         let (_state, mut writer) = open(&sled(dir.path()));
         let mut tape = Tape { last: writer.state().point().applied };
         let payload =

@@ -55,7 +55,7 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
     assert!(other.exists(), "it is the newer version's");
     assert_eq!(engine().range(b"", b"", 100).unwrap(), before);
     set_format(1);
-    // A newer layout of the folder has another kind of name in this file.
+    // A newer layout of the directory has another kind of name in this file.
     let current = dir.path().join("CURRENT");
     let name = std::fs::read(&current).unwrap();
     std::fs::write(&current, "tree-7").unwrap();

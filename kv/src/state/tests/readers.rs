@@ -10,7 +10,7 @@ use super::*;
 
 const KEYS: u64 = 96;
 /// Every fifth operation on a key is a deletion.
-const DELETE_EVERY: u64 = 5;
+const DELETE_INTERVAL: u64 = 5;
 
 fn name(key: u64) -> Vec<u8> {
     format!("key {key}").into_bytes()
@@ -22,7 +22,7 @@ fn key_of(index: u64) -> u64 {
 }
 
 fn deletes(index: u64) -> bool {
-    index / KEYS % DELETE_EVERY == DELETE_EVERY - 1
+    index / KEYS % DELETE_INTERVAL == DELETE_INTERVAL - 1
 }
 
 fn value_of(index: u64) -> Vec<u8> {

@@ -33,7 +33,7 @@ impl Walk {
         }
     }
 
-    fn page(&mut self, state: &State, records_max: usize, tell: bool) {
+    fn page(&mut self, state: &State, records_max: usize, notify: bool) {
         if self.done {
             return;
         }
@@ -43,7 +43,7 @@ impl Walk {
             self.after = key.clone();
             self.found.insert(key, record);
         }
-        if tell {
+        if notify {
             state.scan_passed(self.id, &self.after);
         }
         self.done = page.done;
@@ -59,34 +59,34 @@ fn nth(n: u16) -> Vec<u8> {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     Write(Vec<(u16, Option<usize>)>),
     Begin(usize),
     Page(usize, usize, bool),
     Durable,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let length = prop_oneof![4 => 0..50usize, 1 => Just(5_000usize), 1 => Just(20_000usize)];
     let op = (0..400u16, prop_oneof![3 => length.prop_map(Some), 2 => Just(None)]);
-    let act = prop_oneof![
-        5 => proptest::collection::vec(op, 1..60).prop_map(Act::Write),
-        1 => (0..3usize).prop_map(Act::Begin),
-        6 => (0..8usize, prop_oneof![1..60usize, 100..500usize], any::<bool>()).prop_map(|(which, max, tell)| Act::Page(which, max, tell)),
-        1 => Just(Act::Durable),
+    let action = prop_oneof![
+        5 => proptest::collection::vec(op, 1..60).prop_map(Action::Write),
+        1 => (0..3usize).prop_map(Action::Begin),
+        6 => (0..8usize, prop_oneof![1..60usize, 100..500usize], any::<bool>()).prop_map(|(which, max, notify)| Action::Page(which, max, notify)),
+        1 => Just(Action::Durable),
     ];
-    proptest::collection::vec(act, 1..60)
+    proptest::collection::vec(action, 1..60)
 }
 
-fn run(engine: Arc<dyn Engine>, acts: Vec<Act>) {
+fn run(engine: Arc<dyn Engine>, actions: Vec<Action>) {
     let (state, mut writer, mut tape) = named(&engine);
     let mut model = BTreeMap::new();
     // More keys than are read at once, so that every source of a page is cut off somewhere.
     let many = (0..400).map(|n| (n, Some(9))).collect();
     let mut walks: Vec<Walk> = Vec::new();
-    for act in [Act::Write(many)].into_iter().chain(acts) {
-        match act {
-            Act::Write(changes) => {
+    for action in [Action::Write(many)].into_iter().chain(actions) {
+        match action {
+            Action::Write(changes) => {
                 let index = tape.last.index + 1;
                 let mut ops = Vec::new();
                 for (n, length) in changes {
@@ -101,13 +101,13 @@ fn run(engine: Arc<dyn Engine>, acts: Vec<Act>) {
                 }
                 writer.apply_range(&[tape.entry(write(index, ops))]).unwrap();
             }
-            Act::Begin(prefix) => walks.push(Walk::begin(&state, [&b""[..], b"x/", b"y"][prefix], &model)),
-            Act::Page(which, max, tell) if !walks.is_empty() => {
+            Action::Begin(prefix) => walks.push(Walk::begin(&state, [&b""[..], b"x/", b"y"][prefix], &model)),
+            Action::Page(which, max, notify) if !walks.is_empty() => {
                 let which = which % walks.len();
-                walks[which].page(&state, max, tell);
+                walks[which].page(&state, max, notify);
             }
-            Act::Page(..) => {}
-            Act::Durable => drop(state.make_durable().unwrap()),
+            Action::Page(..) => {}
+            Action::Durable => drop(state.make_durable().unwrap()),
         }
     }
     for walk in &mut walks {
@@ -122,10 +122,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_page_of_a_scan_shows_its_index_while_writes_go_on(acts in acts()) {
-        run(memory(), acts.clone());
+    fn every_page_of_a_scan_shows_its_index_while_writes_go_on(actions in actions()) {
+        run(memory(), actions.clone());
         let dir = tempfile::tempdir().unwrap();
-        run(sled(dir.path()), acts);
+        run(sled(dir.path()), actions);
     }
 }
 

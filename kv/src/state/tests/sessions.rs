@@ -30,7 +30,7 @@ fn a_retry_gets_the_first_answer_and_changes_nothing() {
     }
     // The second write confirmed the answer to the first, so a retry of the first can only be late.
     let late = one(&mut writer, &mut tape, payloads[0].clone());
-    assert!(matches!(late, Outcome::Refused { refusal: Refusal::AnsweredBefore, .. }));
+    assert!(matches!(late, Outcome::Refused { rejection: Rejection::AnsweredBefore, .. }));
     assert_eq!(state.point().state_hash, hash);
     assert_eq!(state.get(b"a").unwrap().record.unwrap().value, &b"other"[..]);
     // The same after a restart.
@@ -60,7 +60,7 @@ fn as_many_answers_as_the_bound_are_kept_and_an_older_one_is_refused() {
     assert_eq!(one(&mut writer, &mut tape, payloads[0].clone()), first[0]);
     one(&mut writer, &mut tape, write_as(0, many + 1, 0, vec![put("a", "2")]));
     let forgotten = one(&mut writer, &mut tape, payloads[0].clone());
-    assert!(matches!(forgotten, Outcome::Refused { refusal: Refusal::AnsweredBefore, .. }));
+    assert!(matches!(forgotten, Outcome::Refused { rejection: Rejection::AnsweredBefore, .. }));
     assert_eq!(one(&mut writer, &mut tape, payloads[1].clone()), first[1]);
 }
 

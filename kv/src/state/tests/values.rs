@@ -69,7 +69,7 @@ impl Scene {
     }
 }
 
-/// Sizes of the value files in a folder.
+/// Sizes of the value files in a directory.
 fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let paths = paths.filter(|path| path.extension().is_some_and(|end| end == "values"));

@@ -29,7 +29,7 @@ fn only_authorities_of_the_cluster_are_trusted() {
     let member = pki.issue("spiffe://prod/edge/e1", Validity::days(1, now()));
     let other = CertificateAuthority::create(&"test".parse().unwrap(), Validity::days(1, now()), &SystemRng).unwrap();
     let (no_authority, no_cluster) = ("not the certificate of an authority", "it names no cluster");
-    let strangers = [
+    let untrusted_cas = [
         (no_authority, member.certificate_pem.clone()),
         (no_authority, anchor(|params| params.is_ca = IsCa::NoCa)),
         ("its key may not sign certificates", anchor(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign])),
@@ -39,8 +39,8 @@ fn only_authorities_of_the_cluster_are_trusted() {
         (no_cluster, anchor(|params| params.subject_alt_names.push(uri("spiffe://test")))),
         ("it is the authority of cluster `test`", other.certificate_pem().to_owned()),
     ];
-    for (problem, stranger) in strangers {
-        write(&files.ca, [pki.authority.certificate_pem(), &stranger].concat().as_bytes());
+    for (problem, untrusted) in untrusted_cas {
+        write(&files.ca, [pki.authority.certificate_pem(), &untrusted].concat().as_bytes());
         let refused = load(&files, 0).err().unwrap_or_else(|| panic!("trusted, although {problem}")).to_string();
         assert!(refused.contains("ca.pem, certificate 2: ") && refused.contains(problem), "{refused}");
         assert!(running.reload().is_err(), "{problem}");
@@ -54,7 +54,7 @@ async fn old_and_new_certificates_meet_while_one_authority_replaces_another() {
     let (old, new) = (Pki::new(), Pki::new());
     let both = [old.authority.certificate_pem(), new.authority.certificate_pem()].concat();
     for pki in [&old, &new] {
-        write(&pki.folder.path().join("ca.pem"), both.as_bytes());
+        write(&pki.directory.path().join("ca.pem"), both.as_bytes());
     }
     let server = Server::start(&old.tls("spiffe://prod/voter/v1"), AcceptorLimits::default());
     for pki in [&old, &new] {
@@ -68,7 +68,7 @@ async fn an_authority_that_ended_issues_no_identities() {
     let past = Validity { not_before_s: 1_000_000_000, not_after_s: now() / 1000 - 3600 };
     let ended = CertificateAuthority::create(&"prod".parse().unwrap(), past, &SystemRng).unwrap();
     let both = [ended.certificate_pem(), pki.authority.certificate_pem()].concat();
-    write(&pki.folder.path().join("ca.pem"), both.as_bytes());
+    write(&pki.directory.path().join("ca.pem"), both.as_bytes());
     let tls = pki.tls("spiffe://prod/voter/v1");
     let server = Server::start(&tls, AcceptorLimits::default());
     let root = ["spiffe://prod/operator/root".to_owned()];

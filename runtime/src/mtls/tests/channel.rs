@@ -30,7 +30,7 @@ async fn ask(channel: &Channel) -> Result<String, String> {
         let body = axum::body::to_bytes(axum::body::Body::new(answer.into_body()), 1024).await.unwrap();
         Ok(String::from_utf8(body.to_vec()).unwrap())
     };
-    timeout(PATIENCE, exchange).await.unwrap()
+    timeout(TIMEOUT, exchange).await.unwrap()
 }
 
 fn serve(tls: &Arc<Tls>, address: &str, stop: Shutdown) -> (String, tokio::task::JoinHandle<()>) {
@@ -66,9 +66,9 @@ async fn a_request_carries_its_callers_identity_and_a_channel_reconnects_with_ne
     let next = Pki::new();
     for (identity, stem) in [("spiffe://prod/voter/v1", "v1"), ("spiffe://prod/edge/e1", "e1")] {
         let files = next.files(identity, Validity::days(1, now()));
-        std::fs::copy(files.ca, pki.folder.path().join("ca.pem")).unwrap();
-        std::fs::copy(files.cert, pki.folder.path().join(format!("{stem}.pem"))).unwrap();
-        std::fs::copy(files.key, pki.folder.path().join(format!("{stem}.key"))).unwrap();
+        std::fs::copy(files.ca, pki.directory.path().join("ca.pem")).unwrap();
+        std::fs::copy(files.cert, pki.directory.path().join(format!("{stem}.pem"))).unwrap();
+        std::fs::copy(files.key, pki.directory.path().join(format!("{stem}.key"))).unwrap();
     }
     tls.reload().unwrap();
     let (_, _serving) = serve(&tls, &address, Shutdown::new());
@@ -84,9 +84,9 @@ async fn a_refused_certificate_is_explained_with_both_times_and_the_file_at_faul
     let until = |end_ms| Validity { not_before_s: (now() - 7 * DAY_MS) / 1000, not_after_s: end_ms / 1000 };
     let server = load(&pki.files("spiffe://prod/voter/v1", until(now() + DAY_MS)), 0).unwrap();
     let (address, _serving) = serve(&server, "127.0.0.1:0", Shutdown::new());
-    let refusal = async |client: Arc<Tls>| {
+    let rejection = async |client: Arc<Tls>| {
         let mut kv = tonic::client::Grpc::new(client.channel(&address, VOTERS, None, Arc::new(SystemNet)));
-        // The server's refusal comes while the first call is under way, which may hear of the lost connection alone.
+        // The server's rejection comes while the first call is under way, which may hear of the lost connection alone.
         for _ in 0..100 {
             let ready = kv.ready().await.map_err(|error| Status::from_error(Box::new(error)));
             let path = "/x/Y".parse().unwrap();
@@ -95,27 +95,27 @@ async fn a_refused_certificate_is_explained_with_both_times_and_the_file_at_faul
                 Ok(()) => kv.unary(tonic::Request::new(()), path, codec).await.unwrap_err(),
                 Err(status) => status,
             };
-            if let Some(refusal) = certificate_refusal(&status) {
-                return refusal;
+            if let Some(rejection) = certificate_rejection(&status) {
+                return rejection;
             }
         }
-        panic!("no refusal in a hundred calls");
+        panic!("no rejection in a hundred calls");
     };
     // Its clock is two days behind, and so it takes its certificate for valid.
     let (end, clock) = (now() - DAY_MS, rfc3339((now() - 2 * DAY_MS) / 1000));
-    let told = refusal(load(&pki.files("spiffe://prod/edge/e2", until(end)), -2).unwrap()).await;
+    let message = rejection(load(&pki.files("spiffe://prod/edge/e2", until(end)), -2).unwrap()).await;
     let later = rfc3339((now() - 2 * DAY_MS) / 1000);
-    assert!(told.contains(&rfc3339(end / 1000)), "{told}");
-    assert!([clock, later].iter().any(|clock| told.contains(&clock[..13])), "{told}");
+    assert!(message.contains(&rfc3339(end / 1000)), "{message}");
+    assert!([clock, later].iter().any(|clock| message.contains(&clock[..13])), "{message}");
     let other = Pki::new();
-    let told = refusal(other.tls("spiffe://prod/edge/e1")).await;
-    assert!(told.contains(&*other.folder.path().join("ca.pem").to_string_lossy()), "{told}");
+    let message = rejection(other.tls("spiffe://prod/edge/e1")).await;
+    assert!(message.contains(&*other.directory.path().join("ca.pem").to_string_lossy()), "{message}");
 }
 
 #[tokio::test]
 async fn a_unix_socket_carries_requests_without_an_identity() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("socket");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("socket");
     let incoming = UnixListenerStream::new(tokio::net::UnixListener::bind(&path).unwrap());
     tokio::spawn(Tonic::builder().add_routes(whoami()).serve_with_incoming(incoming));
     assert_eq!(ask(&uds_channel(&path)).await.as_deref(), Ok("nobody"));

@@ -32,14 +32,14 @@ async fn a_reload_changes_new_connections_on_both_sides_and_no_open_one() {
     let next = Pki::new();
     let files = next.files("spiffe://prod/edge/e1", Validity::days(1, now()));
     for (new, old) in [(&files.ca, "ca.pem"), (&files.cert, "e1.pem"), (&files.key, "e1.key")] {
-        std::fs::copy(new, pki.folder.path().join(old)).unwrap();
+        std::fs::copy(new, pki.directory.path().join(old)).unwrap();
     }
     assert_eq!(client.reload().unwrap(), Reload::Loaded);
     let refused = server.connect(&client, VOTERS, None).await.err().unwrap();
     assert_eq!(handshake_result(&refused), "unknown_issuer");
     assert!(matches!(tls.reload(), Err(TlsError::Issuer { .. })), "our old certificate under the new authority");
     std::fs::copy(next.files("spiffe://prod/voter/v1", Validity::days(1, now())).cert, server_files.cert).unwrap();
-    std::fs::copy(next.folder.path().join("v1.key"), server_files.key).unwrap();
+    std::fs::copy(next.directory.path().join("v1.key"), server_files.key).unwrap();
     assert_eq!(tls.reload().unwrap(), Reload::Loaded);
     presented(&server, &client).await;
 }
@@ -50,7 +50,7 @@ async fn a_bad_reload_is_refused_and_the_old_certificate_stays() {
     let (tls, client) = (pki.tls("spiffe://prod/voter/v1"), pki.tls("spiffe://prod/edge/e1"));
     let server = Server::start(&tls, AcceptorLimits::default());
     let before = presented(&server, &client).await;
-    let path = |name: &str| pki.folder.path().join(name);
+    let path = |name: &str| pki.directory.path().join(name);
     let (cert, key) = (std::fs::read(path("v1.pem")).unwrap(), std::fs::read(path("v1.key")).unwrap());
     let restore = || {
         write(&path("v1.pem"), &cert);
@@ -91,16 +91,16 @@ async fn a_bad_reload_is_refused_and_the_old_certificate_stays() {
 
 #[test]
 fn an_authority_that_the_process_does_not_believe_is_refused_at_each_load() {
-    let (pki, stranger) = (Pki::new(), Pki::new());
+    let (pki, untrusted) = (Pki::new(), Pki::new());
     let files = pki.files("spiffe://prod/edge/e1", Validity::days(1, now()));
-    let (ours, theirs) = (pki.authority.certificate_pem(), stranger.authority.certificate_pem());
+    let (ours, theirs) = (pki.authority.certificate_pem(), untrusted.authority.certificate_pem());
     let both = format!("{ours}{theirs}");
     let believed = Arc::new(Mutex::new(ours.to_owned()));
     let load = || {
         let believed = Arc::clone(&believed);
         let check = move |pem: &[u8]| match pem == believed.lock().as_bytes() {
             true => Ok(()),
-            false => Err("a stranger".to_owned()),
+            false => Err("untrusted".to_owned()),
         };
         Tls::load_checked(&files, &"prod".parse().unwrap(), Arc::new(SystemClock), Some(Box::new(check)))
     };
@@ -110,7 +110,7 @@ fn an_authority_that_the_process_does_not_believe_is_refused_at_each_load() {
     let refused = |error: &TlsError| matches!(error, TlsError::NotBelieved { .. });
     assert!(tls.reload().is_err_and(|error| refused(&error)));
     assert!(load().is_err_and(|error| refused(&error)));
-    let theirs = stranger.files("spiffe://prod/voter/v1", Validity::days(1, now()));
+    let theirs = untrusted.files("spiffe://prod/voter/v1", Validity::days(1, now()));
     let signature = Tls::load(&theirs, &"prod".parse().unwrap(), Arc::new(SystemClock)).unwrap().sign(b"word").unwrap();
     let Signature { certificate, scheme, signature } = signature;
     let verify = || tls.verify_signed(&certificate, scheme, b"word", &signature, VOTERS, now());
@@ -130,7 +130,7 @@ async fn a_watch_loads_new_files_by_itself_until_the_shutdown() {
     sleep(WATCH_INTERVAL * 2).await;
     assert_eq!(tls.certificate(), before);
 
-    write(&pki.folder.path().join("v1.pem"), b"half a cert");
+    write(&pki.directory.path().join("v1.pem"), b"half a cert");
     sleep(WATCH_INTERVAL * 2).await;
     assert_eq!(tls.certificate(), before);
 
@@ -151,17 +151,17 @@ fn a_command_does_not_start_with_what_peers_would_refuse() {
     let expired = load(&files, 2).unwrap_err();
     assert!(matches!(expired, TlsError::Untimely { source: VerifyError::Expired { .. }, .. }));
     let [end, clock] = [now() + DAY_MS, now() + 2 * DAY_MS].map(|ms| rfc3339(ms / 1000)[..16].to_owned());
-    let told = expired.to_string();
-    assert!(told.contains(&end) && told.contains(&clock) && told.contains("cinnabar pki renew"), "{told}");
+    let message = expired.to_string();
+    assert!(message.contains(&end) && message.contains(&clock) && message.contains("cinnabar pki renew"), "{message}");
     let early = load(&files, -2).unwrap_err();
     assert!(matches!(early, TlsError::Untimely { source: VerifyError::NotYetValid { .. }, .. }), "{early}");
     let foreign = Tls::load(&files, &"test".parse().unwrap(), Arc::new(SystemClock)).unwrap_err();
     assert!(matches!(foreign, TlsError::Authority { source: AuthorityError::Cluster { .. }, .. }), "{foreign}");
     // An authority of the same name: the certificate may be right, and the trust file wrong.
     let other = Pki::new();
-    let mixed = TlsFiles { ca: other.folder.path().join("ca.pem"), ..files };
-    let told = load(&mixed, 0).unwrap_err().to_string();
-    assert!([&mixed.ca, &mixed.cert].iter().all(|path| told.contains(&*path.to_string_lossy())), "{told}");
+    let mixed = TlsFiles { ca: other.directory.path().join("ca.pem"), ..files };
+    let message = load(&mixed, 0).unwrap_err().to_string();
+    assert!([&mixed.ca, &mixed.cert].iter().all(|path| message.contains(&*path.to_string_lossy())), "{message}");
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ impl Renewal for Authority {
 async fn each_renewal_shows_the_certificate_of_the_one_before() {
     let pki = Pki::new();
     let (tls, server) = (pki.tls("spiffe://prod/voter/v1"), pki.tls("spiffe://prod/authority/a1"));
-    let Pki { authority: ca, folder: _folder } = pki;
+    let Pki { authority: ca, directory: _directory } = pki;
     let listener = crate::env::Net::listen(&SystemNet, "127.0.0.1:0".parse().unwrap()).unwrap();
     let incoming = Acceptor::for_authority(listener, server, AcceptorLimits::default());
     let address = incoming.local_addr().unwrap().to_string();
@@ -49,13 +49,13 @@ async fn each_renewal_shows_the_certificate_of_the_one_before() {
     let renewing = tokio::spawn(tls.clone().keep_renewed(vec![address], Env::system(), shutdown.clone()));
     let mut last = tls.certificate();
     for _ in 0..2 {
-        assert_eq!(timeout(PATIENCE, shown.recv()).await.unwrap().unwrap(), last);
+        assert_eq!(timeout(TIMEOUT, shown.recv()).await.unwrap().unwrap(), last);
         let replaced = async {
             while tls.certificate() == last {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        timeout(PATIENCE, replaced).await.unwrap();
+        timeout(TIMEOUT, replaced).await.unwrap();
         last = tls.certificate();
         tls.renew_soon();
     }

@@ -19,7 +19,7 @@ fn revoke(at: &Tls, role: Role, name: &str) {
 
 /// Waits for the end of a connection on which nothing is said.
 async fn ends(stream: &mut ClientIo) {
-    assert!(matches!(timeout(PATIENCE, stream.read(&mut [0])).await.unwrap(), Ok(0) | Err(_)));
+    assert!(matches!(timeout(TIMEOUT, stream.read(&mut [0])).await.unwrap(), Ok(0) | Err(_)));
 }
 
 #[tokio::test]
@@ -36,7 +36,7 @@ async fn a_server_ends_a_revoked_clients_connection_and_takes_its_next_certifica
     assert!(echoes(&mut other).await, "bob stays");
 
     let mut again = server.connect_silently(&alice, VOTERS, None).await.unwrap();
-    let error = timeout(PATIENCE, again.read(&mut [0])).await.unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, again.read(&mut [0])).await.unwrap().unwrap_err();
     assert!(error.to_string().contains(REVOKED), "{error}");
     server.until_counted("revoked", 1).await;
     let renewed = pki.tls("spiffe://prod/operator/alice");

@@ -44,9 +44,9 @@ fn a_members_signature_verifies_and_its_certificate_is_remembered() {
 fn a_remembered_certificate_is_not_walked_again() {
     let signed = signed();
     signed.verify(MESSAGE, now()).unwrap();
-    // Under a stranger's authorities a walk would fail: an answer can only come from memory.
-    let stranger = Pki::new().tls("spiffe://prod/voter/v1");
-    let (ours, theirs) = (signed.verifier.current.load(), stranger.current.load());
+    // Under untrusted authorities a walk would fail: an answer can only come from memory.
+    let untrusted = Pki::new().tls("spiffe://prod/voter/v1");
+    let (ours, theirs) = (signed.verifier.current.load(), untrusted.current.load());
     let certificate = CertificateDer::from(signed.signature.certificate.clone());
     let now = UnixTime::since_unix_epoch(Duration::from_millis(now()));
     assert!(ours.verified.identify(&theirs.roots, &certificate, now).is_ok());

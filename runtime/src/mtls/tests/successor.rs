@@ -26,9 +26,9 @@ fn trust_in_a_replaced_ca_extends_to_the_next_through_its_link() {
     tls.trust(next.certificate_pem()).unwrap();
     assert_eq!(tls.authorities().len(), 1);
     // One under which our own certificate does not hold is not taken, and the file stays.
-    let stranger = CertificateAuthority::create(&"prod".parse().unwrap(), Validity::days(30, now()), &SystemRng);
-    assert!(tls.trust(stranger.unwrap().certificate_pem()).is_err());
-    assert_eq!(std::fs::read_to_string(pki.folder.path().join("ca.pem")).unwrap(), next.certificate_pem());
+    let untrusted = CertificateAuthority::create(&"prod".parse().unwrap(), Validity::days(30, now()), &SystemRng);
+    assert!(tls.trust(untrusted.unwrap().certificate_pem()).is_err());
+    assert_eq!(std::fs::read_to_string(pki.directory.path().join("ca.pem")).unwrap(), next.certificate_pem());
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn certificates_of_the_next_ca_may_outlast_the_old_one() {
     let mut pki = Pki::new();
     let cluster = "prod".parse().unwrap();
     pki.authority = CertificateAuthority::create(&cluster, Validity::days(2, now()), &SystemRng).unwrap();
-    write(&pki.folder.path().join("ca.pem"), pki.authority.certificate_pem().as_bytes());
+    write(&pki.directory.path().join("ca.pem"), pki.authority.certificate_pem().as_bytes());
     let (next, link) = pki.authority.successor(Validity::days(30, now()), &SystemRng).unwrap();
     let us: Identity = "spiffe://prod/voter/v1".parse().unwrap();
     let mut issued = next.issue(&us, &[], Validity::days(7, now()), &SystemRng).unwrap();
@@ -90,7 +90,7 @@ async fn connections_under_a_stolen_ca_close_when_trust_in_it_ends() {
     tls.trust(next.certificate_pem()).unwrap();
     tls.end_untrusted();
     assert!(tls.is_revoked(&thief.certificate()));
-    assert!(matches!(timeout(PATIENCE, open.read(&mut [0])).await.unwrap(), Ok(0) | Err(_)));
+    assert!(matches!(timeout(TIMEOUT, open.read(&mut [0])).await.unwrap(), Ok(0) | Err(_)));
 }
 
 #[tokio::test]

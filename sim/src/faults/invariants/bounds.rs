@@ -15,7 +15,7 @@ use crate::faults::network::HostId;
 const WRITTEN_BYTES_MAX: u64 = 1024 * 1024;
 /// Checks, one a second, for which a replica may keep log that it no longer needs. A paused process does nothing for 12
 /// s.
-const PURGE_LOOKS: u32 = 20;
+const PURGE_POLLS: u32 = 20;
 
 /// Log that a node should purge.
 struct Purge {
@@ -59,7 +59,7 @@ impl Bounds {
             ("downstreams", kept.downstreams, followers * DOWNSTREAMS.per_caller_max),
             ("snapshot files", kept.snapshots, SNAPSHOT_FILES_MAX),
             ("voters", voters, VOTERS_MAX),
-            ("seconds' log that nobody needs", looks as usize, PURGE_LOOKS as usize),
+            ("seconds' log that nobody needs", looks as usize, PURGE_POLLS as usize),
         ];
         if let Some((what, found, most)) = bounded.into_iter().find(|(_, found, most)| found > most) {
             return Err(format!("{} has {found} {what}, at most {most}", node.name));

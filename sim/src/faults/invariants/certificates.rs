@@ -1,7 +1,7 @@
 //! A certificate that the authority reported as stored stays there with its key, until a later version replaces it.
 //! Each name lists the certificates that serve it, even if others were stored at the same time. Source:
 //! authority/core/src/records/publisher.rs: a change is checked against the records that it was planned with. Finds:
-//! conditions that are taken from a newer directory.
+//! conditions that are taken from a newer record index.
 
 use super::Invariant;
 use crate::faults::services::moment::{Closing, Moment};

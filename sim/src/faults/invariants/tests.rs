@@ -177,7 +177,7 @@ fn follower(life: u32, generations: &[(u32, State)]) -> Moment {
     Moment { followers: vec![follower], names: Vec::new() }
 }
 
-fn judge(name: &str) -> Box<dyn Invariant> {
+fn checker(name: &str) -> Box<dyn Invariant> {
     all().into_iter().find(|invariant| invariant.name() == name).expect("it exists")
 }
 
@@ -186,27 +186,27 @@ fn a_state_that_goes_back_and_an_older_active_generation_are_found() {
     let (before, after) = ([(1, State::Retiring), (2, State::Active)], [(1, State::Active), (2, State::Active)]);
     let older = [(1, State::Active), (2, State::Retiring)];
     for broken in [&after, &older] {
-        let mut judge = judge("generations");
-        judge.check_services(&follower(1, &before)).unwrap();
-        judge.check_services(&follower(1, broken)).unwrap_err();
+        let mut checker = checker("generations");
+        checker.check_services(&follower(1, &before)).unwrap();
+        checker.check_services(&follower(1, broken)).unwrap_err();
     }
-    let mut judge = judge("generations");
-    judge.check_services(&follower(1, &before)).unwrap();
+    let mut checker = checker("generations");
+    checker.check_services(&follower(1, &before)).unwrap();
     // A new process may start from a slightly older state.
-    judge.check_services(&follower(2, &[(1, State::Active)])).unwrap();
+    checker.check_services(&follower(2, &[(1, State::Active)])).unwrap();
 }
 
 #[test]
 fn an_open_key_and_one_that_an_attack_opens_are_found() {
     let mut moment = follower(1, &[]);
     moment.followers[0].opened = vec![("country: FR".to_owned(), true)];
-    judge("policy-keys").check_services(&moment).unwrap();
+    checker("policy-keys").check_services(&moment).unwrap();
     moment.followers[0].opened[0].1 = false;
-    judge("policy-keys").check_services(&moment).unwrap_err();
+    checker("policy-keys").check_services(&moment).unwrap_err();
     let attack = |opened| Attack { machine: "fra-1".to_owned(), policy: "country: FR".to_owned(), opened };
     let closing = |opened| Closing { attacks: vec![attack(opened)], ..Closing::default() };
-    judge("policy-keys").end_services(&closing(0)).unwrap();
-    judge("policy-keys").end_services(&closing(1)).unwrap_err();
+    checker("policy-keys").end_services(&closing(0)).unwrap();
+    checker("policy-keys").end_services(&closing(1)).unwrap_err();
 }
 
 #[test]
@@ -220,45 +220,45 @@ fn signatures_by_forbidden_signers_are_found() {
         knew_of_revocation: false,
     };
     let closing = |signed: &Signed| Closing { signed: vec![signed.clone()], ..Closing::default() };
-    judge("holders").end_services(&closing(&sound)).unwrap();
+    checker("holders").end_services(&closing(&sound)).unwrap();
     for broken in [
         Signed { is_valid: false, ..sound.clone() },
         Signed { may_hold: false, ..sound.clone() },
         Signed { knew_of_revocation: true, ..sound.clone() },
         Signed { by: "cdg-1".to_owned(), ..sound },
     ] {
-        judge("holders").end_services(&closing(&broken)).unwrap_err();
+        checker("holders").end_services(&closing(&broken)).unwrap_err();
     }
 }
 
 #[test]
 fn an_action_without_an_audit_line_is_found() {
     let line = Line {
-        acts: &["store certificate"],
+        actions: &["store certificate"],
         subject: Some("cert/shop/a".to_owned()),
         detail: ("key", "abcd".to_owned()),
     };
-    let told = |act: &str, subject: &str, detail: (&str, &str)| AuditEntry {
-        act: act.to_owned(),
+    let logged = |action: &str, subject: &str, detail: (&str, &str)| AuditEntry {
+        action: action.to_owned(),
         subject: subject.to_owned(),
         details: [(detail.0.to_owned(), detail.1.to_owned())].into(),
     };
-    let closing = |told| Closing { acts: vec![told], lines: vec![line.clone()], ..Closing::default() };
-    let mut judge = judge("audited");
-    judge.end_services(&closing(told("store certificate", "cert/shop/a", ("key", "abcd")))).unwrap();
-    judge.end_services(&closing(told("replace missing records", "2", ("records", "x cert/shop/a")))).unwrap();
-    judge.end_services(&closing(told("store certificate", "cert/shop/a", ("key", "ef")))).unwrap_err();
-    judge.end_services(&closing(told("store certificate", "cert/shop/b", ("key", "abcd")))).unwrap_err();
-    judge.end_services(&closing(told("delete certificate", "cert/shop/a", ("key", "abcd")))).unwrap_err();
+    let closing = |logged| Closing { actions: vec![logged], lines: vec![line.clone()], ..Closing::default() };
+    let mut checker = checker("audited");
+    checker.end_services(&closing(logged("store certificate", "cert/shop/a", ("key", "abcd")))).unwrap();
+    checker.end_services(&closing(logged("replace missing records", "2", ("records", "x cert/shop/a")))).unwrap();
+    checker.end_services(&closing(logged("store certificate", "cert/shop/a", ("key", "ef")))).unwrap_err();
+    checker.end_services(&closing(logged("store certificate", "cert/shop/b", ("key", "abcd")))).unwrap_err();
+    checker.end_services(&closing(logged("delete certificate", "cert/shop/a", ("key", "abcd")))).unwrap_err();
 }
 
 #[test]
 fn a_lost_certificate_and_a_name_without_it_are_found() {
     let name = Name { hostname: "n1".to_owned(), listed: vec!["a".to_owned()], wanted: vec!["a".to_owned()] };
     let moment = |name| Moment { followers: Vec::new(), names: vec![name] };
-    judge("certificates").check_services(&moment(name.clone())).unwrap();
+    checker("certificates").check_services(&moment(name.clone())).unwrap();
     let wanted = vec!["a".to_owned(), "b".to_owned()];
-    judge("certificates").check_services(&moment(Name { wanted, ..name })).unwrap_err();
+    checker("certificates").check_services(&moment(Name { wanted, ..name })).unwrap_err();
     let closing = Closing { lost: vec!["cert/shop/a is not there".to_owned()], ..Closing::default() };
-    judge("certificates").end_services(&closing).unwrap_err();
+    checker("certificates").end_services(&closing).unwrap_err();
 }

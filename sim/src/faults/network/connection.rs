@@ -20,15 +20,15 @@ const SEGMENT_BYTES: usize = 64 * 1024;
 /// An end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    Dialler,
+    Dialer,
     Acceptor,
 }
 
 impl Side {
     fn other(self) -> Self {
         match self {
-            Self::Dialler => Self::Acceptor,
-            Self::Acceptor => Self::Dialler,
+            Self::Dialer => Self::Acceptor,
+            Self::Acceptor => Self::Dialer,
         }
     }
 }
@@ -66,7 +66,7 @@ pub struct Segment {
     pub body: Body,
 }
 
-/// State of the dialler's connection attempt.
+/// State of the dialer's connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Opening {
     Asked,
@@ -112,9 +112,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(dialler: HostId, acceptor: HostId) -> Self {
+    pub fn new(dialer: HostId, acceptor: HostId) -> Self {
         let end = |host| End { host, ..End::default() };
-        Self { opening: Opening::Asked, ends: [end(dialler), end(acceptor)] }
+        Self { opening: Opening::Asked, ends: [end(dialer), end(acceptor)] }
     }
 
     pub fn host(&self, side: Side) -> HostId {
@@ -211,17 +211,17 @@ impl Stream {
         .await
     }
 
-    /// Runs `act` on this side and the other one. A waker that it returns is dropped after the lock is released.
+    /// Runs `action` on this side and the other one. A waker that it returns is dropped after the lock is released.
     fn poll<T>(
         &self,
-        act: impl FnOnce(&mut End, &mut End) -> (Poll<io::Result<T>>, Option<Waker>),
+        action: impl FnOnce(&mut End, &mut End) -> (Poll<io::Result<T>>, Option<Waker>),
     ) -> Poll<io::Result<T>> {
         let (result, left) = self.network.with(|state| {
             let Some(connection) = state.connections.get_mut(&self.connection) else { return (reset(), None) };
-            let [dialler, acceptor] = &mut connection.ends;
+            let [dialer, acceptor] = &mut connection.ends;
             match self.side {
-                Side::Dialler => act(dialler, acceptor),
-                Side::Acceptor => act(acceptor, dialler),
+                Side::Dialer => action(dialer, acceptor),
+                Side::Acceptor => action(acceptor, dialer),
             }
         });
         drop(left);

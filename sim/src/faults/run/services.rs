@@ -8,7 +8,7 @@ use cinnabar_runtime::simulation::EXIT_ABORTED;
 
 use super::{Run, Step};
 use crate::faults::host::Crash;
-use crate::faults::input::Act;
+use crate::faults::input::Action;
 use crate::faults::invariants::NodeView;
 use crate::faults::network::HostId;
 use crate::faults::services::{Services, steps};
@@ -31,9 +31,9 @@ const STEAL: Duration = Duration::from_secs(4);
 
 impl Run<'_> {
     /// Sends requests to the services, and waits until all are answered.
-    fn have(&mut self, within: Duration, act: impl FnOnce(&mut Services, &mut System)) -> Step {
+    fn have(&mut self, within: Duration, action: impl FnOnce(&mut Services, &mut System)) -> Step {
         let Some(services) = &mut self.services else { return Ok(()) };
-        act(services, &mut self.system);
+        action(services, &mut self.system);
         let (begun_ms, problem) =
             (self.system.now_ms(), |run: &Self| run.services.as_ref().map_or(String::new(), Services::problem));
         if self.until(within, |run| problem(run).is_empty())? {
@@ -91,21 +91,21 @@ impl Run<'_> {
     }
 
     /// Runs a step if it concerns the services; returns whether it changed anything.
-    pub(super) fn act_on_services(&mut self, act: &Act) -> Option<bool> {
+    pub(super) fn act_on_services(&mut self, action: &Action) -> Option<bool> {
         let services = self.services.as_mut()?;
-        match *act {
-            Act::Service(steps::Act::CutOff { host, ms }) => {
+        match *action {
+            Action::Service(steps::Action::CutOff { host, ms }) => {
                 for other in self.system.hosts.all().filter(|other| *other != host) {
-                    self.act(&Act::OneWay { from: host, to: other, ms });
-                    self.act(&Act::OneWay { from: other, to: host, ms });
+                    self.act(&Action::OneWay { from: host, to: other, ms });
+                    self.act(&Action::OneWay { from: other, to: host, ms });
                 }
                 Some(true)
             }
-            Act::Service(ref act) => Some(services.act(&mut self.system, act)),
-            Act::Kill { host, ms } if services.has(host) => {
+            Action::Service(ref action) => Some(services.act(&mut self.system, action)),
+            Action::Kill { host, ms } if services.has(host) => {
                 Some(services.crash(&mut self.system, host, Crash::Killed, ms))
             }
-            Act::PowerCut { host, ms } if services.has(host) => {
+            Action::PowerCut { host, ms } if services.has(host) => {
                 Some(services.crash(&mut self.system, host, Crash::Dark, ms))
             }
             _ => None,
@@ -117,12 +117,12 @@ impl Run<'_> {
         let Some(services) = &mut self.services else { return };
         services.restart_all(&mut self.system);
         for _ in 0..self.system.hosts.end_nowhere() {
-            self.uncount(&Act::Service(steps::Act::EndAt { point: String::new() }));
+            self.uncount(&Action::Service(steps::Action::EndAt { point: String::new() }));
         }
     }
 
     /// Waits until the services have recovered, too, and checks everything that they did.
-    pub(super) fn judge_services(&mut self) -> Step {
+    pub(super) fn evaluate_services(&mut self) -> Step {
         self.have(ANSWERED, |_, _| ())?;
         self.have(ANSWERED, |services, system| services.store(system))?;
         let was_attacked = self.services.as_ref().is_some_and(Services::was_attacked);

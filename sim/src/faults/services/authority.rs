@@ -1,4 +1,4 @@
-//! The authority as a host: its folder, its configuration, its two processes, and the operator who unseals its keys.
+//! The authority as a host: its directory, its configuration, its two processes, and the operator who unseals its keys.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use cinnabar_authority::audit::AUDIT_FILE;
 use cinnabar_authority::config::{AuthorityConfig, IssuerSocket};
 use cinnabar_authority::process::serve_seen;
 use cinnabar_authority_api::records::{FORMAT, Mode};
-use cinnabar_custody::control::{Request, ask};
-use cinnabar_custody::folders;
-use cinnabar_custody::opening::{Credential, EncodedSecret};
 use cinnabar_issuer::config::IssuerConfig;
-use cinnabar_issuer::custody::{CaSource, Custody, NewSystem};
+use cinnabar_issuer::key_storage::{CaSource, KeyStorage, NewSystem};
+use cinnabar_key_storage::control::{Request, ask};
+use cinnabar_key_storage::directories;
+use cinnabar_key_storage::opening::{Credential, EncodedSecret};
 use cinnabar_runtime::pki::Validity;
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::telemetry::LogConfig;
@@ -57,13 +57,13 @@ pub fn authority_address(host: HostId) -> String {
 }
 
 impl Authority {
-    /// Creates its keys in a new folder. From then on, all processes trust its CA.
+    /// Creates its keys in a new directory. From then on, all processes trust its CA.
     ///
     /// # Errors
     /// If they cannot be made or written.
-    pub fn new(system: &System, config: &Config, folder: &Path, inventory: &str) -> anyhow::Result<Self> {
+    pub fn new(system: &System, config: &Config, directory: &Path, inventory: &str) -> anyhow::Result<Self> {
         let host = config.authority();
-        let (env, cluster, data_dir) = (system.hosts.env(host), CLUSTER.parse()?, folder.join("authority"));
+        let (env, cluster, data_dir) = (system.hosts.env(host), CLUSTER.parse()?, directory.join("authority"));
         let operator = OperatorSecretKey::generate(&mut generator(&*env.rng)?);
         let passphrase = SecretBytes::new(PASSPHRASE.to_vec());
         // The lowest accepted cost: every start of the authority pays it.
@@ -77,13 +77,13 @@ impl Authority {
             records: &by_passphrase,
             system: &by_operator,
         };
-        let fresh = Custody::init(&data_dir, &new, &*env.rng, env.clock.clone())?;
+        let fresh = KeyStorage::init(&data_dir, &new, &*env.rng, env.clock.clone())?;
         system.certificates.trust(fresh.ca.certificate_pem())?;
-        let inventory_file = folder.join("inventory.toml");
+        let inventory_file = directory.join("inventory.toml");
         std::fs::write(&inventory_file, inventory)?;
         let issuer = IssuerConfig {
-            data_dir: folders::issuer(&data_dir),
-            socket: folder.join("issuer.sock"),
+            data_dir: directories::issuer(&data_dir),
+            socket: directory.join("issuer.sock"),
             users: Vec::new(),
             approvals: 0,
             unseal_hours: Default::default(),
@@ -94,7 +94,7 @@ impl Authority {
         };
         let conf = AuthorityConfig {
             cluster,
-            data_dir: folders::serve(&data_dir),
+            data_dir: directories::serve(&data_dir),
             issuer: IssuerSocket { socket: issuer.socket.clone(), user: None },
             voters: (0..config.all_voters()).map(address).collect(),
             listen: ([0, 0, 0, 0], PORT).into(),
@@ -141,11 +141,11 @@ impl Authority {
 }
 
 /// Repeats the request until the keys are unsealed.
-async fn unseal(folder: PathBuf, operator: String) {
+async fn unseal(directory: PathBuf, operator: String) {
     loop {
         let with = Credential::OperatorKey(EncodedSecret::new(operator.clone()));
         let request = Request::Unseal { with, seconds: UNSEALED_S, generation: None };
-        if ask(&folder, &request).await.is_ok_and(|answer| answer.error.is_empty()) {
+        if ask(&directory, &request).await.is_ok_and(|answer| answer.error.is_empty()) {
             return;
         }
         tokio::time::sleep(AGAIN).await;

@@ -224,7 +224,7 @@ impl Callers {
             let request = question.request(&stored.id, stored.spki_sha256);
             let outcome = match client.sign_once(request.clone()).await {
                 Ok(signature) => format!("signed by {}", question.take(&request, signature)),
-                Err(refusal) => format!("{:?}", refusal.code),
+                Err(rejection) => format!("{:?}", rejection.code),
             };
             question.shared.trace.note(format_args!("{}: {caller} asks for n{name}: {outcome}", question.asked));
             question.shared.has(&what);
@@ -362,7 +362,7 @@ impl Shared {
     /// node has had the time to learn all revocations.
     fn question(self: &Arc<Self>, of: &Edge, caller: Option<&MachineId>, late: bool) -> Question {
         let is_known =
-            |machine: &&MachineId| of.process.running().is_some_and(|running| running.directory.is_revoked(machine));
+            |machine: &&MachineId| of.process.running().is_some_and(|running| running.record_index.is_revoked(machine));
         Question {
             shared: self.clone(),
             asked: of.machine.to_string(),
@@ -409,7 +409,7 @@ impl Question {
         let spki_sha256 = certificate.spki_sha256.as_ref().try_into().map_err(|_| "a digest of a wrong length")?;
         let request = self.request(&certificate.id, spki_sha256);
         let signature = client.sign(request.clone()).await;
-        let signature = signature.map_err(|refusal| format!("{:?}: {}", refusal.code, refusal.message))?;
+        let signature = signature.map_err(|rejection| format!("{:?}: {}", rejection.code, rejection.message))?;
         Ok(self.take(&request, signature))
     }
 

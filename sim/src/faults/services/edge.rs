@@ -64,17 +64,17 @@ impl Edge {
     /// A machine that is not enrolled yet.
     ///
     /// # Errors
-    /// If its folder cannot be made.
+    /// If its directory cannot be made.
     pub fn new(
         system: &System,
         config: &Config,
         (host, machine): (HostId, MachineId),
-        folder: &Path,
+        directory: &Path,
     ) -> anyhow::Result<Self> {
-        let folder = folder.join(machine.as_str());
-        let data_dir = folder.join("data");
+        let directory = directory.join(machine.as_str());
+        let data_dir = directory.join("data");
         std::fs::create_dir_all(&data_dir)?;
-        let file = |name: &str| folder.join(name);
+        let file = |name: &str| directory.join(name);
         let replica = ReplicaConfig {
             cluster: CLUSTER.parse()?,
             name: None,

@@ -56,19 +56,19 @@ pub struct Attack {
 /// A line that the audit log must contain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// Possible acts; one of them is enough.
-    pub acts: &'static [&'static str],
+    /// Possible actions; one of them is enough.
+    pub actions: &'static [&'static str],
     /// The subject; none for a line that names its subjects in the details.
     pub subject: Option<String>,
     /// Name of a detail, and a word that it contains; an empty name if no detail is needed.
     pub detail: (&'static str, String),
 }
 
-/// An act in the audit log.
+/// An action in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditEntry {
-    /// The act that was about to start.
-    pub act: String,
+    /// The action that was about to start.
+    pub action: String,
     /// Its subject.
     pub subject: String,
     /// Its details.
@@ -82,8 +82,8 @@ pub struct Closing {
     pub signed: Vec<Signed>,
     /// Attacks on policies' keys.
     pub attacks: Vec<Attack>,
-    /// Acts in the audit log.
-    pub acts: Vec<AuditEntry>,
+    /// Actions in the audit log.
+    pub actions: Vec<AuditEntry>,
     /// Lines that the audit log must contain, according to the records in the store.
     pub lines: Vec<Line>,
     /// Problems of certificates that the authority reported as stored.
@@ -94,14 +94,14 @@ pub struct Closing {
 pub fn lines(records: &Records) -> Vec<Line> {
     let mut lines = Vec::new();
     for (key, record) in records.all() {
-        let mut line = |acts, subject: Option<String>, name, word: String| {
-            lines.push(Line { acts, subject, detail: (name, word) });
+        let mut line = |actions, subject: Option<String>, name, word: String| {
+            lines.push(Line { actions, subject, detail: (name, word) });
         };
         match record {
             AnyContent::Zone(_) => line(&["add zone"], Some(key.to_string()), "", String::new()),
             AnyContent::Cert(cert) => {
-                let acts = &["store certificate", "replace certificate", "undo replacement"];
-                line(acts, Some(key.to_string()), "key", hex::encode(cert.spki_sha256));
+                let actions = &["store certificate", "replace certificate", "undo replacement"];
+                line(actions, Some(key.to_string()), "key", hex::encode(cert.spki_sha256));
             }
             AnyContent::Enrolled(one) => {
                 let subject = RecordKey::Machine(one.id.clone()).to_string();
@@ -122,7 +122,7 @@ pub fn lines(records: &Records) -> Vec<Line> {
 
 fn lines_of_rotation(rotation: &Rotation, records: &Records) -> Vec<Line> {
     let (old, new) = (rotation.replaces, rotation.generation);
-    let line = |acts, subject| Line { acts, subject: Some(subject), detail: ("", String::new()) };
+    let line = |actions, subject| Line { actions, subject: Some(subject), detail: ("", String::new()) };
     let mut lines = vec![line(&["start rotation"], format!("generation {old}"))];
     let has = |generation, states: &[State]| records.state(generation).is_some_and(|state| states.contains(&state));
     if has(new, &[State::Active, State::Retiring]) {

@@ -11,11 +11,11 @@ use cinnabar_authority_api::compile::{Vocabulary, compile};
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
 use cinnabar_runtime::ClusterId;
 
-/// Data centres with their countries. A history has the first ones, with one machine each.
+/// Data centers with their countries. A history has the first ones, with one machine each.
 const CENTERS: [(&str, &str); EDGES_MAX] = [("fra", "DE"), ("ams", "NL"), ("cdg", "FR"), ("iad", "US")];
 /// Most edge nodes of a history.
 pub const EDGES_MAX: usize = 4;
-/// Each is satisfied in one of the first two data centres.
+/// Each is satisfied in one of the first two data centers.
 pub const POLICIES: [&str; 6] = [
     "",
     "country: DE",

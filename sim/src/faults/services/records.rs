@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_authority::records::directory::names::{Candidate, listed};
+use cinnabar_authority::records::record_index::names::{Candidate, listed};
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, Generation, Hostname, Kind, RecordKey, Verifier};

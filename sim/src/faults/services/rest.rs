@@ -62,7 +62,7 @@ impl Rest {
     /// Sends a POST request until it is answered.
     ///
     /// # Errors
-    /// The code of a refusal.
+    /// The code of a rejection.
     pub async fn insist(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
         loop {
             match self.call(path, Some((Method::POST, body.clone()))).await {

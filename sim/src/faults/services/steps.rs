@@ -7,16 +7,16 @@ use cinnabar_harness::random::Random;
 use serde::{Deserialize, Serialize};
 
 use super::places::{EDGES_MAX, POLICIES};
-use crate::faults::input::{ACTIVE_MS, Act as Any, Config, Step};
+use crate::faults::input::{ACTIVE_MS, Action as Any, Config, Step};
 use crate::faults::network::HostId;
 
 /// Names that certificates serve.
 pub const NAMES: usize = 6;
 /// Mean time between two signature requests of services.
-const SIGN_EVERY_MS: u64 = 250;
+const SIGN_INTERVAL_MS: u64 = 250;
 /// Number of old records that an attacker restores, in a history with such attacks.
 const ATTACKS: usize = 4;
-/// Steps of the authority's work before and after which it may end (`authority/custody/src/failpoint.rs`).
+/// Steps of the authority's work before and after which it may end (`authority/key-storage/src/failpoint.rs`).
 const POINTS: [&str; 12] = [
     "start",
     "write public key",
@@ -35,7 +35,7 @@ const POINTS: [&str; 12] = [
 /// One step of a history that concerns the authority or the edge nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Act {
+pub enum Action {
     /// A customer stores a certificate for a name, under a policy.
     Upload { name: usize, policy: usize },
     /// A customer replaces the newest certificate of a name, with a new key.
@@ -58,7 +58,7 @@ pub enum Act {
     CutOff { host: HostId, ms: u64 },
 }
 
-impl Act {
+impl Action {
     /// Is the step a fault, and not a request?
     pub fn is_fault(&self) -> bool {
         matches!(self, Self::PutBack { .. } | Self::EndAt { .. } | Self::CutOff { .. })
@@ -93,8 +93,8 @@ struct Steps<'a> {
 }
 
 impl Steps<'_> {
-    fn put(&mut self, at_ms: u64, act: Act) {
-        self.steps.push(Step { at_ms, act: Any::Service(act) });
+    fn put(&mut self, at_ms: u64, action: Action) {
+        self.steps.push(Step { at_ms, action: Any::Service(action) });
     }
 
     fn at(&mut self) -> u64 {
@@ -106,25 +106,25 @@ impl Steps<'_> {
         let edges = self.config.edges;
         for _ in 0..4 + self.random.below(6) {
             let (at_ms, name, policy) = (self.at(), self.random.below(NAMES), self.random.below(POLICIES.len()));
-            self.put(at_ms, Act::Upload { name, policy });
+            self.put(at_ms, Action::Upload { name, policy });
             if self.random.chance(500) {
                 // Two certificates for one name at the same time.
                 let policy = self.random.below(POLICIES.len());
-                self.put(at_ms, Act::Upload { name, policy });
+                self.put(at_ms, Action::Upload { name, policy });
             }
         }
         for _ in 0..2 + self.random.below(5) {
             let (at_ms, name, policy) = (self.at(), self.random.below(NAMES), self.random.below(POLICIES.len()));
-            self.put(at_ms, Act::Replace { name, policy });
+            self.put(at_ms, Action::Replace { name, policy });
         }
-        for _ in 0..ACTIVE_MS / SIGN_EVERY_MS {
+        for _ in 0..ACTIVE_MS / SIGN_INTERVAL_MS {
             let (at_ms, edge, name) = (self.at(), self.random.below(edges), self.random.below(NAMES));
-            self.put(at_ms, Act::Sign { edge, name });
+            self.put(at_ms, Action::Sign { edge, name });
         }
         for _ in 0..10 + self.random.below(10) {
             let (at_ms, from, name) = (self.at(), self.random.below(edges), self.random.below(NAMES));
             let of = (from + 1 + self.random.below(edges - 1)) % edges;
-            self.put(at_ms, Act::Ask { from, of, name });
+            self.put(at_ms, Action::Ask { from, of, name });
         }
     }
 
@@ -133,18 +133,21 @@ impl Steps<'_> {
         let first_ms = self.random.bits() % (ACTIVE_MS / 3);
         // Two machines always stay.
         let lost = self.random.below(self.config.edges);
-        let act =
-            if self.config.edges > 2 && self.random.chance(400) { Act::Revoke { edge: lost } } else { Act::Rotate };
-        self.put(first_ms, act);
+        let action = if self.config.edges > 2 && self.random.chance(400) {
+            Action::Revoke { edge: lost }
+        } else {
+            Action::Rotate
+        };
+        self.put(first_ms, action);
         if self.random.chance(300) {
             // One machine is cut off for a whole rotation.
             let edge = self.random.below(self.config.edges);
             let host = self.config.authority() + 1 + edge;
-            self.put(first_ms + 1, Act::CutOff { host, ms: 25_000 });
-            self.put(first_ms + 2_000, Act::Exclude { edge });
+            self.put(first_ms + 1, Action::CutOff { host, ms: 25_000 });
+            self.put(first_ms + 2_000, Action::Exclude { edge });
         }
         let second_ms = self.at() * 2 / 3;
-        self.put(second_ms, Act::Rotate);
+        self.put(second_ms, Action::Rotate);
     }
 
     /// Old records are restored in one history of three, after some have been replaced.
@@ -155,7 +158,7 @@ impl Steps<'_> {
         for _ in 0..ATTACKS {
             let (at_ms, of_machine) = (ACTIVE_MS / 2 + self.at() / 2, self.random.chance(500));
             let pick = self.random.below(100);
-            self.put(at_ms, Act::PutBack { of_machine, pick });
+            self.put(at_ms, Action::PutBack { of_machine, pick });
         }
     }
 
@@ -167,16 +170,16 @@ impl Steps<'_> {
             if self.random.chance(700) {
                 let point = format!("{place} {}", self.random.pick(&POINTS));
                 // Early, because the authority passes most of these points only once, during the first rotation.
-                self.put(at_ms / 4, Act::EndAt { point });
+                self.put(at_ms / 4, Action::EndAt { point });
             } else {
-                self.steps.push(Step { at_ms, act: Any::Kill { host: authority, ms } });
+                self.steps.push(Step { at_ms, action: Any::Kill { host: authority, ms } });
             }
         }
         for _ in 0..4 + self.random.below(5) {
             let (at_ms, ms) = (self.at(), 100 + self.random.bits() % 6_000);
             let host = authority + self.random.below(1 + self.config.edges);
-            let act = match self.random.below(9) {
-                0 | 1 => Any::Service(Act::CutOff { host, ms }),
+            let action = match self.random.below(9) {
+                0 | 1 => Any::Service(Action::CutOff { host, ms }),
                 2 if host != authority => Any::PowerCut { host, ms },
                 2 | 3 => Any::Kill { host, ms },
                 4 => Any::Stop { host, ms },
@@ -188,7 +191,7 @@ impl Steps<'_> {
                 }
                 _ => Any::Clock { host, by_ms: self.random.below(20_000) as i64 - 10_000, ms },
             };
-            self.steps.push(Step { at_ms, act });
+            self.steps.push(Step { at_ms, action });
         }
     }
 }
@@ -211,10 +214,10 @@ mod tests {
             "core/src/rotation/work.rs",
             "core/src/rotation/wrapping.rs",
             "core/src/machines.rs",
-            "custody/src/directory/files.rs",
+            "key-storage/src/directory/files.rs",
         ];
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../authority");
-        let text: String = sources.iter().map(|file| std::fs::read_to_string(folder.join(file)).unwrap()).collect();
+        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../authority");
+        let text: String = sources.iter().map(|file| std::fs::read_to_string(directory.join(file)).unwrap()).collect();
         for point in POINTS {
             assert!(text.contains(&format!("\"{point}\"")), "{point}");
         }

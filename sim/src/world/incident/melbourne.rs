@@ -13,16 +13,16 @@ use crate::world::{Chart, Line, Report, Table};
 const LENGTH_S: f64 = 20.0;
 /// Processors that sign.
 const PROCESSORS: usize = 2;
-/// Rates of requests for another data centre that are computed in addition to the given one.
+/// Rates of requests for another data center that are computed in addition to the given one.
 const REMOTE: [f64; 8] = [0.0, 1.0, 2.0, 4.0, 6.0, 10.0, 30.0, 100.0];
 
-/// Load of the data centre.
+/// Load of the data center.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Signatures a second.
     #[arg(long, default_value_t = 5_000.0)]
     per_second: f64,
-    /// Signatures a second, of those, that another data centre makes.
+    /// Signatures a second, of those, that another data center makes.
     #[arg(long, default_value_t = 200.0)]
     remote_per_second: f64,
     /// Round trip to it in milliseconds.
@@ -45,7 +45,7 @@ enum Strategy {
 
 /// Simulates [`LENGTH_S`] of requests that are handled in one of the ways.
 fn run_one(args: &Args, remote_per_second: f64, way: Strategy, seed: u64) -> Results {
-    let (mut chance, patience) = (Chance::new(seed), ROUTE_DEADLINE.as_secs_f64());
+    let (mut chance, timeout) = (Chance::new(seed), ROUTE_DEADLINE.as_secs_f64());
     let (far, mut now) = (remote_per_second / args.per_second, 0.0);
     // Time at which the connection, or each processor, becomes free; the earliest on top, in nanoseconds.
     let workers = if way == Strategy::InOrder { 1 } else { PROCESSORS };
@@ -60,7 +60,7 @@ fn run_one(args: &Args, remote_per_second: f64, way: Strategy, seed: u64) -> Res
         local += usize::from(!is_far);
         let free = free_at.peek().map_or(0.0, |free| free.0 as f64 / 1e9);
         let start = free.max(now);
-        if start - now > patience {
+        if start - now > timeout {
             // Its caller has given up: it costs nothing.
             gave_up += usize::from(!is_far);
             continue;
@@ -115,7 +115,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         title: "Why far signatures held up near ones in Melbourne".to_owned(),
         model: vec![
             format!(
-                "{} requests for signatures a second come to a data centre over one connection. Most keys are \
+                "{} requests for signatures a second come to a data center over one connection. Most keys are \
                  here: a P-256 signature takes {} of a processor, as measured (docs/performance.md). Some keys are \
                  {} away and back.",
                 number(args.per_second),

@@ -1,4 +1,4 @@
-//! A pool of workers that connect to machines of another data centre, from an outdated list.
+//! A pool of workers that connect to machines of another data center, from an outdated list.
 
 use std::collections::VecDeque;
 
@@ -17,16 +17,16 @@ const POOLS: [usize; 4] = [200, 2_000, 20_000, 200_000];
 /// Numbers of listed machines that no longer exist, for the second table.
 const GONE: [usize; 5] = [0, 1, 2, 5, 10];
 
-/// Load of a large data centre.
+/// Load of a large data center.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Requests a second of a pod for signatures that another data centre makes.
+    /// Requests a second of a pod for signatures that another data center makes.
     #[arg(long, default_value_t = 80_000.0)]
     per_second: f64,
     /// Machines of a pod; they share its requests evenly.
     #[arg(long, default_value_t = 32)]
     pod: u16,
-    /// Round trip to the other data centre in milliseconds.
+    /// Round trip to the other data center in milliseconds.
     #[arg(long, default_value_t = 50.0)]
     remote_ms: f64,
     /// Time after which a connection attempt to a machine that no longer exists is given up, in milliseconds.
@@ -110,7 +110,7 @@ impl Machine<'_> {
         while self.busy < self.way.workers
             && let Some(came) = self.waiting.pop_front()
         {
-            if now - came > patience_s() {
+            if now - came > timeout_s() {
                 self.gave_up += 1;
             } else {
                 self.busy += 1;
@@ -121,7 +121,7 @@ impl Machine<'_> {
 }
 
 /// Time after which TLS clients give up, approximately.
-fn patience_s() -> f64 {
+fn timeout_s() -> f64 {
     DEADLINE_MS_MAX as f64 / 1e3
 }
 
@@ -191,7 +191,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         title: "Why a thousand times the workers did not help in the Midwest".to_owned(),
         model: vec![
             format!(
-                "A pod of {} machines gets {} requests a second for signatures that a data centre {} away makes; \
+                "A pod of {} machines gets {} requests a second for signatures that a data center {} away makes; \
                  each machine {}.",
                 args.pod,
                 number(args.per_second),
@@ -203,7 +203,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
                  exist: {gone}. A connection to one times out after {}, and the worker tries another.",
                 time(args.connect_timeout_ms / 1e3)
             ),
-            format!("Callers who wait for a worker give up after {}.", time(patience_s())),
+            format!("Callers who wait for a worker give up after {}.", time(timeout_s())),
             "Little's law: requests under way = requests a second x mean time of each.".to_owned(),
         ],
         answer: vec![
@@ -238,7 +238,7 @@ pub fn run(args: &Args, seed: u64) -> Report {
         limits: vec![
             "Which share of the list was out of date that day is not published: the second table shows several."
                 .to_owned(),
-            "Requests are spread evenly over the machines of a pod, and the other data centre is never overloaded."
+            "Requests are spread evenly over the machines of a pod, and the other data center is never overloaded."
                 .to_owned(),
         ],
         ..Report::default()

@@ -48,7 +48,7 @@ fn history(lines: &[Line]) -> History {
     History { keys: vec!["k".to_owned()], operations }
 }
 
-/// Both judges refuse it, the first one with this rule, and the second one finds the faulty answer.
+/// Both checkers refuse it, the first one with this rule, and the second one finds the faulty answer.
 fn refused_by_both(lines: &[Line], rule: Guarantee) {
     refused_by_log(lines, rule);
     let history = history(lines);
@@ -57,12 +57,12 @@ fn refused_by_both(lines: &[Line], rule: Guarantee) {
     assert!(violation.operations.len() <= history.operations.len() && !violation.operations.is_empty(), "{violation}");
 }
 
-/// The judge that uses log indexes refuses it with this rule; the values alone are no contradiction.
+/// The checker that uses log indexes refuses it with this rule; the values alone are no contradiction.
 fn refused_by_log(lines: &[Line], rule: Guarantee) {
     let history = history(lines);
     let violation = index_order::check(&history).expect_err("the log's order is broken");
     assert_eq!(violation.rule, rule, "{violation}");
-    assert_eq!(history.check().expect_err("one judge refuses").rule, rule);
+    assert_eq!(history.check().expect_err("one checker refuses").rule, rule);
 }
 
 fn accepted(lines: &[Line]) {
@@ -127,13 +127,13 @@ fn two_conditions_that_succeeded_on_one_index_are_refused() {
 }
 
 #[test]
-fn a_refusal_of_a_condition_that_held_is_refused() {
+fn a_rejection_of_a_condition_that_held_is_refused() {
     let refused = Outcome::Refused { actual: 5, index: 0 };
     refused_by_both(&[(1, 1, 2, put("a"), at(5)), (1, 3, 4, put_if(5, "b"), refused)], Guarantee::RefusedWithoutCause);
 }
 
 #[test]
-fn a_refusal_that_names_an_index_nobody_wrote_is_refused() {
+fn a_rejection_that_names_an_index_nobody_wrote_is_refused() {
     let refused = Outcome::Refused { actual: 4, index: 0 };
     refused_by_both(&[(1, 1, 2, put("a"), at(5)), (1, 3, 4, put_if(3, "b"), refused)], Guarantee::IndexNeverWritten);
 }

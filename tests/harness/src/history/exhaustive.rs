@@ -1,5 +1,5 @@
-//! A third judge that tries every order. It is too slow for more than a few operations, but too simple to be wrong. The
-//! other two judges are compared with it on thousands of tiny histories, sound and broken.
+//! A third checker that tries every order. It is too slow for more than a few operations, but too simple to be wrong.
+//! The other two checkers are compared with it on thousands of tiny histories, sound and broken.
 
 use std::collections::HashSet;
 
@@ -179,7 +179,7 @@ fn the_search_agrees_with_trying_every_order() {
 
 #[test]
 fn the_log_checker_raises_no_false_alarm_and_misses_nothing_detectable() {
-    let (mut refused, mut told) = (0, 0);
+    let (mut refused, mut named) = (0, 0);
     for seed in 0..HISTORIES {
         let history = tiny(seed);
         let operations = relevant(&history);
@@ -194,9 +194,9 @@ fn the_log_checker_raises_no_false_alarm_and_misses_nothing_detectable() {
             Outcome::Unknown => true,
         };
         if !operations.iter().any(open) {
-            told += 1;
+            named += 1;
             assert_eq!(answer.is_ok(), exists, "seed {seed}: {}", printed(&operations));
         }
     }
-    assert!(refused > HISTORIES / 5 && told > HISTORIES / 20, "{refused} refused, {told} told: no test");
+    assert!(refused > HISTORIES / 5 && named > HISTORIES / 20, "{refused} refused, {named} told: no test");
 }

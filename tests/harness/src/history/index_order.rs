@@ -1,4 +1,4 @@
-//! The judge that uses log indexes: every write names its entry, every read names the entry that it returns.
+//! The checker that uses log indexes: every write names its entry, every read names the entry that it returns.
 //!
 //! Flow: [`check_log`] compares the entries of all keys with real time; [`KeyLog`] rebuilds the entries of one key (it
 //! finds the entries of unknown writes by the values that readers saw). It then checks for every condition which entry
@@ -7,7 +7,7 @@
 //! Invariant: no false alarm. For a given order, an entry has a time range: it takes effect after everything that must
 //! come before it began (`started`), and before anything that must come after it was known (`known`). A history is
 //! refused only if this range is empty. A read of an absent key, and a delete without an answer, do not show which
-//! entry is meant: in these cases this judge accepts, and [`super::search`] decides.
+//! entry is meant: in these cases this checker accepts, and [`super::search`] decides.
 
 use std::collections::{BTreeMap, HashMap};
 

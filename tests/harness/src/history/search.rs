@@ -1,4 +1,4 @@
-//! The judge that uses only values: it looks for an order of the operations on one key that a register obeys.
+//! The checker that uses only values: it looks for an order of the operations on one key that a register obeys.
 //!
 //! Flow: [`check`] takes key after key (keys are independent, so a history is linearizable when each key's part is);
 //! [`Steps`] turns operations into steps; [`Search`] walks Wing and Gong's tree. A configuration is the set of steps
@@ -38,7 +38,7 @@ pub fn check(history: &History) -> Result<usize, Box<Violation>> {
             Answer::Order { configurations } => visited += configurations,
             Answer::NoOrder => {
                 let key = u32::try_from(key).expect("keys are numbered in 32 bits");
-                return Err(refusal(history, key, operations));
+                return Err(rejection(history, key, operations));
             }
             Answer::OutOfMemory => {
                 let key = u32::try_from(key).expect("keys are numbered in 32 bits");
@@ -52,7 +52,7 @@ pub fn check(history: &History) -> Result<usize, Box<Violation>> {
 
 /// Finds the first answer after which no order is left. A longer part of a history allows no more orders than a shorter
 /// one, so a binary search finds it.
-fn refusal(history: &History, key: u32, operations: &[Operation]) -> Box<Violation> {
+fn rejection(history: &History, key: u32, operations: &[Operation]) -> Box<Violation> {
     let mut answers: Vec<Tick> = operations.iter().map(|o| o.returned).filter(|tick| *tick != NEVER).collect();
     answers.sort_unstable();
     let (mut low, mut high) = (0, answers.len() - 1);
@@ -196,16 +196,16 @@ impl Steps {
             let kind = if expected == Some(actual) { Kind::Absurd } else { Kind::LooksAtIndex(actual) };
             return (returned != NEVER).then_some(Step { invoked, returned, kind, hint: 0 });
         }
-        let told = if let Outcome::Written { index } = outcome { Some(index) } else { None };
+        let output = if let Outcome::Written { index } = outcome { Some(index) } else { None };
         let seen = value.and_then(|value| self.evidence.seen.get(&value).copied());
-        let state = match (value, told, seen) {
+        let state = match (value, output, seen) {
             (None, _, _) => ABSENT,
             (Some(value), Some(index), _) | (Some(value), None, Some((index, _))) => self.state(value, index),
             (Some(value), None, None) if !self.evidence.loose.is_empty() => self.state(value, UNNAMED),
             (Some(_), None, None) => return None,
         };
         returned = returned.min(seen.map_or(NEVER, |(_, first)| first));
-        Some(Step { invoked, returned, kind: Kind::Writes { expected, state }, hint: told.unwrap_or(UNNAMED) })
+        Some(Step { invoked, returned, kind: Kind::Writes { expected, state }, hint: output.unwrap_or(UNNAMED) })
     }
 
     /// Positions at which everything before was answered before anything after was sent, and the state is certain.

@@ -316,7 +316,7 @@ fn one_corruption_anywhere_is_found_by_both_checkers() {
                 continue;
             }
             wounded += 1;
-            assert!(index_order::check(&history).is_err(), "{name}, seed {seed}: the log's judge accepts");
+            assert!(index_order::check(&history).is_err(), "{name}, seed {seed}: the log's checker accepts");
             let found = search::check(&history).map_err(|violation| violation.rule);
             assert_eq!(found, Err(Guarantee::NotLinearizable), "{name}, seed {seed}");
         }

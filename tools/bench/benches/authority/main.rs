@@ -28,7 +28,7 @@ struct Args {
     /// Shorter runs and fewer certificates, to check that the benchmark works.
     #[arg(long)]
     quick: bool,
-    /// Machines in the inventory, spread over 300 data centres.
+    /// Machines in the inventory, spread over 300 data centers.
     #[arg(long, default_value_t = 25_000)]
     machines: usize,
     /// Certificates in the store before the measurements.
@@ -84,11 +84,11 @@ fn run(args: Args) -> Fallible<()> {
     };
     let parent = args.out.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(parent)?;
-    // Next to the report, which is on a disk; a folder for temporary files may be in memory.
-    let folder = tempfile::Builder::new().prefix("authority-").tempdir_in(parent.canonicalize()?)?;
+    // Next to the report, which is on a disk; a directory for temporary files may be in memory.
+    let directory = tempfile::Builder::new().prefix("authority-").tempdir_in(parent.canonicalize()?)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     println!("{}, {} processors, commit {}", machine::cpu_model(), machine::cpus(), machine::commit()?);
-    let report = runtime.block_on(measured(&plan, folder.path()))?;
+    let report = runtime.block_on(measured(&plan, directory.path()))?;
     let mut whole = json!({ "cpu": machine::cpu_model(), "cpus": machine::cpus(), "commit": machine::commit()?,
         "quick": args.quick, "machines": plan.machines, "data_centers": material::DATA_CENTERS,
         "certificates": plan.certificates });
@@ -154,8 +154,8 @@ const PARTS: [Part; 4] = [
     ),
 ];
 
-async fn measured(plan: &Plan, folder: &Path) -> Fallible<Value> {
-    let (mut world, mut memory) = World::start(plan, folder)?;
+async fn measured(plan: &Plan, directory: &Path) -> Fallible<Value> {
+    let (mut world, mut memory) = World::start(plan, directory)?;
     plan.progress("measuring policy checks");
     let checks = measures::checks(plan, &world).await?;
     plan.progress("making certificates to upload");

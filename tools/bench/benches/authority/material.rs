@@ -9,14 +9,14 @@ use serde_json::json;
 
 use crate::Fallible;
 
-/// Data centres of the inventory.
+/// Data centers of the inventory.
 pub const DATA_CENTERS: usize = 300;
 /// Domain of the measured zone.
 pub const DOMAIN: &str = "measured.example";
 /// Number of RSA keys; creating one takes a tenth of a second, so certificates share them.
 const KEYS: usize = 32;
 
-/// Countries of the data centres, each with a region and the centre of its data centres' positions.
+/// Countries of the data centers, each with a region and the center of its data centers' positions.
 const COUNTRIES: [(&str, &str, f64, f64); 24] = [
     ("US", "ENAM", 39.0, -77.5),
     ("US", "WNAM", 37.4, -122.0),
@@ -44,7 +44,7 @@ const COUNTRIES: [(&str, &str, f64, f64); 24] = [
     ("KE", "AFR", -1.3, 36.8),
 ];
 
-/// The inventory, with this number of machines spread evenly over [`DATA_CENTERS`] data centres.
+/// The inventory, with this number of machines spread evenly over [`DATA_CENTERS`] data centers.
 pub fn inventory(machines: usize) -> Fallible<String> {
     let mut text = String::new();
     for n in 0..DATA_CENTERS {
@@ -64,13 +64,13 @@ pub fn inventory(machines: usize) -> Fallible<String> {
 /// Policies that have a key before the measurements, because an upload under each comes first.
 pub const KNOWN: [&str; 4] = ["", "region: EU", "(country: US) or (region: EU)", "region: EU and (not country: FR)"];
 
-/// A policy that is different for each number, with four to eight conditions; data centres in the US hold its key.
+/// A policy that is different for each number, with four to eight conditions; data centers in the US hold its key.
 pub fn policy(n: usize) -> String {
     // The countries in the policy, as bits: each set of countries gives another policy.
     let chosen = 1 + scatter(n as u64) % ((1 << 5) - 1);
     let others = ["DE", "FR", "JP", "BR", "AU"].iter().enumerate().filter(|(bit, _)| chosen >> bit & 1 == 1);
     let others: String = others.map(|(_, country)| format!(" or country: {country}")).collect();
-    // Two negated data centres make the policies different: there are 300 x 299 pairs.
+    // Two negated data centers make the policies different: there are 300 x 299 pairs.
     let (first, second) = (n % DATA_CENTERS, (n / DATA_CENTERS + n + 1) % DATA_CENTERS);
     format!("(country: US{others}) and not dc: dc{first} and not dc: dc{second}")
 }

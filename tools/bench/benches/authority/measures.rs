@@ -50,7 +50,7 @@ fn row(what: &Value, load: &Load, used: &[f64]) -> Value {
 }
 
 fn usage(world: &World) -> Usage {
-    Usage::begin(&[vec![world.rig.pid()], world.rig.cluster.pids()].concat())
+    Usage::begin(&[vec![world.fixture.pid()], world.fixture.cluster.pids()].concat())
 }
 
 /// Measures policy checks, first one at a time, then several at once.

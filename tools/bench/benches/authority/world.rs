@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_harness::Fallible;
-use cinnabar_harness::authority::{Rig, Setup};
+use cinnabar_harness::authority::{Fixture, Setup};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::Stopwatch;
 use cinnabar_harness::https::{Https, trusting};
 use cinnabar_harness::machine::rss_mib;
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::process::run;
 use cinnabar_harness::report::hundredths;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ const UNBOUND: [&str; 4] = ["--keys-max", "100000", "--changes-per-minute", "100
 /// The store and its authority.
 pub struct World {
     /// The authority with its store.
-    pub rig: Rig,
+    pub fixture: Fixture,
     /// A token of [`ZONE`].
     pub token: String,
     /// Tokens of other zones.
@@ -40,42 +40,42 @@ pub struct World {
 
 impl World {
     /// Starts the voters, fills the store, starts the authority; also returns rows about the authority's memory.
-    pub fn start(plan: &Plan, folder: &Path) -> Fallible<(Self, Vec<Value>)> {
+    pub fn start(plan: &Plan, directory: &Path) -> Fallible<(Self, Vec<Value>)> {
         let inventory = inventory(plan.machines)?;
         let setup = Setup { demo: false, inventory: &inventory, schema: None };
-        let mut rig = Rig::prepared_with(Cluster::measured(3, Folder::within(folder)), &setup);
-        rig.set_env("CINNABAR_LOG__FILTER", "warn");
+        let mut fixture = Fixture::prepared_with(Cluster::measured(3, Directory::within(directory)), &setup);
+        fixture.set_env("CINNABAR_LOG__FILTER", "warn");
         let mut memory = Vec::new();
-        let mut start = |rig: &mut Rig, what: String| {
+        let mut start = |fixture: &mut Fixture, what: String| {
             let begun = Stopwatch::start();
-            rig.start();
+            fixture.start();
             let seconds = hundredths(begun.elapsed().as_secs_f64());
-            memory.push(json!({ "what": what, "rss_mib": rss_mib(rig.pid()), "seconds": seconds }));
+            memory.push(json!({ "what": what, "rss_mib": rss_mib(fixture.pid()), "seconds": seconds }));
         };
-        start(&mut rig, format!("empty store, inventory of {} machines", plan.machines));
-        rig.stop();
+        start(&mut fixture, format!("empty store, inventory of {} machines", plan.machines));
+        fixture.stop();
         plan.progress(&format!("filling: {} machines, {} certificates", plan.machines, plan.certificates));
-        fill(plan, &rig)?;
-        start(&mut rig, format!("{} machines, {} certificates", plan.machines, plan.certificates));
-        let checker = |n| rig.zone(&format!("checker-{n}"), &format!("checker-{n}.example"), &UNBOUND);
+        fill(plan, &fixture)?;
+        start(&mut fixture, format!("{} machines, {} certificates", plan.machines, plan.certificates));
+        let checker = |n| fixture.zone(&format!("checker-{n}"), &format!("checker-{n}.example"), &UNBOUND);
         let checkers = (0..CHECKERS).map(checker).collect();
-        let (token, trust) = (rig.zone(ZONE, DOMAIN, &UNBOUND), trusting(&rig.folder.join("web.pem"))?);
-        Ok((Self { rig, token, checkers, trust }, memory))
+        let (token, trust) = (fixture.zone(ZONE, DOMAIN, &UNBOUND), trusting(&fixture.directory.join("web.pem"))?);
+        Ok((Self { fixture, token, checkers, trust }, memory))
     }
 
     /// A client with a separate connection.
     pub fn client(&self) -> Https {
-        Https::new(self.rig.customers, self.trust.clone())
+        Https::new(self.fixture.customers, self.trust.clone())
     }
 
     /// Memory of the authority, in MiB.
     pub fn rss_mib(&self) -> f64 {
-        rss_mib(self.rig.pid())
+        rss_mib(self.fixture.pid())
     }
 }
 
-fn fill(plan: &Plan, rig: &Rig) -> Fallible<()> {
-    let mut bulk = rig.bulk("inventory.toml");
+fn fill(plan: &Plan, fixture: &Fixture) -> Fallible<()> {
+    let mut bulk = fixture.bulk("inventory.toml");
     run(bulk.args(["--certificates", &plan.certificates.to_string()]), FILL_MAX)?;
     Ok(())
 }

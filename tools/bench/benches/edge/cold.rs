@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_harness::edge::EdgeRig;
+use cinnabar_harness::edge::EdgeFixture;
 use cinnabar_harness::report::{hundredths, median_of, require};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -15,7 +15,7 @@ use crate::handshake::visit;
 use crate::upload::{DOMAIN, Issuer, Shop};
 use crate::{Fallible, Plan};
 
-/// Data centre of the edge node: its machine satisfies every policy of this part.
+/// Data center of the edge node: its machine satisfies every policy of this part.
 const WHERE: &str = "fra";
 /// Number of customers that upload at the same time.
 const CUSTOMERS: usize = 8;
@@ -26,10 +26,10 @@ const HANDSHAKE_MS: f64 = 50.0;
 /// Time limit of every wait in this part.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Time between two checks.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Policies that are all different and all satisfied in Frankfurt: each one excludes a different set of other data
-/// centres, given as bits.
+/// centers, given as bits.
 fn policy(n: usize) -> String {
     let base = ["region: EU", "(region: EU or country: US)"][n / 127 % 2];
     let others = ["iad", "gru", "lhr", "nrt", "cdg", "mad", "ams"].iter().enumerate();
@@ -60,7 +60,7 @@ async fn fill(shop: &Arc<Shop>, issuer: &Arc<Issuer>, certificates: usize, polic
 /// Returns the rows of this part.
 pub async fn run(
     plan: &Plan,
-    rig: &mut EdgeRig,
+    fixture: &mut EdgeFixture,
     shop: &Arc<Shop>,
     issuer: &Arc<Issuer>,
     visitor: &TlsConnector,
@@ -68,7 +68,7 @@ pub async fn run(
     let (certificates, policies) = if plan.quick { (300, 20) } else { (10_000, 200) };
     plan.progress(&format!("cold: uploading {certificates} certificates under {policies} policies"));
     fill(shop, issuer, certificates, policies).await?;
-    let edge = rig.edge_mut(WHERE);
+    let edge = fixture.edge_mut(WHERE);
     let mut runs = Vec::new();
     for round in 0..plan.repeats {
         plan.progress(&format!("cold: start {}", round + 1));
@@ -79,7 +79,7 @@ pub async fn run(
             if begun.elapsed() > WAIT_MAX {
                 return Err("the edge node does not become ready".into());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let (ready, since) = (begun.elapsed(), Instant::now());
         let name = format!("c{}.{DOMAIN}", round * 7 % certificates);

@@ -56,10 +56,10 @@ impl Terminator {
              [log]\nfilter = \"warn\"\n",
             node.socket.display().to_string()
         );
-        let file = material.folder.join("terminate.toml");
+        let file = material.directory.join("terminate.toml");
         fs::write(&file, text)?;
         let args = [Path::new("--config"), &file];
-        let mut process = Program::built("cinnabar-terminator", "terminator", args, &material.folder).start();
+        let mut process = Program::built("cinnabar-terminator", "terminator", args, &material.directory).start();
         let begun = Instant::now();
         while !is_ready(&admin).await {
             if begun.elapsed() > READY_MAX || process.ended().is_some() {

@@ -98,7 +98,7 @@ fn run(args: &Args) -> Fallible<()> {
     };
     let parent = args.out.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(parent)?;
-    let folder = tempfile::Builder::new().prefix("edge-").tempdir_in(parent.canonicalize()?)?;
+    let directory = tempfile::Builder::new().prefix("edge-").tempdir_in(parent.canonicalize()?)?;
     let mut report = read(&args.out);
     report["cpu"] = machine::cpu_model().into();
     report["cpus"] = machine::cpus().into();
@@ -118,7 +118,7 @@ fn run(args: &Args) -> Fallible<()> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
-        let material = material::Material::create(folder.path())?;
+        let material = material::Material::create(directory.path())?;
         if wanted(Part::Stream) {
             done("stream", stream::run(&plan, &material).await?)?;
         }
@@ -129,10 +129,10 @@ fn run(args: &Args) -> Fallible<()> {
             done("handshake", handshake::run(&plan, &material).await?)?;
         }
         if wanted(Part::Peers) {
-            done("peers", peers::run(&plan, folder.path()).await?)?;
+            done("peers", peers::run(&plan, directory.path()).await?)?;
         }
         if wanted(Part::Upload) {
-            let (upload, cold) = upload::measure(&plan, folder.path()).await?;
+            let (upload, cold) = upload::measure(&plan, directory.path()).await?;
             done("upload", upload)?;
             done("cold", cold)?;
         }

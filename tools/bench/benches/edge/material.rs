@@ -1,5 +1,5 @@
 //! Input of the measurements: a CA, a signer of records, and customers' certificates with real keys. They are in a
-//! folder, so that all processes of the benchmark use the same ones.
+//! directory, so that all processes of the benchmark use the same ones.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use cinnabar_authority_api::records::{
     Cert, Content, Issued, KeyType, Machine, MachineState, PolicyIdField, PolicyRef, Signer as RecordSigner,
 };
 use cinnabar_authority_api::{CertId, Checked, Generation, MachineId, PolicyKeyVersion, Verifier};
-use cinnabar_edge::directory::{CertRef, CertView, MachineView};
+use cinnabar_edge::record_index::{CertRef, CertView, MachineView};
 use cinnabar_edge::signer::SigningKey;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::{Certificate, KeyKind};
@@ -32,9 +32,9 @@ use crate::Fallible;
 const CLUSTER: &str = "bench";
 /// The zone of all certificates.
 const ZONE: &str = "shop";
-/// The node that local services call, in the data centre `near`.
+/// The node that local services call, in the data center `near`.
 pub const NEAR: &str = "near";
-/// The node from which `near` requests signatures, in the data centre `far`.
+/// The node from which `near` requests signatures, in the data center `far`.
 pub const FAR: &str = "far";
 /// Customers' certificates: number, name, whether the key is RSA, and the node that holds the key.
 pub const CUSTOMERS: [(u8, &str, bool, &str); 4] = [
@@ -60,8 +60,8 @@ pub struct Customer {
 
 /// Certificates, keys and records for the measurements.
 pub struct Material {
-    /// Its folder.
-    pub folder: PathBuf,
+    /// Its directory.
+    pub directory: PathBuf,
     /// The certificate that visitors trust.
     pub root: Vec<u8>,
     /// The customers, in the order of [`CUSTOMERS`].
@@ -72,35 +72,35 @@ pub struct Material {
 }
 
 impl Material {
-    /// Creates the material in a folder.
-    pub fn create(folder: &Path) -> Fallible<Self> {
+    /// Creates the material in a directory.
+    pub fn create(directory: &Path) -> Fallible<Self> {
         let validity = Validity::days(9, SystemClock.unix_ms());
         let pki = CertificateAuthority::create(&CLUSTER.parse()?, validity, &SystemRng)?;
-        pki.write(&folder.join("ca.pem"), &folder.join("ca.key"), false)?;
+        pki.write(&directory.join("ca.pem"), &directory.join("ca.key"), false)?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "measured");
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        std::fs::write(folder.join("root.der"), issuer.der())?;
+        std::fs::write(directory.join("root.der"), issuer.der())?;
         for (_, hostname, rsa, _) in CUSTOMERS {
             let key = match rsa {
                 true => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?,
                 false => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?,
             };
             let leaf = CertificateParams::new(vec![hostname.to_owned()])?.signed_by(&key, &issuer)?;
-            std::fs::write(folder.join(format!("{hostname}.der")), leaf.der())?;
-            std::fs::write(folder.join(format!("{hostname}.spki")), key.subject_public_key_info())?;
-            std::fs::write(folder.join(format!("{hostname}.pk8")), key.serialized_der())?;
+            std::fs::write(directory.join(format!("{hostname}.der")), leaf.der())?;
+            std::fs::write(directory.join(format!("{hostname}.spki")), key.subject_public_key_info())?;
+            std::fs::write(directory.join(format!("{hostname}.pk8")), key.serialized_der())?;
         }
-        Self::load(folder)
+        Self::load(directory)
     }
 
     /// Reads the material that another process created.
-    pub fn load(folder: &Path) -> Fallible<Self> {
+    pub fn load(directory: &Path) -> Fallible<Self> {
         let mut material = Self {
-            pki: CertificateAuthority::load(&folder.join("ca.pem"), &folder.join("ca.key"))?,
-            root: std::fs::read(folder.join("root.der"))?,
-            folder: folder.to_owned(),
+            pki: CertificateAuthority::load(&directory.join("ca.pem"), &directory.join("ca.key"))?,
+            root: std::fs::read(directory.join("root.der"))?,
+            directory: directory.to_owned(),
             customers: Vec::new(),
             cluster: CLUSTER.parse()?,
             records: RecordSigningKey::from_bytes(&[7; 32]),
@@ -112,7 +112,7 @@ impl Material {
     }
 
     fn customer(&self, (n, hostname, rsa, held_by): (u8, &'static str, bool, &'static str)) -> Fallible<Customer> {
-        let file = |ending: &str| std::fs::read(self.folder.join(format!("{hostname}.{ending}")));
+        let file = |ending: &str| std::fs::read(self.directory.join(format!("{hostname}.{ending}")));
         let policy = Policy::parse("country: DE")?;
         let key_type = if rsa { KeyType::Rsa(2048) } else { KeyType::P256 };
         let spki = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &file("spki")?);
@@ -197,9 +197,9 @@ impl Material {
         let validity = Validity::days(1, SystemClock.unix_ms());
         let identity = format!("spiffe://{CLUSTER}/edge/{name}");
         let issued = self.pki.issue(&identity.parse()?, &[], validity, &SystemRng)?;
-        let path = |end: &str| self.folder.join(format!("{name}.{end}"));
+        let path = |end: &str| self.directory.join(format!("{name}.{end}"));
         issued.write(&path("pem"), &path("key"), true)?;
-        let files = TlsFiles { ca: self.folder.join("ca.pem"), cert: path("pem"), key: path("key") };
+        let files = TlsFiles { ca: self.directory.join("ca.pem"), cert: path("pem"), key: path("key") };
         Ok(Tls::load(&files, &self.cluster, Env::system().clock)?)
     }
 }

@@ -10,19 +10,19 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
-use cinnabar_edge::directory::{CertRef, CertView, Holder, Holders, MachineView};
 use cinnabar_edge::distance::{Distances, DistantNet};
 use cinnabar_edge::limits::PEER_CONNECTIONS_MAX;
+use cinnabar_edge::record_index::{CertRef, CertView, Holder, Holders, MachineView};
 use cinnabar_edge::router::{Peers, Router, RouterConfig};
 use cinnabar_edge::server::rates::{Rates, SignRates};
 use cinnabar_edge::server::sign::{Keys, Records, SignParams, SignService};
 use cinnabar_edge::server::{serve_local, serve_peers, signer};
 use cinnabar_edge::signer::{SignMetrics, Signer, SigningKey};
-use cinnabar_edge_api::Refusal;
+use cinnabar_edge_api::Rejection;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::proto::{self, Certificate, CertificatesRequest, CertificatesResponse};
-use cinnabar_edge_api::refusal::RefusalCode;
+use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::cpus;
 use cinnabar_runtime::{Env, Shutdown, telemetry};
@@ -57,7 +57,7 @@ impl Node {
     /// Starts a node; it holds its own keys from [`crate::material::CUSTOMERS`].
     pub async fn start(material: &Material, name: &str) -> Fallible<Self> {
         let helper = Helper::start()?;
-        let answer = helper.ask(json!({ "start": name, "folder": material.folder })).await?;
+        let answer = helper.ask(json!({ "start": name, "directory": material.directory })).await?;
         let text = |field: &str| answer[field].as_str().map(str::to_owned).ok_or("an answer without a place");
         Ok(Self { address: text("address")?, socket: text("socket")?.into(), helper })
     }
@@ -100,7 +100,7 @@ pub fn serve() -> Fallible<()> {
 fn answer(runtime: &Runtime, running: &mut Option<Inside>, question: &Value) -> Fallible<Value> {
     let text = |field: &str| question[field].as_str().ok_or(format!("{field} is missing"));
     if let Ok(name) = text("start") {
-        let material = Material::load(Path::new(text("folder")?))?;
+        let material = Material::load(Path::new(text("directory")?))?;
         let inside = runtime.block_on(async { Inside::start(&material, name) })?;
         let answer = json!({ "address": inside.address, "socket": inside.socket });
         *running = Some(inside);
@@ -176,7 +176,7 @@ impl Inside {
             metrics.clone(),
             shutdown.clone(),
         ));
-        let socket = material.folder.join(format!("{name}-{}.sock", std::process::id()));
+        let socket = material.directory.join(format!("{name}-{}.sock", std::process::id()));
         let shown = material.customers.iter().map(|customer| (customer.hostname, customer.shown.clone())).collect();
         let routes = Routes::new(signer(service)).add_service(AgentServer::new(Names { me: name.to_owned(), shown }));
         let (listener, listed) = (UnixListener::bind(&socket)?.into(), vec![rustix::process::getuid().as_raw()]);
@@ -216,8 +216,8 @@ struct Facts {
 }
 
 impl Records for Facts {
-    fn cert(&self, _: &ZoneId, id: &CertId) -> Result<CertRef, Refusal> {
-        self.certs.get(id).cloned().ok_or_else(|| Refusal::new(RefusalCode::UnknownCertificate, "none"))
+    fn cert(&self, _: &ZoneId, id: &CertId) -> Result<CertRef, Rejection> {
+        self.certs.get(id).cloned().ok_or_else(|| Rejection::new(RejectionCode::UnknownCertificate, "none"))
     }
 
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
@@ -232,11 +232,11 @@ impl Records for Facts {
         self.holders.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn may_sign_local(&self) -> Result<(), Refusal> {
+    fn may_sign_local(&self) -> Result<(), Rejection> {
         Ok(())
     }
 
-    fn may_sign_for_others(&self) -> Result<(), Refusal> {
+    fn may_sign_for_others(&self) -> Result<(), Rejection> {
         Ok(())
     }
 }
@@ -248,9 +248,9 @@ impl Peers for Facts {
 }
 
 impl Keys for Facts {
-    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Refusal>> {
+    fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Rejection>> {
         let held = self.keys.get(&cert.cert.id).cloned();
-        Box::pin(async { held.ok_or_else(|| Refusal::new(RefusalCode::NotPermitted, "not held here")) })
+        Box::pin(async { held.ok_or_else(|| Rejection::new(RejectionCode::NotPermitted, "not held here")) })
     }
 }
 

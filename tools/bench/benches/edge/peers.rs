@@ -13,7 +13,7 @@ use std::sync::Arc;
 use cinnabar_edge_api::Input;
 use cinnabar_harness::closed_loop::closed_loop;
 use cinnabar_harness::deadline::eventually;
-use cinnabar_harness::edge::{EdgeRig, READY_MAX};
+use cinnabar_harness::edge::{EdgeFixture, READY_MAX};
 use cinnabar_harness::machine::{Usage, cpus};
 use cinnabar_harness::ports::free_address;
 use cinnabar_harness::process::{Child, Program, installed};
@@ -35,7 +35,7 @@ use crate::{Fallible, Plan, sign, upload};
 
 /// Number of clients, each with one connection at a time.
 const CLIENTS: usize = 16;
-/// The data centre that holds the keys, and one that asks it.
+/// The data center that holds the keys, and one that asks it.
 const WHERE: [&str; 2] = ["fra", "iad"];
 /// Maximum processor time as a multiple of nginx's: with the key on the machine, and with the key elsewhere.
 const TIMES_NGINX: (f64, f64) = (1.0, 1.1);
@@ -75,8 +75,8 @@ impl Drop for Server {
     }
 }
 
-fn nginx(at: SocketAddr, folder: &Path) -> String {
-    let dir = folder.display();
+fn nginx(at: SocketAddr, directory: &Path) -> String {
+    let dir = directory.display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
     let sites = [false, true].map(host).map(|host| {
         format!(
@@ -93,8 +93,8 @@ fn nginx(at: SocketAddr, folder: &Path) -> String {
     )
 }
 
-fn haproxy(at: SocketAddr, folder: &Path) -> String {
-    let sites = [false, true].map(host).map(|host| format!(" crt {}/{host}.pem", folder.display()));
+fn haproxy(at: SocketAddr, directory: &Path) -> String {
+    let sites = [false, true].map(host).map(|host| format!(" crt {}/{host}.pem", directory.display()));
     format!(
         "global\n  maxconn 1000\ndefaults\n  mode http\n  timeout connect 5s\n  \
          timeout client 30s\n  timeout server 30s\nfrontend all\n  bind {at} ssl{}\n  \
@@ -112,23 +112,28 @@ fn children(parent: u32) -> impl Iterator<Item = u32> {
 }
 
 /// Starts another server with the same certificates; none if it is not installed.
-fn other(rig: &EdgeRig, name: &'static str, args: &[&str], config: fn(SocketAddr, &Path) -> String) -> Option<Server> {
+fn other(
+    fixture: &EdgeFixture,
+    name: &'static str,
+    args: &[&str],
+    config: fn(SocketAddr, &Path) -> String,
+) -> Option<Server> {
     let (program, address) = (installed(name)?, free_address());
-    let file = rig.rig.folder.join(format!("{name}.conf"));
-    fs::write(&file, config(address, rig.rig.folder.path())).ok()?;
+    let file = fixture.core.directory.join(format!("{name}.conf"));
+    fs::write(&file, config(address, fixture.core.directory.path())).ok()?;
     let args = args.iter().map(Path::new).chain([file.as_path()]);
     let process = Program::other(&program, args, file.with_extension("log")).start();
     let pid = process.id();
     let mut server = Server { name, address, pids: vec![pid], signer: None, process: Some(process) };
-    let client = client(rig, CASES[0]).ok()?;
+    let client = client(fixture, CASES[0]).ok()?;
     eventually(READY_MAX, name, || Handle::current().block_on(visit(&client, address, host(false))).ok());
     server.pids.extend(children(pid));
     Some(server)
 }
 
-fn client(rig: &EdgeRig, (_, _, version, resumes): Case) -> Fallible<TlsConnector> {
+fn client(fixture: &EdgeFixture, (_, _, version, resumes): Case) -> Fallible<TlsConnector> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(rig.shop_ca())?)?;
+    roots.add(CertificateDer::from_pem_file(fixture.shop_ca())?)?;
     let mut provider = default_provider();
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     provider.cipher_suites.retain(|suite| format!("{suite:?}").contains("AES_128"));
@@ -153,10 +158,10 @@ async fn visit(client: &TlsConnector, address: SocketAddr, host: &'static str) -
     Ok(stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed))
 }
 
-async fn measure(plan: &Plan, rig: &EdgeRig, server: &Server, case: Case) -> Fallible<Value> {
+async fn measure(plan: &Plan, fixture: &EdgeFixture, server: &Server, case: Case) -> Fallible<Value> {
     let ((name, rsa, _, resumes), address) = (case, server.address);
     // Each client has its own sessions.
-    let clients = Arc::new((0..CLIENTS).map(|_| client(rig, case)).collect::<Fallible<Vec<_>>>()?);
+    let clients = Arc::new((0..CLIENTS).map(|_| client(fixture, case)).collect::<Fallible<Vec<_>>>()?);
     for client in clients.iter() {
         visit(client, address, host(rsa)).await?;
     }
@@ -184,7 +189,7 @@ fn bare_us(plan: &Plan, rsa: bool) -> Fallible<f64> {
 }
 
 /// Measures all servers in turns. Ratios compare the runs of one turn.
-async fn compare(plan: &Plan, rig: &EdgeRig, servers: &[Server], case: Case) -> Fallible<Vec<Value>> {
+async fn compare(plan: &Plan, fixture: &EdgeFixture, servers: &[Server], case: Case) -> Fallible<Vec<Value>> {
     let (name, rsa, _, resumes) = case;
     let servers: Vec<&Server> = servers.iter().filter(|server| !resumes || server.signer.is_none()).collect();
     let mut runs = vec![Vec::new(); servers.len()];
@@ -192,7 +197,7 @@ async fn compare(plan: &Plan, rig: &EdgeRig, servers: &[Server], case: Case) -> 
         plan.progress(&format!("peers: {name}, turn {}", turn + 1));
         let mut nginx = None;
         for (server, runs) in servers.iter().zip(&mut runs) {
-            let mut row = measure(plan, rig, server, case).await?;
+            let mut row = measure(plan, fixture, server, case).await?;
             nginx = nginx.or_else(|| (server.name == "nginx").then(|| row.clone()));
             for (field, ratio) in [("cpu_us", "times_nginx"), ("per_second", "rate_of_nginx")] {
                 row[ratio] = json!(nginx.as_ref().map(|nginx| hundredths(number(&row[field]) / number(&nginx[field]))));
@@ -217,33 +222,34 @@ async fn compare(plan: &Plan, rig: &EdgeRig, servers: &[Server], case: Case) -> 
 }
 
 /// Returns the rows of this part.
-pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.to_owned();
-    let (rig, servers) = tokio::task::spawn_blocking(move || {
-        let rig = upload::system(&folder, &WHERE, |_, _| 0);
+pub async fn run(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
+    let directory = directory.to_owned();
+    let (fixture, servers) = tokio::task::spawn_blocking(move || {
+        let fixture = upload::system(&directory, &WHERE, |_, _| 0);
         for rsa in [false, true] {
-            rig.upload(host(rsa), &[host(rsa)], rsa, "country: DE");
-            rig.await_served(host(rsa));
+            fixture.upload(host(rsa), &[host(rsa)], rsa, "country: DE");
+            fixture.await_served(host(rsa));
             // haproxy looks for the key under this name.
-            let [key, copy] = ["key", "pem.key"].map(|ending| rig.rig.folder.join(format!("{}.{ending}", host(rsa))));
+            let [key, copy] =
+                ["key", "pem.key"].map(|ending| fixture.core.directory.join(format!("{}.{ending}", host(rsa))));
             fs::copy(key, copy).expect("the key was just written");
         }
         let ours = |name, id, signer| {
-            let edge = rig.edge(id);
+            let edge = fixture.edge(id);
             Some(Server { name, address: edge.visitors, pids: edge.pids().to_vec(), signer, process: None })
         };
         let servers = [
-            other(&rig, "nginx", &["-e", "stderr", "-c"], nginx),
-            other(&rig, "haproxy", &["-db", "-f"], haproxy),
+            other(&fixture, "nginx", &["-e", "stderr", "-c"], nginx),
+            other(&fixture, "haproxy", &["-db", "-f"], haproxy),
             ours("key here", WHERE[0], None),
-            ours("key elsewhere", WHERE[1], Some(rig.edge(WHERE[0]).pids()[0])),
+            ours("key elsewhere", WHERE[1], Some(fixture.edge(WHERE[0]).pids()[0])),
         ];
-        (rig, servers.into_iter().flatten().collect::<Vec<_>>())
+        (fixture, servers.into_iter().flatten().collect::<Vec<_>>())
     })
     .await?;
     let mut rows = Vec::new();
     for case in CASES {
-        rows.extend(compare(plan, &rig, &servers, case).await?);
+        rows.extend(compare(plan, &fixture, &servers, case).await?);
     }
     Ok(rows)
 }

@@ -79,9 +79,9 @@ async fn steady(client: &EdgeClient, request: &SignRequest, per_second: f64, len
     while let Some(answered) = open.join_next().await {
         match answered? {
             (Ok(_), took) => load.times.saturating_record(u64::try_from(took.as_nanos())?),
-            (Err(refusal), _) => {
+            (Err(rejection), _) => {
                 load.errors += 1;
-                load.problem.get_or_insert(refusal.to_string());
+                load.problem.get_or_insert(rejection.to_string());
             }
         }
     }
@@ -174,9 +174,9 @@ async fn overhead(plan: &Plan, material: &Material, near: &Node) -> Fallible<Vec
 /// Waits until the overloaded machine is no longer ejected.
 async fn answers_again(client: &EdgeClient, customer: &Customer) -> Fallible<()> {
     let start = Instant::now();
-    while let Err(refusal) = client.sign(customer.request()).await {
+    while let Err(rejection) = client.sign(customer.request()).await {
         if start.elapsed() > AGAIN_MAX {
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -231,22 +231,22 @@ async fn request_for(client: &EdgeClient, hostname: &str, scheme: Scheme) -> Fal
 }
 
 /// Measures local signatures together with as many far ones, and only local ones, in turns. These are whole edge nodes,
-/// which read their records from the directory.
-async fn mixed(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.to_owned();
-    let rig = tokio::task::spawn_blocking(move || {
-        let rig = upload::system(&folder, &["fra", "iad"], |_, _| SLOW_US);
+/// which read their records from the record index.
+async fn mixed(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
+    let directory = directory.to_owned();
+    let fixture = tokio::task::spawn_blocking(move || {
+        let fixture = upload::system(&directory, &["fra", "iad"], |_, _| SLOW_US);
         for (place, policy) in [("local", "country: US"), ("far", "country: DE")] {
             for (key, rsa) in [("p256", false), ("rsa", true)] {
                 let name = format!("{place}-{key}.shop.example");
-                rig.upload(&name, &[&name], rsa, policy);
-                rig.await_served(&name);
+                fixture.upload(&name, &[&name], rsa, policy);
+                fixture.await_served(&name);
             }
         }
-        rig
+        fixture
     })
     .await?;
-    let (client, mut rows) = (EdgeClient::new(&rig.edge("iad").socket()), Vec::new());
+    let (client, mut rows) = (EdgeClient::new(&fixture.edge("iad").socket()), Vec::new());
     for (key, name, scheme) in
         [("P-256", "p256", Scheme::EcdsaSecp256r1Sha256), ("RSA-2048", "rsa", Scheme::RsaPssRsaeSha256)]
     {
@@ -285,7 +285,7 @@ pub async fn run(plan: &Plan, material: &Material) -> Fallible<Vec<Value>> {
     plan.progress("remote: 20 ms away");
     let mut rows = overhead(plan, material, &near).await?;
     plan.progress("remote: local signatures during remote ones");
-    rows.extend(mixed(plan, &material.folder).await?);
+    rows.extend(mixed(plan, &material.directory).await?);
     near.knows(&far, 0).await?;
     plan.progress("remote: as many as can be, and more");
     rows.extend(throughput(plan, material, &near).await?);

@@ -9,7 +9,7 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKey, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use cinnabar_edge::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
-use cinnabar_edge_api::{Input, Refusal, Scheme};
+use cinnabar_edge_api::{Input, Rejection, Scheme};
 use cinnabar_harness::machine::cpus;
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::env::SystemClock;
@@ -63,7 +63,7 @@ fn queued(span: Duration, signer: &Arc<Signer>, work: impl Fn() -> Work + Clone 
                     signed += 1;
                     tokio::task::yield_now().await;
                 }
-                Ok::<u64, Refusal>(signed)
+                Ok::<u64, Rejection>(signed)
             }));
         }
         let mut signed = 0;

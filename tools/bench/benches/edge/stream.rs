@@ -28,7 +28,7 @@ pub async fn ask(plan: &Plan, client: &EdgeClient, customer: &Customer, clients:
         async move {
             let request = (*request).clone();
             let answer = if stream { client.sign(request).await } else { client.sign_once(request).await };
-            answer.map(drop).map_err(|refusal| refusal.to_string())
+            answer.map(drop).map_err(|rejection| rejection.to_string())
         }
     })
     .await

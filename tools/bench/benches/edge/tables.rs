@@ -89,7 +89,7 @@ pub fn part(name: &str, rows: &[Value]) -> String {
         "stream" => {
             ("Signatures through the Unix socket; processor time of the edge node, and with its client's", STREAM)
         }
-        "remote" => ("Signatures by another data centre", REMOTE),
+        "remote" => ("Signatures by another data center", REMOTE),
         "peers" => ("Visits of 16 clients, and the processor time of the visited machine for each", PEERS),
         "upload" => (
             "From an upload's first byte to a verified handshake at every edge node of the demonstration, no distances",

@@ -1,4 +1,4 @@
-//! Time from an upload to a handshake at every edge node: complete data centres, without simulated distances.
+//! Time from an upload to a handshake at every edge node: complete data centers, without simulated distances.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_harness::authority::{Rig, Setup};
+use cinnabar_harness::authority::{Fixture, Setup};
 use cinnabar_harness::closed_loop::histogram;
 use cinnabar_harness::cluster::Cluster;
-use cinnabar_harness::edge::EdgeRig;
+use cinnabar_harness::edge::EdgeFixture;
 use cinnabar_harness::https::{Https, trusting};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require};
 use cinnabar_harness::sites;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -29,10 +29,10 @@ const ZONE: &str = "measured";
 pub const DOMAIN: &str = "measured.example";
 /// A policy that already has a key.
 pub const KNOWN: &str = "region: EU and (not country: FR)";
-/// The data centres.
+/// The data centers.
 const WHERE: [&str; 6] = ["iad", "lhr", "cdg", "fra", "mad", "nrt"];
 /// Time between two visits of an edge node that does not serve the name yet.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum wait for an edge node to serve an upload.
 const SERVED_MAX: Duration = Duration::from_secs(20);
 /// Maximum time from an upload until every edge node serves it, p99, in milliseconds.
@@ -67,23 +67,23 @@ impl Issuer {
     }
 }
 
-/// Starts some of the data centres in `sites`, at these distances.
-pub fn system(folder: &Path, data_centers: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> EdgeRig {
+/// Starts some of the data centers in `sites`, at these distances.
+pub fn system(directory: &Path, data_centers: &[&'static str], round_trip_us: fn(&str, &str) -> u32) -> EdgeFixture {
     let setup = Setup { demo: true, inventory: &sites::inventory(), schema: None };
-    let mut rig = Rig::prepared_with(Cluster::measured(3, Folder::within(folder)), &setup);
-    rig.start();
-    let rig = EdgeRig::routed(rig, data_centers, round_trip_us, "");
-    rig.upload("known", &["shop.example"], false, KNOWN);
-    rig
+    let mut fixture = Fixture::prepared_with(Cluster::measured(3, Directory::within(directory)), &setup);
+    fixture.start();
+    let fixture = EdgeFixture::routed(fixture, data_centers, round_trip_us, "");
+    fixture.upload("known", &["shop.example"], false, KNOWN);
+    fixture
 }
 
 impl Shop {
-    fn new(rig: &EdgeRig) -> Fallible<Self> {
+    fn new(fixture: &EdgeFixture) -> Fallible<Self> {
         Ok(Self {
-            edges: rig.edges.iter().map(|edge| edge.visitors).collect(),
-            customers: rig.rig.customers,
-            trust: trusting(&rig.rig.folder.join("web.pem"))?,
-            token: rig.rig.zone(ZONE, DOMAIN, &["--keys-max", "100000", "--changes-per-minute", "100000"]),
+            edges: fixture.edges.iter().map(|edge| edge.visitors).collect(),
+            customers: fixture.core.customers,
+            trust: trusting(&fixture.core.directory.join("web.pem"))?,
+            token: fixture.core.zone(ZONE, DOMAIN, &["--keys-max", "100000", "--changes-per-minute", "100000"]),
         })
     }
 
@@ -113,7 +113,7 @@ impl Shop {
                     if begun.elapsed() > SERVED_MAX {
                         return Err(format!("{edge} does not serve {name}: {problem}"));
                     }
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 Ok(begun.elapsed())
             });
@@ -127,17 +127,17 @@ impl Shop {
     }
 }
 
-/// A new policy for the same machines: each one names a different set of other data centres, given as bits.
-fn unheard_of(n: usize) -> String {
+/// A new policy for the same machines: each one names a different set of other data centers, given as bits.
+fn unused_policy(n: usize) -> String {
     let others = ["iad", "gru", "lhr", "nrt"].iter().enumerate().filter(|(bit, _)| (n + 1) >> bit & 1 == 1);
     others.fold(KNOWN.to_owned(), |policy, (_, name)| format!("{policy} and (not dc: {name})"))
 }
 
 /// Returns the rows of both parts that need a complete system.
-pub async fn measure(plan: &Plan, folder: &Path) -> Fallible<(Vec<Value>, Vec<Value>)> {
+pub async fn measure(plan: &Plan, directory: &Path) -> Fallible<(Vec<Value>, Vec<Value>)> {
     plan.progress("upload: starting the system");
-    let mut rig = system(folder, &WHERE, |_, _| 0);
-    let shop = Arc::new(Shop::new(&rig)?);
+    let mut fixture = system(directory, &WHERE, |_, _| 0);
+    let shop = Arc::new(Shop::new(&fixture)?);
     let (issuer, customer) = (Arc::new(Issuer::new()?), shop.customer());
     let visitor = visitor(issuer.0.der())?;
     let mut rows = Vec::new();
@@ -145,7 +145,7 @@ pub async fn measure(plan: &Plan, folder: &Path) -> Fallible<(Vec<Value>, Vec<Va
         plan.progress(&format!("upload: the policy {what}"));
         let (mut answers, mut times) = (histogram(), histogram());
         for n in 0..count {
-            let policy = if what == "new" { unheard_of(n) } else { KNOWN.to_owned() };
+            let policy = if what == "new" { unused_policy(n) } else { KNOWN.to_owned() };
             let name = format!("{}{n}.{DOMAIN}", &what[..1]);
             let body = issuer.body(&name, &policy)?;
             let (answered, everywhere) = shop.everywhere(&customer, &visitor, &name, body).await?;
@@ -160,6 +160,6 @@ pub async fn measure(plan: &Plan, folder: &Path) -> Fallible<(Vec<Value>, Vec<Va
         }
         rows.push(row);
     }
-    let cold = cold::run(plan, &mut rig, &shop, &issuer, &visitor).await?;
+    let cold = cold::run(plan, &mut fixture, &shop, &issuer, &visitor).await?;
     Ok((rows, cold))
 }

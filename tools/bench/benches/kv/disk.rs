@@ -12,7 +12,7 @@ use std::time::Duration;
 use cinnabar_harness::closed_loop::scatter;
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::machine::disk_mib;
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require};
 use cinnabar_kv_api::Client;
 use serde_json::{Value, json};
@@ -28,12 +28,12 @@ const RECORDS: u64 = 184_000;
 const OVERWRITES: u64 = 2;
 /// Records in one write.
 const BATCH: u64 = 16;
-/// Maximum size of a node's folder, as a multiple of the size of its live records.
+/// Maximum size of a node's directory, as a multiple of the size of its live records.
 const DISK_OVER_LIVE_MAX: f64 = 2.0;
 /// Pause after writing, in which the state is flushed and the log is purged; each happens once per second.
 pub const REST: Duration = Duration::from_secs(5);
 /// Time between two measurements during the writes.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 fn value_bytes(record: u64) -> u64 {
     let (least, most) = if record.is_multiple_of(4) { (3 << 10, 20 << 10) } else { (2 << 10, 6 << 10) };
@@ -55,11 +55,11 @@ async fn load(client: Client, next: Arc<AtomicU64>, records: u64) -> Fallible<u6
 }
 
 /// Returns a row for each node.
-pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.join("disk");
-    std::fs::create_dir_all(&folder)?;
+pub async fn run(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
+    let directory = directory.join("disk");
+    std::fs::create_dir_all(&directory)?;
     let records = if plan.quick { RECORDS / 10 } else { RECORDS };
-    let mut cluster = Cluster::measured(3, Folder::within(&folder));
+    let mut cluster = Cluster::measured(3, Directory::within(&directory));
     let leader = cluster.await_leader(None);
     let mut nodes = cluster.names_of(true);
     cluster.add_replica("replica", &[&leader]);
@@ -74,7 +74,7 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
     let mut peaks = vec![0.0; nodes.len()];
     while loaders.iter().any(|loader| !loader.is_finished()) {
         nodes.iter().zip(&mut peaks).for_each(|(node, peak)| *peak = size(node).max(*peak));
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     for loader in loaders {
         cluster.reach("replica", loader.await??, FOLLOW_MAX).await;
@@ -99,6 +99,6 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
         rows.push(row);
     }
     drop(cluster);
-    std::fs::remove_dir_all(&folder)?;
+    std::fs::remove_dir_all(&directory)?;
     Ok(rows)
 }

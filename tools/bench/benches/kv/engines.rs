@@ -23,7 +23,7 @@ const TABLE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 /// Number of records in one batch while loading: the number that a node's flusher moves at once.
 const BATCH: u64 = 400;
 /// Time between two syncs that make the written records durable.
-const DURABLE_EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Kinds of engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,13 +48,13 @@ enum Store {
 }
 
 impl Store {
-    fn open(kind: Kind, folder: &Path, cache_bytes: u64) -> Fallible<Self> {
-        std::fs::create_dir_all(folder)?;
+    fn open(kind: Kind, directory: &Path, cache_bytes: u64) -> Fallible<Self> {
+        std::fs::create_dir_all(directory)?;
         match kind {
-            Kind::Sled => Ok(Self::Sled(SledEngine::open(folder, cache_bytes)?)),
+            Kind::Sled => Ok(Self::Sled(SledEngine::open(directory, cache_bytes)?)),
             Kind::Redb => {
                 let db =
-                    Database::builder().set_cache_size(usize::try_from(cache_bytes)?).create(folder.join("redb"))?;
+                    Database::builder().set_cache_size(usize::try_from(cache_bytes)?).create(directory.join("redb"))?;
                 let begin = db.begin_write()?;
                 begin.open_table(TABLE)?;
                 begin.commit()?;
@@ -98,7 +98,7 @@ impl Store {
         let (start, mut durable_at) = (Instant::now(), Instant::now());
         let batches = keys.div_ceil(BATCH);
         for n in 0..batches {
-            let durable = durable_at.elapsed() > DURABLE_EVERY || n + 1 == batches;
+            let durable = durable_at.elapsed() > SYNC_INTERVAL || n + 1 == batches;
             self.write(n * BATCH..((n + 1) * BATCH).min(keys), generation, durable)?;
             if durable {
                 durable_at = Instant::now();
@@ -113,7 +113,7 @@ impl Store {
         while !stop.load(Ordering::Relaxed) {
             let due = start + Duration::from_secs(1) * u32::try_from(n)? / per_second;
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let durable = durable_at.elapsed() > DURABLE_EVERY;
+            let durable = durable_at.elapsed() > SYNC_INTERVAL;
             let record = scatter(n) % keys;
             self.write(record..record + 1, 2, durable)?;
             if durable {
@@ -154,7 +154,7 @@ pub struct Rows {
 /// Options of a measurement.
 pub struct Plan {
     pub kind: Kind,
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     pub keys: u64,
     pub cache_bytes: u64,
     /// Duration of each run of reads.
@@ -168,12 +168,12 @@ pub struct Plan {
 /// Loads an engine, reads it first without and then with concurrent writes, opens it again, and overwrites all records.
 pub fn measure(plan: &Plan) -> Fallible<Rows> {
     let Plan { kind, keys, cache_bytes, length, writes: per_second, overwrites, .. } = *plan;
-    let folder = plan.folder.as_path();
+    let directory = plan.directory.as_path();
     let what = |load: &str| {
         json!({ "system": kind.name(), "load": load, "keys": keys, "cache_mib": cache_bytes >> 20, "clients": 1,
             "value_bytes": VALUE_BYTES })
     };
-    let store = Store::open(kind, folder, cache_bytes)?;
+    let store = Store::open(kind, directory, cache_bytes)?;
     let loaded = store.load(keys, 0)?;
     // Every key is read once, to fill the cache.
     for n in 0..keys {
@@ -193,7 +193,7 @@ pub fn measure(plan: &Plan) -> Fallible<Rows> {
     reads.push(under_writes);
     drop(store);
     let start = Instant::now();
-    let store = Store::open(kind, folder, cache_bytes)?;
+    let store = Store::open(kind, directory, cache_bytes)?;
     store.read(key(0).as_bytes())?.ok_or("nothing is there after a restart")?;
     let restart = json!({ "system": kind.name(), "what": "open and read one", "keys": keys,
         "value_bytes": VALUE_BYTES, "seconds": hundredths(start.elapsed().as_secs_f64()) });
@@ -203,7 +203,7 @@ pub fn measure(plan: &Plan) -> Fallible<Rows> {
     for generation in 1..=overwrites {
         store.load(keys, generation)?;
     }
-    let (live, on_disk) = (live_bytes(keys) as f64 / f64::from(1 << 20), disk_mib(folder));
+    let (live, on_disk) = (live_bytes(keys) as f64 / f64::from(1 << 20), disk_mib(directory));
     let disk = json!({ "system": kind.name(), "what": format!("after {overwrites} overwrites"), "keys": keys,
         "value_bytes": VALUE_BYTES, "live_mib": live.round(), "disk_mib": on_disk,
         "disk_over_live": hundredths(on_disk / live), "load_seconds": hundredths(loaded) });

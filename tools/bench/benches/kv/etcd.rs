@@ -101,15 +101,15 @@ impl Etcd {
         Ok(text.lines().next().unwrap_or_default().replace("etcd Version: ", ""))
     }
 
-    /// Starts three nodes in a folder.
-    pub async fn start(program: &Path, folder: &Path) -> Fallible<Self> {
-        std::fs::create_dir_all(folder)?;
+    /// Starts three nodes in a directory.
+    pub async fn start(program: &Path, directory: &Path) -> Fallible<Self> {
+        std::fs::create_dir_all(directory)?;
         let all: Vec<u16> = (0..6).map(|_| free_address().port()).collect();
         let (ports, peers) = all.split_at(3);
         let members: Vec<String> = (0..3).map(|n| format!("e{n}=http://127.0.0.1:{}", peers[n])).collect();
         let mut nodes = Vec::new();
         for n in 0..3 {
-            let data: PathBuf = folder.join(format!("e{n}"));
+            let data: PathBuf = directory.join(format!("e{n}"));
             let (clients, peer) = (format!("http://127.0.0.1:{}", ports[n]), format!("http://127.0.0.1:{}", peers[n]));
             let args = [
                 ("--name", format!("e{n}")),
@@ -122,7 +122,7 @@ impl Etcd {
                 ("--quota-backend-bytes", QUOTA_BYTES.to_string()),
             ];
             let args: Vec<String> = args.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect();
-            nodes.push(Program::other(program, args, folder.join(format!("e{n}.log"))).start());
+            nodes.push(Program::other(program, args, directory.join(format!("e{n}.log"))).start());
         }
         let etcd = Self { ports: ports.to_vec(), nodes };
         etcd.leader().await?;

@@ -12,7 +12,7 @@ use cinnabar_harness::closed_loop::histogram;
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::{Usage, cpus, rss_mib};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require, row};
 use cinnabar_kv_api::Client;
 use hdrhistogram::Histogram;
@@ -54,22 +54,22 @@ struct Tree {
 }
 
 /// Returns two rows for each number of replicas: for all of them, and for those in separate processes.
-pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.join("fanout");
-    let mut tree = Tree::start(&folder).await?;
+pub async fn run(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
+    let directory = directory.join("fanout");
+    let mut tree = Tree::start(&directory).await?;
     let steps: &[usize] = if plan.quick { &[8, 100] } else { &[8, 100, REPLICAS_REQUIRED] };
     let mut rows = Vec::new();
     for replicas in steps {
-        tree.grow(&folder, *replicas).await?;
+        tree.grow(&directory, *replicas).await?;
         rows.extend(tree.round(plan).await?);
     }
     Ok(rows)
 }
 
 impl Tree {
-    async fn start(folder: &Path) -> Fallible<Self> {
-        std::fs::create_dir_all(folder)?;
-        let mut cluster = Cluster::measured(3, Folder::within(folder));
+    async fn start(directory: &Path) -> Fallible<Self> {
+        std::fs::create_dir_all(directory)?;
+        let mut cluster = Cluster::measured(3, Directory::within(directory));
         let client = cluster.client(&cluster.await_leader(None));
         let index = write(&client, put(0)?).await?;
         let mut relays = Vec::new();
@@ -90,7 +90,7 @@ impl Tree {
     }
 
     /// Adds replicas until there are this many.
-    async fn grow(&mut self, folder: &Path, replicas: usize) -> Fallible<()> {
+    async fn grow(&mut self, directory: &Path, replicas: usize) -> Fallible<()> {
         let relays: Vec<&str> = self.relays.iter().map(String::as_str).collect();
         let processes = if replicas < REPLICAS_REQUIRED { PROCESSES } else { PROCESSES_MAX };
         for n in self.processes.len()..processes {
@@ -107,7 +107,7 @@ impl Tree {
             let count = more / HELPERS + usize::from(n < more % HELPERS);
             let name = format!("leaves-{replicas}-{n}");
             if count > 0 {
-                helper.ask(opening(&self.cluster, folder, &name, &relays, count, None)).await?;
+                helper.ask(opening(&self.cluster, directory, &name, &relays, count, None)).await?;
             }
         }
         self.in_memory += more;

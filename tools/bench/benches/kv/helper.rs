@@ -15,7 +15,7 @@ use cinnabar_harness::closed_loop::{histogram, scatter};
 use cinnabar_harness::machine::{rss_mib, thread_ns};
 use cinnabar_harness::report::{hundredths, row};
 use cinnabar_kv::changes::After;
-use cinnabar_kv::limits::{ENGINE_CACHE_BYTES_DEFAULT, FLUSH_EVERY_MS, LOG_KEEP_BYTES_DEFAULT};
+use cinnabar_kv::limits::{ENGINE_CACHE_BYTES_DEFAULT, FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::Log;
 use cinnabar_kv::metrics::Metrics;
@@ -38,11 +38,11 @@ const ENTRIES_MAX: usize = 4096;
 /// Arguments of `open`.
 #[derive(serde::Deserialize)]
 struct Open {
-    /// Folder of the cluster's CA. Each replica gets its own certificate, because a node limits the open streams of one
-    /// identity.
+    /// Directory of the cluster's CA. Each replica gets its own certificate, because a node limits the open streams of
+    /// one identity.
     authority: PathBuf,
     name: String,
-    folder: PathBuf,
+    directory: PathBuf,
     /// Each replica prefers the upstream at its own position, modulo their number.
     upstreams: Vec<String>,
     count: usize,
@@ -154,14 +154,14 @@ impl Copies {
         for n in 0..open.count {
             let mut upstreams = open.upstreams.clone();
             upstreams.rotate_left(n % open.upstreams.len());
-            let folder = open.folder.join(n.to_string());
-            std::fs::create_dir_all(&folder)?;
-            let files = TlsFiles { ca: ca.clone(), cert: folder.join("node.pem"), key: folder.join("node.key") };
+            let directory = open.directory.join(n.to_string());
+            std::fs::create_dir_all(&directory)?;
+            let files = TlsFiles { ca: ca.clone(), cert: directory.join("node.pem"), key: directory.join("node.key") };
             let identity = format!("spiffe://{}/edge/{}-{n}", authority.cluster(), open.name).parse()?;
             let validity = Validity::days(1, env.clock.unix_ms());
             authority.issue(&identity, &[], validity, &*env.rng)?.write(&files.cert, &files.key, true)?;
             let tls = Tls::load(&files, authority.cluster(), env.clock.clone())?;
-            let copy = Copy::open(&open, &folder, upstreams, &env, &tls, &self.shutdown)?;
+            let copy = Copy::open(&open, &directory, upstreams, &env, &tls, &self.shutdown)?;
             self.shutdown.spawn(note_lags(copy.local.clone(), self.lags.clone(), self.shutdown.clone()));
             self.copies.push(copy);
         }
@@ -172,7 +172,7 @@ impl Copies {
 impl Copy {
     fn open(
         open: &Open,
-        folder: &Path,
+        directory: &Path,
         upstreams: Vec<String>,
         env: &Env,
         tls: &Arc<Tls>,
@@ -181,19 +181,19 @@ impl Copy {
         let metrics = Metrics::new();
         let on_disk = !open.in_memory;
         let local = Local::open(LocalOptions {
-            dir: on_disk.then(|| folder.join("state")),
+            dir: on_disk.then(|| directory.join("state")),
             cache_bytes: open.cache_bytes,
             engine_cache_bytes: ENGINE_CACHE_BYTES_DEFAULT,
         })?;
-        let log_dir = folder.join("log");
+        let log_dir = directory.join("log");
         let log = Log::open(&log_dir, log_options(&metrics, false))?;
         let milestones = Arc::new(Milestones::open(Some(&log_dir), log.last().index)?);
         let replica = Replica::open(ReplicaParams {
             local: local.clone(),
             log,
             milestones,
-            fetch_dir: folder.join("fetch"),
-            checkpoint_file: CheckpointFile::new(on_disk.then(|| folder.to_owned())),
+            fetch_dir: directory.join("fetch"),
+            checkpoint_file: CheckpointFile::new(on_disk.then(|| directory.to_owned())),
             follow: None,
             upstreams,
             env: env.clone(),
@@ -247,7 +247,7 @@ impl Copy {
 
 /// Writes a copy's state to disk and keeps its log short, as a node's process does.
 async fn keep(local: Arc<Local>, replica: Arc<Replica>, shutdown: Shutdown) {
-    let mut tick = tokio::time::interval(Duration::from_millis(FLUSH_EVERY_MS));
+    let mut tick = tokio::time::interval(Duration::from_millis(FLUSH_INTERVAL_MS));
     while !shutdown.is_triggered() {
         tokio::select! {
             () = shutdown.wait() => return,

@@ -1,7 +1,7 @@
 //! `make bench-kv`: compares the store with other systems in one run; prints tables and writes one JSON file.
 //!
-//! Each part starts the measured systems in a separate folder and ends them again. Other systems are measured only if
-//! they are installed. Numbers of one run can be compared with each other; numbers from different machines cannot.
+//! Each part starts the measured systems in a separate directory and ends them again. Other systems are measured only
+//! if they are installed. Numbers of one run can be compared with each other; numbers from different machines cannot.
 #![forbid(unsafe_code)]
 
 mod data;
@@ -129,8 +129,8 @@ fn run(args: &Args) -> Fallible<()> {
     };
     let parent = args.out.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(parent)?;
-    // Next to the report, which is on a disk; a folder for temporary files may be in memory.
-    let folder = tempfile::Builder::new().prefix("run-").tempdir_in(parent.canonicalize()?)?;
+    // Next to the report, which is on a disk; a directory for temporary files may be in memory.
+    let directory = tempfile::Builder::new().prefix("run-").tempdir_in(parent.canonicalize()?)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let mut report = read(&args.out);
     report["cpu"] = machine::cpu_model().into();
@@ -146,7 +146,7 @@ fn run(args: &Args) -> Fallible<()> {
         // Written after each part, so that an error in a later part loses nothing.
         Ok(std::fs::write(&args.out, format!("{report:#}\n"))?)
     };
-    runtime.block_on(parts(&plan, args, folder.path(), &mut done))?;
+    runtime.block_on(parts(&plan, args, directory.path(), &mut done))?;
     println!("\n{}", args.out.display());
     Ok(())
 }
@@ -155,26 +155,26 @@ fn run(args: &Args) -> Fallible<()> {
 async fn parts(
     plan: &Plan,
     args: &Args,
-    folder: &Path,
+    directory: &Path,
     done: &mut impl FnMut(&str, Vec<Value>) -> Fallible<()>,
 ) -> Fallible<()> {
     let wanted = |part| args.parts.is_empty() || args.parts.contains(&part);
     if wanted(Part::Puts) {
-        done("puts", puts::run(plan, folder).await?)?;
+        done("puts", puts::run(plan, directory).await?)?;
     }
     if wanted(Part::Propagation) {
-        done("propagation", propagation::run(plan, folder).await?)?;
+        done("propagation", propagation::run(plan, directory).await?)?;
     }
     if wanted(Part::Fanout) {
-        done("fanout", fanout::run(plan, folder).await?)?;
+        done("fanout", fanout::run(plan, directory).await?)?;
     }
     if wanted(Part::Disk) {
-        done("disk", disk::run(plan, folder).await?)?;
+        done("disk", disk::run(plan, directory).await?)?;
     }
     if ![Part::Reads, Part::Resp, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
         return Ok(());
     }
-    let mut world = World::start(plan, folder).await?;
+    let mut world = World::start(plan, directory).await?;
     let mut reads = if wanted(Part::Reads) { reads::run(plan, &world).await? } else { Vec::new() };
     if wanted(Part::Resp) {
         done("resp", resp::run(plan, &mut world).await?)?;
@@ -191,7 +191,7 @@ async fn parts(
     let mut alone = Vec::new();
     if [Part::Reads, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
         let overwrites = if wanted(Part::Restart) || wanted(Part::Overwrites) { plan.overwrites } else { 0 };
-        alone = reads::alone(plan, folder, overwrites).await?;
+        alone = reads::alone(plan, directory, overwrites).await?;
     }
     for rows in alone {
         reads.extend(rows.reads);

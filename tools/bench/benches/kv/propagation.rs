@@ -16,7 +16,7 @@ use cinnabar_harness::closed_loop::histogram;
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::{Usage, now_ns, thread_ns};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require, row};
 use cinnabar_kv_api::proto::WatchRequest;
 use cinnabar_kv_api::proto::watch_response::Message;
@@ -48,10 +48,10 @@ const SYNC_PAUSE: Duration = Duration::from_millis(5);
 const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Returns a row for each level.
-pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
-    let folder = folder.join("propagation");
-    std::fs::create_dir_all(&folder)?;
-    let mut cluster = Cluster::measured(3, Folder::within(&folder));
+pub async fn run(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
+    let directory = directory.join("propagation");
+    std::fs::create_dir_all(&directory)?;
+    let mut cluster = Cluster::measured(3, Directory::within(&directory));
     let leader = cluster.await_leader(None);
     let client = cluster.client(&leader);
     write(&client, put(0)?).await?;
@@ -70,14 +70,14 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
     let mut watched: Vec<(String, &str)> =
         (1..=LEVELS).map(|level| (format!("{level} below the leader"), chain[level].as_str())).collect();
     watched.push(("1 below a follower".to_owned(), "sibling"));
-    let disk = folder.join("disk");
+    let disk = directory.join("disk");
     let mut rows = vec![tokio::task::spawn_blocking(move || disk_alone(&disk)).await??];
     rows.extend(round(plan, &cluster, &client, &watched, 1).await?);
     let helper = Helper::start()?;
     // The leader already feeds the first level, and each level the next one; the last level gets no further
     // downstreams.
     for (n, name) in chain[..LEVELS].iter().enumerate() {
-        helper.ask(opening(&cluster, &folder, &format!("more-{n}"), &[name], DOWNSTREAMS - 1, None)).await?;
+        helper.ask(opening(&cluster, &directory, &format!("more-{n}"), &[name], DOWNSTREAMS - 1, None)).await?;
     }
     let index = write(&client, put(2)?).await?;
     helper.ask(json!({ "do": "reach", "index": index, "ms": FOLLOW_MAX.as_millis() as u64 })).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cinnabar_harness::closed_loop::{Load, closed_loop, random_key, value};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::machine::{Usage, Used, cpus};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{median_of, number, ratios, require, require_least};
 use cinnabar_kv_api::{Key, Op, WriteOutcome};
 use futures::future::BoxFuture;
@@ -52,7 +52,7 @@ struct System {
 }
 
 /// Returns one row for each system, value size and number of clients.
-pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
+pub async fn run(plan: &Plan, directory: &Path) -> Fallible<Vec<Value>> {
     let points: Vec<(usize, &[usize])> = match &plan.sizes[..] {
         [] if plan.quick => vec![(1024, &[CLIENTS]), (20 * 1024, &[CLIENTS])],
         [] => POINTS.to_vec(),
@@ -60,18 +60,18 @@ pub async fn run(plan: &Plan, folder: &Path) -> Fallible<Vec<Value>> {
     };
     let mut rows = Vec::new();
     for (bytes, loads) in points {
-        let folder = folder.join(format!("puts-{bytes}"));
-        std::fs::create_dir_all(&folder)?;
-        let cluster = Cluster::measured(3, Folder::within(&folder));
+        let directory = directory.join(format!("puts-{bytes}"));
+        std::fs::create_dir_all(&directory)?;
+        let cluster = Cluster::measured(3, Directory::within(&directory));
         let etcd = match &plan.etcd {
-            Some(program) => Some(Etcd::start(program, &folder.join("etcd")).await?),
+            Some(program) => Some(Etcd::start(program, &directory.join("etcd")).await?),
             None => None,
         };
         for clients in loads {
             rows.extend(compare(plan, &cluster, etcd.as_ref(), *clients, bytes).await?);
         }
         drop((cluster, etcd));
-        std::fs::remove_dir_all(&folder)?;
+        std::fs::remove_dir_all(&directory)?;
     }
     Ok(rows)
 }

@@ -103,15 +103,15 @@ async fn under_writes(
 }
 
 /// Measures sled and redb without our store, with as much memory as our caches have; returns rows for three parts.
-pub async fn alone(plan: &Plan, folder: &Path, overwrites: u64) -> Fallible<Vec<engines::Rows>> {
+pub async fn alone(plan: &Plan, directory: &Path, overwrites: u64) -> Fallible<Vec<engines::Rows>> {
     let mut all = Vec::new();
     for kind in [Kind::Sled, Kind::Redb] {
         for (n, cache_bytes) in [CACHE_BYTES_DEFAULT, live_bytes(plan.keys) / 5].into_iter().enumerate() {
-            let folder = folder.join(format!("{kind:?}-{n}"));
+            let directory = directory.join(format!("{kind:?}-{n}"));
             // Records are overwritten only with one of the cache sizes, because this takes longest.
             let overwrites = if n == 0 { overwrites } else { 0 };
-            let (keys, length, at) = (plan.keys, plan.length, folder.clone());
-            let run = engines::Plan { kind, folder: at, keys, cache_bytes, length, writes: WRITES, overwrites };
+            let (keys, length, at) = (plan.keys, plan.length, directory.clone());
+            let run = engines::Plan { kind, directory: at, keys, cache_bytes, length, writes: WRITES, overwrites };
             let rows = tokio::task::spawn_blocking(move || engines::measure(&run)).await??;
             for row in &rows.reads {
                 plan.progress(&format!(
@@ -123,7 +123,7 @@ pub async fn alone(plan: &Plan, folder: &Path, overwrites: u64) -> Fallible<Vec<
                     row["p99_us"]
                 ));
             }
-            std::fs::remove_dir_all(&folder)?;
+            std::fs::remove_dir_all(&directory)?;
             all.push(rows);
         }
     }

@@ -96,7 +96,7 @@ pub async fn run(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
     let socket = world.cluster.node("resp").resp_socket.clone();
     let mut servers = vec![Server { name: "cinnabar", socket, pid: world.cluster.pid("resp") }];
     let redis = match &plan.redis {
-        Some(program) => Some(start_redis(program, &world.folder, world.keys).await?),
+        Some(program) => Some(start_redis(program, &world.directory, world.keys).await?),
         None => None,
     };
     servers.extend(redis.as_ref().map(|(child, socket)| Server {
@@ -138,11 +138,11 @@ pub fn get_all(socket: &Path, keys: u64) -> Fallible<()> {
     for_all(socket, keys, |connection, records, buffer| connection.get(records, buffer))
 }
 
-async fn start_redis(program: &Path, folder: &Path, keys: u64) -> Fallible<(Child, PathBuf)> {
-    let socket = folder.join("redis.sock");
-    let (at, dir) = (socket.display().to_string(), folder.display().to_string());
+async fn start_redis(program: &Path, directory: &Path, keys: u64) -> Fallible<(Child, PathBuf)> {
+    let socket = directory.join("redis.sock");
+    let (at, dir) = (socket.display().to_string(), directory.display().to_string());
     let args = ["--port", "0", "--unixsocket", &at, "--save", "", "--appendonly", "no", "--dir", &dir];
-    let child = Program::other(program, args, folder.join("redis.log")).start();
+    let child = Program::other(program, args, directory.join("redis.log")).start();
     let until = Instant::now() + START_MAX;
     while UnixStream::connect(&socket).is_err() {
         if Instant::now() > until {

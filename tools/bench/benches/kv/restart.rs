@@ -18,7 +18,7 @@ use crate::{Fallible, Plan, resp};
 
 /// Maximum duration of a restart, in seconds.
 const RESTART_SECONDS_MAX: f64 = 3.0;
-/// Maximum size of a node's whole folder, as a multiple of the size of its live records.
+/// Maximum size of a node's whole directory, as a multiple of the size of its live records.
 const DISK_OVER_LIVE_MAX: f64 = 3.0;
 
 /// Measures the part `restart`.

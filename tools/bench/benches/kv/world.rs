@@ -7,7 +7,7 @@ use std::time::Duration;
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::{Usage, cpus};
-use cinnabar_harness::ports::Folder;
+use cinnabar_harness::ports::Directory;
 use cinnabar_harness::report::{hundredths, require, row};
 use cinnabar_kv_api::Client;
 use serde_json::{Value, json};
@@ -30,15 +30,15 @@ pub struct World {
     pub index: u64,
     /// Results of the loading, as a row of the part `restart`.
     pub loaded: Value,
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 impl World {
     /// Starts three voters and loads the records.
-    pub async fn start(plan: &Plan, folder: &Path) -> Fallible<Self> {
-        let folder = folder.join("world");
-        fs::create_dir_all(&folder)?;
-        let cluster = Cluster::measured(3, Folder::within(&folder));
+    pub async fn start(plan: &Plan, directory: &Path) -> Fallible<Self> {
+        let directory = directory.join("world");
+        fs::create_dir_all(&directory)?;
+        let cluster = Cluster::measured(3, Directory::within(&directory));
         let usage = Usage::begin(&cluster.pids());
         let written = data::load(&cluster, plan.keys, 0).await?;
         let used = usage.end();
@@ -56,7 +56,7 @@ impl World {
             "load: {} records of {KEY_BYTES} + {VALUE_BYTES} B in {} s",
             plan.keys, loaded["seconds"]
         ));
-        Ok(Self { cluster, keys: plan.keys, index: written.index, loaded, folder })
+        Ok(Self { cluster, keys: plan.keys, index: written.index, loaded, directory })
     }
 
     /// Clients of the leader.
@@ -76,7 +76,7 @@ impl World {
     pub fn opening(&self, name: &str, cache_bytes: u64) -> Value {
         let voters = self.cluster.names_of(true);
         let voters: Vec<&str> = voters.iter().map(String::as_str).collect();
-        opening(&self.cluster, &self.folder, name, &voters, 1, Some(cache_bytes))
+        opening(&self.cluster, &self.directory, name, &voters, 1, Some(cache_bytes))
     }
 
     /// Waits until a helper's replicas have all records.
@@ -88,7 +88,7 @@ impl World {
 /// A request to a helper to open replicas: on disk with a cache of this size, or in memory with the smallest cache.
 pub fn opening(
     cluster: &Cluster,
-    folder: &Path,
+    directory: &Path,
     name: &str,
     upstreams: &[&str],
     count: usize,
@@ -98,7 +98,7 @@ pub fn opening(
     json!({ "do": "open", "with": {
         "authority": cluster.place("ca"),
         "name": name,
-        "folder": folder.join(format!("{name}.data")),
+        "directory": directory.join(format!("{name}.data")),
         "upstreams": upstreams,
         "count": count,
         "in_memory": cache_bytes.is_none(),

@@ -33,7 +33,7 @@ struct Golden {
 impl Golden {
     fn write(&self, name: &str, key: &RecordKey, record: &[u8]) {
         let text = format!("{key}\n{}\n", hex::encode(record));
-        fs::write(self.dir.join(format!("{name}.record")), text).expect("the folder is there");
+        fs::write(self.dir.join(format!("{name}.record")), text).expect("the directory is there");
     }
 
     fn good<T: Content>(&self, content: T) -> Bytes {

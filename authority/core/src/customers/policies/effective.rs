@@ -15,7 +15,7 @@ use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_runtime::ClusterId;
 
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
+use crate::records::record_index::RecordIndex;
 
 /// Digits of the customer's policy id in that condition: enough that nobody can find two policies with the same
 /// ones.
@@ -36,9 +36,9 @@ pub struct OwnPolicy {
 
 impl OwnPolicy {
     /// The customer's own policy behind a policy key; none if the key's record is missing.
-    pub fn of(directory: &Directory, policy: &PolicyRef) -> Option<Self> {
-        let record = &directory.policy(policy)?.record;
-        let (text, canonical, compiled) = match directory.rotations().narrowed(&policy.id.0) {
+    pub fn of(record_index: &RecordIndex, policy: &PolicyRef) -> Option<Self> {
+        let record = &record_index.policy(policy)?.record;
+        let (text, canonical, compiled) = match record_index.rotations().narrowed(&policy.id.0) {
             Some(own) => (&own.text, &own.canonical, &own.compiled),
             None => (&record.text, &record.canonical, &record.compiled),
         };

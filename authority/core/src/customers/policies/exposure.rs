@@ -14,7 +14,7 @@ use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
 use cinnabar_authority_api::records::{Because, Cert, PolicyIdField, PolicyRef, Rotation, State, wrapped_before};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
 
-use crate::records::directory::{Directory, PolicyInfo};
+use crate::records::record_index::{PolicyInfo, RecordIndex};
 
 /// Replaces those of a secret's earlier policies for which the list has no room: a policy that everybody could open.
 pub const ANY_POLICY: PolicyRef =
@@ -30,14 +30,14 @@ struct Loss {
 
 impl Loss {
     /// The loss behind a rotation; none for a routine one.
-    fn of(directory: &Directory, rotation: &Rotation) -> Option<Self> {
+    fn of(record_index: &RecordIndex, rotation: &Rotation) -> Option<Self> {
         let sets = match &rotation.because {
             Because::Routine => return None,
             Because::Compromised => None,
             Because::Machines(machines) => {
                 // Machines of the same kind share their sets.
                 let mut known = HashSet::new();
-                let sets = machines.iter().flat_map(|id| directory.ever_issued(id));
+                let sets = machines.iter().flat_map(|id| record_index.ever_issued(id));
                 Some(sets.filter(|set| known.insert(Arc::as_ptr(set))).cloned().collect())
             }
         };
@@ -58,16 +58,16 @@ pub struct Exposure(Vec<Loss>);
 
 impl Exposure {
     /// The exposure according to the present records.
-    pub fn of(directory: &Directory) -> Self {
-        let switched = directory.systems().values().filter(|system| system.state >= State::Active);
-        let rotations = switched.filter_map(|system| directory.rotations().of(system.generation));
-        let rotations = rotations.filter(|rotation| !directory.is_cancelled(rotation));
-        Self(rotations.filter_map(|rotation| Loss::of(directory, rotation)).collect())
+    pub fn of(record_index: &RecordIndex) -> Self {
+        let switched = record_index.systems().values().filter(|system| system.state >= State::Active);
+        let rotations = switched.filter_map(|system| record_index.rotations().of(system.generation));
+        let rotations = rotations.filter(|rotation| !record_index.is_cancelled(rotation));
+        Self(rotations.filter_map(|rotation| Loss::of(record_index, rotation)).collect())
     }
 
     /// The exposure by one rotation, also before its switch.
-    pub fn by(directory: &Directory, rotation: &Rotation) -> Self {
-        Self(Loss::of(directory, rotation).into_iter().collect())
+    pub fn by(record_index: &RecordIndex, rotation: &Rotation) -> Self {
+        Self(Loss::of(record_index, rotation).into_iter().collect())
     }
 
     /// Could an unauthorised party ever open this key's policy?
@@ -76,30 +76,30 @@ impl Exposure {
     }
 
     /// Could an unauthorised party know this key?
-    pub fn reaches(&self, directory: &Directory, key: &PolicyInfo) -> bool {
+    pub fn reaches(&self, record_index: &RecordIndex, key: &PolicyInfo) -> bool {
         let policy = key.record.reference();
         let is_old = |loss: &Loss| {
-            let mut older = directory.systems().range(..loss.since);
-            older.any(|(generation, _)| directory.was_encrypted_for(&policy, *generation))
+            let mut older = record_index.systems().range(..loss.since);
+            older.any(|(generation, _)| record_index.was_encrypted_for(&policy, *generation))
         };
         self.0.iter().any(|loss| is_old(loss) && loss.covers(key))
     }
 
     /// The key that secrets under a policy are wrapped to: the newest one that encrypts, unless it is exposed.
-    pub fn usable<'a>(&self, directory: &'a Directory, policy: &PolicyId) -> Option<&'a PolicyInfo> {
-        directory.active_policy(policy).filter(|key| !self.reaches(directory, key))
+    pub fn usable<'a>(&self, record_index: &'a RecordIndex, policy: &PolicyId) -> Option<&'a PolicyInfo> {
+        record_index.active_policy(policy).filter(|key| !self.reaches(record_index, key))
     }
 }
 
 /// The policy keys that determine who may know a secret whose policy key changes from `last` to `now`; `earlier` are
 /// those before `last`. A policy under a restriction is left out if the secret was also under the customer's own policy
 /// and that one covers it: whoever could open the narrower one could open the wider one.
-pub fn earlier(directory: &Directory, earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
+pub fn earlier(record_index: &RecordIndex, earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
     let mut all = wrapped_before(earlier, last, now);
     let known: Vec<PolicyRef> = all.iter().copied().chain([now]).collect();
     all.retain(|policy| {
-        let own = directory.rotations().own(&policy.id.0);
-        let tells = |wide: &PolicyRef| wide.id.0 == own && tells_as_much(directory, wide, policy);
+        let own = record_index.rotations().own(&policy.id.0);
+        let tells = |wide: &PolicyRef| wide.id.0 == own && tells_as_much(record_index, wide, policy);
         *policy != now && (own == policy.id.0 || !known.iter().any(tells))
     });
     all
@@ -107,31 +107,36 @@ pub fn earlier(directory: &Directory, earlier: &[PolicyRef], last: PolicyRef, no
 
 /// Was the key of a wider policy encrypted for every generation for which the key of a narrower one was, in this
 /// version or a later one? Somebody may have a machine's key of one generation only.
-fn tells_as_much(directory: &Directory, wide: &PolicyRef, narrow: &PolicyRef) -> bool {
-    let Some(versions) = directory.policies_of(&narrow.id.0) else { return false };
+fn tells_as_much(record_index: &RecordIndex, wide: &PolicyRef, narrow: &PolicyRef) -> bool {
+    let Some(versions) = record_index.policies_of(&narrow.id.0) else { return false };
     let was_for = |generation: &Generation| {
         let mut versions =
             versions.range(narrow.version..).map(|(version, _)| PolicyRef { version: *version, ..*narrow });
-        versions.any(|narrow| directory.was_encrypted_for(&narrow, *generation))
+        versions.any(|narrow| record_index.was_encrypted_for(&narrow, *generation))
     };
-    let mut generations = directory.systems().keys();
-    generations.all(|generation| !was_for(generation) || directory.was_encrypted_for(wide, *generation))
+    let mut generations = record_index.systems().keys();
+    generations.all(|generation| !was_for(generation) || record_index.was_encrypted_for(wide, *generation))
 }
 
 /// As [`earlier`], for a certificate's private key: the zone may use the same key with other certificates, and may have
 /// used it with this one until now.
-pub fn earlier_of_key(directory: &Directory, cert: &Cert) -> Vec<PolicyRef> {
-    let copies = directory.rotations().replaced_in(&cert.zone).into_iter().flatten();
-    let copies = copies.filter_map(|(_, id)| directory.rotations().replaced().get(&(cert.zone.clone(), id.clone())));
-    let certs = directory.certs_of(&cert.zone).map(|(_, info)| info).chain(copies.map(|copy| &copy.cert));
+pub fn earlier_of_key(record_index: &RecordIndex, cert: &Cert) -> Vec<PolicyRef> {
+    let copies = record_index.rotations().replaced_in(&cert.zone).into_iter().flatten();
+    let copies = copies.filter_map(|(_, id)| record_index.rotations().replaced().get(&(cert.zone.clone(), id.clone())));
+    let certs = record_index.certs_of(&cert.zone).map(|(_, info)| info).chain(copies.map(|copy| &copy.cert));
     let same = certs.filter(|info| info.spki_sha256 == cert.spki_sha256);
     let policies = same.flat_map(|info| info.earlier.iter().chain([&info.policy]));
-    policies.fold(Vec::new(), |before, policy| earlier(directory, &before, *policy, cert.policy))
+    policies.fold(Vec::new(), |before, policy| earlier(record_index, &before, *policy, cert.policy))
 }
 
 /// As [`earlier`], for a change that the owner did not make: the list never exceeds its limit.
-pub fn earlier_bounded(directory: &Directory, before: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
-    let mut all = earlier(directory, before, last, now);
+pub fn earlier_bounded(
+    record_index: &RecordIndex,
+    before: &[PolicyRef],
+    last: PolicyRef,
+    now: PolicyRef,
+) -> Vec<PolicyRef> {
+    let mut all = earlier(record_index, before, last, now);
     if all.len() > EARLIER_POLICIES_MAX {
         all.truncate(EARLIER_POLICIES_MAX);
         if !all.contains(&ANY_POLICY) {
@@ -155,15 +160,15 @@ mod tests {
     #[test]
     fn earlier_policies_are_bounded_and_never_undercounted() {
         let authority = RecordSigningKey::from_bytes(&[7; 32]).verifying_key();
-        let directory = Directory::new(Verifier::new("acme".parse().unwrap(), authority));
+        let record_index = RecordIndex::new(Verifier::new("acme".parse().unwrap(), authority));
         let mut all = Vec::new();
         for id in 1..=40 {
-            all = earlier_bounded(&directory, &all, policy(id), policy(id + 1));
+            all = earlier_bounded(&record_index, &all, policy(id), policy(id + 1));
             assert_eq!(all.len(), usize::from(id).min(EARLIER_POLICIES_MAX));
             assert!(all.contains(&policy(id)) || all.contains(&ANY_POLICY), "{id}");
         }
         assert!(all.contains(&policy(1)) && all.contains(&ANY_POLICY));
         // If the secret returns to an earlier policy, that policy is the present one.
-        assert!(earlier(&directory, &[policy(1)], policy(2), policy(1)) == [policy(2)]);
+        assert!(earlier(&record_index, &[policy(1)], policy(2), policy(1)) == [policy(2)]);
     }
 }

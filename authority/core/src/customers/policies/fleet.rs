@@ -1,6 +1,6 @@
 //! Fleet: the live machines, the schema and the restriction in force. Every decision about a policy depends on them.
 //!
-//! A running authority reads them from its directory ([`Fleet::of`]), the simulator from an inventory
+//! A running authority reads them from its record index ([`Fleet::of`]), the simulator from an inventory
 //! ([`Fleet::planned`]). After that, both use the same code, so that their results cannot differ.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -19,14 +19,14 @@ use super::effective::{Effective, OwnPolicy};
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{RoundTrips, live_sets, preview_in, regions};
 use crate::problem::{Code, Problem};
-use crate::records::directory::Directory;
 use crate::records::holders::Regions;
+use crate::records::record_index::RecordIndex;
 
 /// Machines grouped by their attributes, and the settings that apply to all of them.
 #[derive(Debug)]
 pub struct Fleet {
     pub(super) schema: (SchemaVersion, Schema),
-    /// Each set of attributes that machines have, and the data centres with such machines.
+    /// Each set of attributes that machines have, and the data centers with such machines.
     pub(super) sets: Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>,
     regions: Regions,
     /// Compiled labels that every live machine has.
@@ -39,11 +39,11 @@ impl Fleet {
     ///
     /// # Errors
     /// `unavailable` without schema or generation.
-    pub fn of(directory: &Directory) -> Result<Self, Problem> {
+    pub fn of(record_index: &RecordIndex) -> Result<Self, Problem> {
         let unready = || Problem::new(Code::Unavailable, "The store has no schema and no active generation yet.");
-        let (version, schema) = directory.schema().ok_or_else(unready)?;
-        let sets = live_sets(directory, directory.active_system().ok_or_else(unready)?.generation);
-        Ok(Self::new((version, schema.clone()), sets, directory.rotations().restriction().cloned()))
+        let (version, schema) = record_index.schema().ok_or_else(unready)?;
+        let sets = live_sets(record_index, record_index.active_system().ok_or_else(unready)?.generation);
+        Ok(Self::new((version, schema.clone()), sets, record_index.rotations().restriction().cloned()))
     }
 
     /// All machines of an inventory, as if each were running and had been issued the attributes listed there.
@@ -89,7 +89,7 @@ impl Fleet {
     /// As [`Fleet::compile`], for a policy that at least one machine must satisfy.
     ///
     /// # Errors
-    /// As [`Fleet::compile`], and `no-data-centre`.
+    /// As [`Fleet::compile`], and `no-data-center`.
     pub fn compile_held(
         &self,
         text: &str,
@@ -126,12 +126,12 @@ impl Fleet {
         preview_in(policy, &self.sets, &self.regions, inventory, measured)
     }
 
-    /// The data centres of each region.
+    /// The data centers of each region.
     pub fn regions(&self) -> &Regions {
         &self.regions
     }
 
-    /// Data centres with a live machine that satisfies a policy.
+    /// Data centers with a live machine that satisfies a policy.
     fn count(&self, policy: &Policy) -> usize {
         let satisfied = self.sets.iter().filter(|(set, _)| policy.is_satisfied_by(set));
         satisfied.flat_map(|(_, centers)| centers).collect::<BTreeSet<_>>().len()

@@ -26,8 +26,8 @@ use super::exposure::Exposure;
 use super::{Decision, Policies};
 use crate::limits::{ENDED_BYTES_PER_POLICY, ENDED_KEY_BYTES, KEYS_PER_POLICY, ZONE_POLICIES_MIN};
 use crate::problem::{Code, Problem, internal};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// The period in which a zone may create as many policy keys as it may use, in ms.
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -50,14 +50,14 @@ impl Policies {
     pub fn key(&self, zone: &Zone, user: RecordKey, decision: &Decision, now_ms: u64) -> Result<PolicyKey, Problem> {
         let policy = decision.effective.clone();
         let next = {
-            let directory = self.directory.read();
-            if Exposure::of(&directory).usable(&directory, &policy.id).is_some() {
+            let record_index = self.record_index.read();
+            if Exposure::of(&record_index).usable(&record_index, &policy.id).is_some() {
                 return Ok(PolicyKey { user, policy, new: None });
             }
             // Checked again when the key is stored. This first check saves the processor time for a zone that has
             // reached its limit.
-            budget(&directory, zone, &user, &policy, now_ms)?;
-            KeyRequirements::of(&directory, &policy.id)?
+            budget(&record_index, zone, &user, &policy, now_ms)?;
+            KeyRequirements::of(&record_index, &policy.id)?
         };
         let new = Some(NewKey::make(&policy, next, &self.cluster, &*self.rng)?);
         Ok(PolicyKey { user, policy, new })
@@ -73,43 +73,43 @@ impl PolicyKey {
     /// `quota`.
     pub fn settle(
         &self,
-        directory: &Directory,
+        record_index: &RecordIndex,
         plan: &mut Plan,
         zone: &Zone,
         now_ms: u64,
     ) -> Result<Option<PolicyRecord>, Problem> {
-        if directory.rotations().restriction_id() != self.policy.restriction() {
+        if record_index.rotations().restriction_id() != self.policy.restriction() {
             return Ok(None);
         }
-        let usable = Exposure::of(directory).usable(directory, &self.policy.id);
+        let usable = Exposure::of(record_index).usable(record_index, &self.policy.id);
         let record = if let Some(key) = usable {
-            if !used(directory, &zone.id).contains_key(&self.policy.own) {
-                check_room(directory, zone, &self.user)?;
+            if !used(record_index, &zone.id).contains_key(&self.policy.own) {
+                check_room(record_index, zone, &self.user)?;
             }
             // If the key has stopped encrypting in the meantime, nothing new may be wrapped to it.
             plan.rest_on(key.record.key());
             &key.record
         } else {
-            let Some(new) = self.new.as_ref().filter(|new| new.is_next(directory)) else { return Ok(None) };
-            if let Some(minted) = budget(directory, zone, &self.user, &self.policy, now_ms)? {
+            let Some(new) = self.new.as_ref().filter(|new| new.is_next(record_index)) else { return Ok(None) };
+            if let Some(minted) = budget(record_index, zone, &self.user, &self.policy, now_ms)? {
                 plan.put(minted);
             }
             new.put(plan);
             &new.record
         };
-        rest_on_rules(directory, plan);
+        rest_on_rules(record_index, plan);
         Ok(Some(record.clone()))
     }
 }
 
-/// Adds the conditions that the restriction and the set of generations are still those of the directory.
-pub fn rest_on_rules(directory: &Directory, plan: &mut Plan) {
+/// Adds the conditions that the restriction and the set of generations are still those of the record index.
+pub fn rest_on_rules(record_index: &RecordIndex, plan: &mut Plan) {
     plan.rest_on(RecordKey::Restriction);
-    for system in directory.encrypting_generations() {
+    for system in record_index.encrypting_generations() {
         plan.rest_on(RecordKey::System(system.generation));
     }
     // The next generation must still be missing: nobody has prepared one.
-    if let Some(next) = directory.systems().last_key_value().and_then(|(newest, _)| newest.next()) {
+    if let Some(next) = record_index.systems().last_key_value().and_then(|(newest, _)| newest.next()) {
         plan.rest_on(RecordKey::System(next));
     }
 }
@@ -128,12 +128,12 @@ impl KeyRequirements {
     ///
     /// # Errors
     /// `unavailable` without a generation that encrypts; `internal` when no version is left.
-    pub fn of(directory: &Directory, policy: &PolicyId) -> Result<Self, Problem> {
-        let version = match directory.newest_version(policy) {
+    pub fn of(record_index: &RecordIndex, policy: &PolicyId) -> Result<Self, Problem> {
+        let version = match record_index.newest_version(policy) {
             None => PolicyKeyVersion::FIRST,
             Some(newest) => newest.next().ok_or_else(|| internal("a policy's key", &"no version is left"))?,
         };
-        let encrypting = directory.encrypting_generations();
+        let encrypting = record_index.encrypting_generations();
         let generations: Vec<_> = encrypting.map(|system| (system.generation, system.public_key.clone())).collect();
         if generations.is_empty() {
             return Err(Problem::new(Code::Unavailable, "The system has no generation that encrypts."));
@@ -192,10 +192,10 @@ impl NewKey {
     }
 
     /// Does the key still meet the requirements of [`KeyRequirements`]?
-    pub fn is_next(&self, directory: &Directory) -> bool {
-        let newest = directory.newest_version(&self.policy.id);
+    pub fn is_next(&self, record_index: &RecordIndex) -> bool {
+        let newest = record_index.newest_version(&self.policy.id);
         let next = newest.map_or(Some(PolicyKeyVersion::FIRST), PolicyKeyVersion::next);
-        let generations = directory.encrypting_generations().map(|system| system.generation);
+        let generations = record_index.encrypting_generations().map(|system| system.generation);
         next == Some(self.record.version)
             && generations.eq(self.ciphertexts.iter().map(|ciphertext| ciphertext.generation))
     }
@@ -231,31 +231,31 @@ fn policies_max(zone: &Zone) -> u32 {
 }
 
 /// May a zone use one more policy?
-pub fn has_room(directory: &Directory, zone: &Zone) -> bool {
-    used(directory, &zone.id).len() < policies_max(zone) as usize
+pub fn has_room(record_index: &RecordIndex, zone: &Zone) -> bool {
+    used(record_index, &zone.id).len() < policies_max(zone) as usize
 }
 
 const HINT: &str = "Use a policy that the zone uses already, or ask the operator for a higher `keys_max`.";
 
 /// A zone's policies as the customer wrote them, with the number of certificates and secrets under each. Neither a
 /// restriction nor a new key version adds to them.
-fn used(directory: &Directory, zone: &ZoneId) -> HashMap<PolicyId, usize> {
+fn used(record_index: &RecordIndex, zone: &ZoneId) -> HashMap<PolicyId, usize> {
     let mut used = HashMap::new();
-    for (policy, count) in directory.uses().of(zone).into_iter().flatten() {
-        *used.entry(directory.rotations().own(&policy.id.0)).or_default() += count;
+    for (policy, count) in record_index.uses().of(zone).into_iter().flatten() {
+        *used.entry(record_index.rotations().own(&policy.id.0)).or_default() += count;
     }
     used
 }
 
 /// May a zone use another policy for this certificate or secret? Always if nothing else in the zone uses the policy
 /// that it leaves, even above the limit.
-fn check_room(directory: &Directory, zone: &Zone, user: &RecordKey) -> Result<(), Problem> {
-    let used = used(directory, &zone.id);
-    let own = |policy: PolicyRef| directory.rotations().own(&policy.id.0);
-    let is_exchange = directory.policy_of(user).map(own).is_some_and(|left| {
+fn check_room(record_index: &RecordIndex, zone: &Zone, user: &RecordKey) -> Result<(), Problem> {
+    let used = used(record_index, &zone.id);
+    let own = |policy: PolicyRef| record_index.rotations().own(&policy.id.0);
+    let is_exchange = record_index.policy_of(user).map(own).is_some_and(|left| {
         // The copy of the certificate that the last replacement removed is deleted together with this one.
         let copies =
-            directory.rotations().replaced_by(user).filter(|copy| own(copy.cert.policy) == left).into_iter().count();
+            record_index.rotations().replaced_by(user).filter(|copy| own(copy.cert.policy) == left).into_iter().count();
         used.get(&left) == Some(&(1 + copies))
     });
     if is_exchange || used.len() < policies_max(zone) as usize {
@@ -268,20 +268,20 @@ fn check_room(directory: &Directory, zone: &Zone, user: &RecordKey) -> Result<()
 /// Counts a policy key that a zone creates, and returns the record with the new count. None for a key that the policy
 /// needs anyway, because something is already wrapped under it.
 fn budget(
-    directory: &Directory,
+    record_index: &RecordIndex,
     zone: &Zone,
     user: &RecordKey,
     policy: &Effective,
     now_ms: u64,
 ) -> Result<Option<Minted>, Problem> {
-    if !used(directory, &zone.id).contains_key(&policy.own) {
-        check_room(directory, zone, user)?;
+    if !used(record_index, &zone.id).contains_key(&policy.own) {
+        check_room(record_index, zone, user)?;
     }
-    if directory.uses().policies().any(|used| directory.rotations().own(&used.id.0) == policy.own) {
+    if record_index.uses().policies().any(|used| record_index.rotations().own(&used.id.0) == policy.own) {
         return Ok(None);
     }
     let most = policies_max(zone);
-    let (free_ms, kept) = directory.minted(&zone.id).map_or((0, 0), |before| (before.free_ms, before.kept_bytes));
+    let (free_ms, kept) = record_index.minted(&zone.id).map_or((0, 0), |before| (before.free_ms, before.kept_bytes));
     let compiled = policy.policy.to_string().len() as u64;
     let kept_bytes = kept.saturating_add(ENDED_KEY_BYTES + compiled);
     if kept_bytes > u64::from(most) * ENDED_BYTES_PER_POLICY {

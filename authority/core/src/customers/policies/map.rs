@@ -1,4 +1,4 @@
-//! The data centres as a map shows them: their regions, their distances, and their routes under a policy.
+//! The data centers as a map shows them: their regions, their distances, and their routes under a policy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Policies {
         self.measured.load_full()
     }
 
-    /// Every data centre with a live machine, and its regions.
+    /// Every data center with a live machine, and its regions.
     ///
     /// # Errors
     /// `unavailable` without schema or generation.

@@ -18,15 +18,15 @@ use tokio::sync::watch;
 
 use super::exposure::Exposure;
 use crate::audit::Audit;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::limits::{POLICY_REPLACED_MS, POLICY_UNUSED_MS};
 use crate::problem::Problem;
-use crate::records::directory::Directory;
 use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, Publisher};
+use crate::records::record_index::RecordIndex;
 
 /// Interval between two checks.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Retires and destroys unused policy keys.
 pub struct Retirement {
@@ -46,7 +46,7 @@ impl Retirement {
     /// Checks every minute until it is dropped.
     pub async fn run(mut self, progress: watch::Receiver<Option<Progress>>) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let followed = progress.borrow().as_ref().map_or(0, |found| found.checkpoint.index);
             if let Err(problem) = self.look(followed).await {
                 tracing::warn!(problem = problem.detail(), "unused policy keys stay for another minute");
@@ -54,19 +54,19 @@ impl Retirement {
         }
     }
 
-    /// Moves every unused key to its next state when it is due. All entries up to `followed` are in the directory.
+    /// Moves every unused key to its next state when it is due. All entries up to `followed` are in the record index.
     ///
     /// # Errors
     /// `unavailable`.
     pub async fn look(&mut self, followed: u64) -> Result<(), Problem> {
         // With the time for which each is kept.
         let unused: HashMap<PolicyRef, (State, u64)> = {
-            let directory = self.publisher.directory().read();
-            let exposure = Exposure::of(&directory);
-            let decrypts = directory.policies().filter(|info| info.record.state.decrypts());
-            let unused = decrypts.filter(|info| !directory.uses().contains(&info.record.reference()));
+            let record_index = self.publisher.record_index().read();
+            let exposure = Exposure::of(&record_index);
+            let decrypts = record_index.policies().filter(|info| info.record.state.decrypts());
+            let unused = decrypts.filter(|info| !record_index.uses().contains(&info.record.reference()));
             let stays = unused.map(|info| {
-                let usable = exposure.usable(&directory, &info.record.id.0);
+                let usable = exposure.usable(&record_index, &info.record.id.0);
                 let is_usable = usable.is_some_and(|usable| usable.record.version == info.record.version);
                 let stays_ms = if is_usable { POLICY_UNUSED_MS } else { POLICY_REPLACED_MS };
                 (info.record.reference(), (info.record.state, stays_ms))
@@ -85,25 +85,25 @@ impl Retirement {
     }
 
     async fn advance(&self, policy: PolicyRef, from: State, followed: u64) -> Result<(), Problem> {
-        if step(&self.publisher.directory().read(), policy, from, followed).is_empty() {
+        if step(&self.publisher.record_index().read(), policy, from, followed).is_empty() {
             return Ok(());
         }
         let key = RecordKey::Policy(policy.id.0, policy.version);
-        let act = if from == State::Active { "retire policy key" } else { "destroy policy key" };
-        tell(&self.audit, "authority", act, &key, &[]).await?;
-        let written = self.publisher.transact(|directory| Ok((step(directory, policy, from, followed), ())));
+        let action = if from == State::Active { "retire policy key" } else { "destroy policy key" };
+        record_action(&self.audit, "authority", action, &key, &[]).await?;
+        let written = self.publisher.transact(|record_index| Ok((step(record_index, policy, from, followed), ())));
         written.await.map(drop)
     }
 }
 
 /// Plans the change of an unused key from one state to the next; an empty plan if the key is in use, has another state
-/// by now, or cannot be judged yet.
-fn step(directory: &Directory, policy: PolicyRef, from: State, followed: u64) -> Plan {
+/// by now, or cannot be evaluated yet.
+fn step(record_index: &RecordIndex, policy: PolicyRef, from: State, followed: u64) -> Plan {
     let mut plan = Plan::new();
-    let found = directory.policy(&policy).filter(|info| info.record.state == from);
+    let found = record_index.policy(&policy).filter(|info| info.record.state == from);
     let (Some(info), Some(to)) = (found, from.next()) else { return plan };
-    let retired = directory.standing(&RecordKey::Policy(policy.id.0, policy.version)).mod_index;
-    if directory.uses().contains(&policy) || (to == State::Destroyed && followed < retired) {
+    let retired = record_index.standing(&RecordKey::Policy(policy.id.0, policy.version)).mod_index;
+    if record_index.uses().contains(&policy) || (to == State::Destroyed && followed < retired) {
         return plan;
     }
     let mut record = info.record.clone();
@@ -112,9 +112,9 @@ fn step(directory: &Directory, policy: PolicyRef, from: State, followed: u64) ->
         // The compiled policy is kept: the record's id is checked against it. The canonical text must not be empty.
         record.text.clear();
         "-".clone_into(&mut record.canonical);
-        for generation in directory.systems().keys() {
+        for generation in record_index.systems().keys() {
             let ciphertext = RecordKey::PolicyCiphertext(policy.id.0, policy.version, *generation);
-            if directory.standing(&ciphertext).live {
+            if record_index.standing(&ciphertext).live {
                 plan.end::<PolicyCiphertext>(ciphertext);
             }
         }

@@ -6,8 +6,8 @@
 
 pub mod deploy;
 pub mod key_servers;
+pub mod prewrapped;
 pub mod requests;
-pub mod sealed;
 mod standing;
 mod tls;
 pub mod undo;
@@ -24,10 +24,10 @@ use cinnabar_authority_api::records::{
 };
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 
-use self::sealed::ProvenKey;
+use self::prewrapped::ProvenKey;
 use super::again::{Unwritten, contended, pause};
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::{Decision, PolicyKey, shown};
@@ -36,8 +36,8 @@ use crate::input::certificate::{self, Checked};
 use crate::input::hostname::first_outside;
 use crate::limits::NAME_CERTS_MAX;
 use crate::problem::{Code, Problem, internal, not_found};
-use crate::records::directory::{CertInfo, Directory};
 use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::record_index::{CertInfo, RecordIndex};
 use crate::records::serving;
 
 /// An upload that passed every check and can be stored.
@@ -49,7 +49,7 @@ struct CheckedUpload {
     /// The key server that this request names. The secret of `checked` is then the client key.
     key_server: Option<KeyServer>,
     /// The private key, if its owner has wrapped it.
-    sealed: Option<ProvenKey>,
+    prewrapped: Option<ProvenKey>,
     /// As [`Upload::may_repeat`].
     may_repeat: bool,
     served_by: Option<CompiledPolicy>,
@@ -63,7 +63,7 @@ struct CheckedUpload {
 #[derive(Clone, Copy)]
 struct Attached<'a> {
     secret: Option<&'a SecretBytes>,
-    sealed: Option<&'a ProvenKey>,
+    prewrapped: Option<&'a ProvenKey>,
     key_server: Option<&'a KeyServer>,
     may_repeat: bool,
 }
@@ -101,18 +101,29 @@ impl Uploads {
         let tls = tls::changed(TlsOptions::default(), upload);
         let key_server = key_servers::check(upload, &zone.id, id, &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
-        let sealed = self.check_sealed(upload, &zone.id, id, &checked, &decision)?;
+        let prewrapped = self.check_prewrapped(upload, &zone.id, id, &checked, &decision)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
         let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
-        let new_key = checked.private_key_pkcs8.is_some() || upload.sealed_key.is_some();
+        let new_key = checked.private_key_pkcs8.is_some() || upload.prewrapped_key.is_some();
         let key = new_key.then(|| self.policies.key(zone, user, &decision, now_ms)).transpose()?;
         let sent = EchoedOptions {
             bundle_method: upload.bundle_method.unwrap_or_default(),
             policy_by_label: upload.policy_by_label,
         };
         let (may_repeat, is_new_chain) = (upload.may_repeat, true);
-        Ok(CheckedUpload { checked, decision, key, key_server, sealed, may_repeat, served_by, sent, tls, is_new_chain })
+        Ok(CheckedUpload {
+            checked,
+            decision,
+            key,
+            key_server,
+            prewrapped,
+            may_repeat,
+            served_by,
+            sent,
+            tls,
+            is_new_chain,
+        })
     }
 
     /// Stores a new certificate of a zone. `actor` is the caller.
@@ -121,13 +132,13 @@ impl Uploads {
     /// Every code of uploads, policies and zones.
     pub async fn create(self: &Arc<Self>, actor: &str, zone: &ZoneId, upload: Upload) -> Result<Uploaded, Problem> {
         let zone = self.zone(zone)?;
-        if upload.private_key.is_none() && upload.sealed_key.is_none() && upload.key_server.is_none() {
+        if upload.private_key.is_none() && upload.prewrapped_key.is_none() && upload.key_server.is_none() {
             return Err(Problem::new(Code::MissingField, "`private_key` is missing.").at("/private_key"));
         }
         let mut id = [0; 16];
         self.env.rng.fill(&mut id).map_err(|error| internal("no randomness", &error))?;
         let id = hex::encode(id).parse::<CertId>().map_err(|error| internal("an id", &error))?;
-        let id = upload.sealed_key.as_ref().map_or(id, |sealed| sealed.new_id(&zone.id));
+        let id = upload.prewrapped_key.as_ref().map_or(id, |prewrapped| prewrapped.new_id(&zone.id));
         let (owner, fresh, dry_run) = (zone.clone(), id.clone(), upload.dry_run);
         let ready = self.blocking(move |this| {
             let policy = upload.policy.clone().unwrap_or_default();
@@ -231,7 +242,7 @@ impl Uploads {
                 earlier: Vec::new(),
                 chain,
             };
-            let act = if old.is_some() { "replace certificate" } else { "store certificate" };
+            let action = if old.is_some() { "replace certificate" } else { "store certificate" };
             let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
             let (policy, spki) = (decision.compiled.canonical.as_str(), view.key_fingerprint.as_str());
@@ -240,9 +251,10 @@ impl Uploads {
             details.extend(key_servers.as_deref().map(|addresses| ("key_servers", addresses)));
             let settings = format!("http2={} min_tls_version={}", tls.http2, tls.min_tls_version);
             details.push(("tls", &settings));
-            tell(&self.audit, actor, act, &fresh.key(), &details).await?;
-            let (secret, sealed) = (checked.private_key_pkcs8.as_ref(), ready.sealed.as_ref());
-            let attached = Attached { secret, sealed, key_server: key_server.as_ref(), may_repeat: ready.may_repeat };
+            record_action(&self.audit, actor, action, &fresh.key(), &details).await?;
+            let (secret, prewrapped) = (checked.private_key_pkcs8.as_ref(), ready.prewrapped.as_ref());
+            let attached =
+                Attached { secret, prewrapped, key_server: key_server.as_ref(), may_repeat: ready.may_repeat };
             index = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
@@ -305,64 +317,64 @@ impl Uploads {
         &self,
         zone: &Zone,
         fresh: &Cert,
-        Attached { secret, sealed, key_server, may_repeat }: Attached<'_>,
+        Attached { secret, prewrapped, key_server, may_repeat }: Attached<'_>,
         key: Option<&PolicyKey>,
         old: Option<&StoredCert>,
     ) -> Result<u64, Unwritten> {
         let (zone_key, cert_key) = (zone.key(), fresh.key());
-        let written = self.publisher.transact(|directory| {
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             plan.rest_on(zone_key.clone());
-            let owner = directory.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+            let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, &fresh.hostnames)?;
-            check_room(directory, fresh)?;
-            let standing = directory.standing(&cert_key);
+            check_room(record_index, fresh)?;
+            let standing = record_index.standing(&cert_key);
             if standing.version != old.map_or(0, |old| old.version) {
                 return Err(Unwritten::Outdated);
             }
             if old.is_none() {
-                check_new(directory, owner, fresh, may_repeat)?;
+                check_new(record_index, owner, fresh, may_repeat)?;
             }
             let mut cert = fresh.clone();
             if let Some(key) = key {
-                let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
+                let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
                 let policy = policy.ok_or(Unwritten::Outdated)?;
                 cert.policy = policy.reference();
                 cert.wrapped_key = match secret {
                     Some(secret) => wrapped(&*self.env.rng, policy.public_key, &cert.context(&self.cluster), secret)?,
-                    None => sealed.ok_or_else(sealed::outdated)?.under(&policy)?,
+                    None => prewrapped.ok_or_else(prewrapped::outdated)?.under(&policy)?,
                 };
             } else {
                 // The certificate keeps the policy key that it is wrapped to, even if nothing new may be wrapped to
                 // that key.
-                let old = still_wrapped(directory, old)?;
+                let old = still_wrapped(record_index, old)?;
                 (cert.policy, cert.wrapped_key) = (old.policy, old.wrapped_key.clone());
                 plan.rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
             }
-            cert.earlier = earlier_of_key(directory, &cert);
+            cert.earlier = earlier_of_key(record_index, &cert);
             check_earlier(&cert.earlier)?;
             let now_ms = self.env.clock.unix_ms();
             if cert.uploaded_ms == 0 {
-                cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
+                cert.uploaded_ms = serving::uploaded_ms(record_index, &cert.hostnames, now_ms);
                 plan.not_before(cert.uploaded_ms);
             }
             let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
-            serving::put(directory, &mut plan, &cert, before);
-            if key_server.is_some() || key_servers::is_registered(directory, &cert.zone, &cert.id) {
+            serving::put(record_index, &mut plan, &cert, before);
+            if key_server.is_some() || key_servers::is_registered(record_index, &cert.zone, &cert.id) {
                 // A copy would lack its key server, or keep a key that its owner has taken home.
-                undo::end(directory, &mut plan, &cert.zone, &cert.id);
+                undo::end(record_index, &mut plan, &cert.zone, &cert.id);
             } else if let Some(old) = old {
-                let keep = if sealed.is_some() { undo::keep_before_sealed } else { undo::keep };
-                keep(directory, &mut plan, owner, old, &cert, now_ms);
+                let keep = if prewrapped.is_some() { undo::keep_before_prewrapped } else { undo::keep };
+                keep(record_index, &mut plan, owner, old, &cert, now_ms);
             }
             if let Some(record) = key_server {
                 plan.put(record.clone());
             } else if key.is_some() {
-                key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
+                key_servers::end(record_index, &mut plan, &cert.zone, &cert.id);
             }
-            standing::withdraw(directory, &mut plan, &cert, key_server.is_some(), now_ms);
+            standing::withdraw(record_index, &mut plan, &cert, key_server.is_some(), now_ms);
             plan.put(cert);
-            check_ended(directory, &plan, owner)?;
+            check_ended(record_index, &plan, owner)?;
             Ok((plan, ()))
         });
         Ok(written.await?.1)
@@ -374,20 +386,20 @@ impl Uploads {
     /// `not-found`, `unavailable`.
     pub async fn delete(self: &Arc<Self>, actor: &str, zone: &ZoneId, id: &CertId) -> Result<Deleted, Problem> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
-        let info = |directory: &Directory| {
-            let found = directory.certs().get(&(zone.clone(), id.clone())).cloned();
+        let info = |record_index: &RecordIndex| {
+            let found = record_index.certs().get(&(zone.clone(), id.clone())).cloned();
             found.ok_or_else(|| not_found("certificate"))
         };
-        let found: CertInfo = info(&self.publisher.directory().read())?;
+        let found: CertInfo = info(&self.publisher.record_index().read())?;
         let before = self.before(&found.policy);
-        tell(&self.audit, actor, "delete certificate", &key, &[]).await?;
-        let written = self.publisher.transact(|directory| {
-            let found = info(directory)?;
+        record_action(&self.audit, actor, "delete certificate", &key, &[]).await?;
+        let written = self.publisher.transact(|record_index| {
+            let found = info(record_index)?;
             let mut plan = Plan::new();
-            serving::end(directory, &mut plan, id, &found.hostnames);
-            undo::end(directory, &mut plan, zone, id);
-            key_servers::end(directory, &mut plan, zone, id);
-            requests::end(directory, &mut plan, zone, id);
+            serving::end(record_index, &mut plan, id, &found.hostnames);
+            undo::end(record_index, &mut plan, zone, id);
+            key_servers::end(record_index, &mut plan, zone, id);
+            requests::end(record_index, &mut plan, zone, id);
             plan.end::<Cert>(key.clone());
             Ok::<_, Problem>((plan, ()))
         });
@@ -427,9 +439,9 @@ impl Uploads {
 
     async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<StoredCert, Problem> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
-        // The store's nodes may be a moment behind. A certificate that is not in the directory was never confirmed to a
-        // customer.
-        if !self.publisher.directory().read().standing(&key).live {
+        // The store's nodes may be a moment behind. A certificate that is not in the record index was never confirmed
+        // to a customer.
+        if !self.publisher.record_index().read().standing(&key).live {
             return Err(not_found("certificate"));
         }
         let found = self.publisher.read::<Cert>(&key).await?.ok_or_else(|| not_found("certificate"))?;
@@ -440,21 +452,21 @@ impl Uploads {
 
     /// Is a policy key under the policy of this decision, regardless of restrictions that began or ended since?
     fn is_under(&self, decision: &Decision, policy: &PolicyRef) -> bool {
-        self.publisher.directory().read().rotations().own(&policy.id.0) == decision.effective.own
+        self.publisher.record_index().read().rotations().own(&policy.id.0) == decision.effective.own
     }
 }
 
 /// The stored certificate, unless the policy key that its private key is wrapped to is destroyed.
-fn still_wrapped<'a>(directory: &Directory, old: Option<&'a StoredCert>) -> Result<&'a Cert, Problem> {
-    let opens = |old: &&Cert| directory.policy(&old.policy).is_some_and(|info| info.record.state.decrypts());
+fn still_wrapped<'a>(record_index: &RecordIndex, old: Option<&'a StoredCert>) -> Result<&'a Cert, Problem> {
+    let opens = |old: &&Cert| record_index.policy(&old.policy).is_some_and(|info| info.record.state.decrypts());
     let detail = "The key that the private key is wrapped to is destroyed.";
     old.map(|old| &old.content).filter(opens).ok_or_else(|| Problem::new(Code::KeyRequired, detail).at("/private_key"))
 }
 
 /// Refuses another certificate for a name that has reached its limit.
-fn check_room(directory: &Directory, fresh: &Cert) -> Result<(), Problem> {
+fn check_room(record_index: &RecordIndex, fresh: &Cert) -> Result<(), Problem> {
     let is_full = |name: &&Hostname| {
-        let held = directory.names().of(name);
+        let held = record_index.names().of(name);
         held.len() >= NAME_CERTS_MAX && held.iter().all(|one| one.id != fresh.id)
     };
     let Some(name) = fresh.hostnames.iter().find(is_full) else { return Ok(()) };
@@ -472,20 +484,20 @@ fn check_earlier(earlier: &[PolicyRef]) -> Result<(), Problem> {
     Err(Problem::new(Code::Quota, detail).hint("Replace the certificate with one for a new key pair."))
 }
 
-fn check_new(directory: &Directory, zone: &Zone, fresh: &Cert, may_repeat: bool) -> Result<(), Problem> {
+fn check_new(record_index: &RecordIndex, zone: &Zone, fresh: &Cert, may_repeat: bool) -> Result<(), Problem> {
     let leaf = sha256(&fresh.chain[0]);
-    let mut stored = directory.cert_with_leaf(&zone.id, &leaf);
+    let mut stored = record_index.cert_with_leaf(&zone.id, &leaf);
     if stored.is_some() && may_repeat {
-        let own = |policy: &PolicyRef| directory.rotations().own(&policy.id.0);
+        let own = |policy: &PolicyRef| record_index.rotations().own(&policy.id.0);
         let is_same = |info: &CertInfo| info.leaf_sha256 == leaf && own(&info.policy) == own(&fresh.policy);
-        stored = directory.certs_of(&zone.id).find(|(_, info)| is_same(info)).map(|(id, _)| id);
+        stored = record_index.certs_of(&zone.id).find(|(_, info)| is_same(info)).map(|(id, _)| id);
     }
     if let Some(id) = stored {
         return Err(Problem::new(Code::CertificateStored, format!("It is stored as {id}."))
             .at("/certificate")
             .hint("PUT to that id changes it."));
     }
-    check_quota(directory, zone)
+    check_quota(record_index, zone)
 }
 
 fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, now_ms: u64) -> CertView {

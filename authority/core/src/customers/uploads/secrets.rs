@@ -10,7 +10,7 @@ use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
 use super::again::{Unwritten, contended, pause};
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_bounded;
 use crate::customers::policies::{Decision, PolicyKey};
@@ -49,7 +49,8 @@ impl Uploads {
             created_ms: self.env.clock.unix_ms(),
             earlier: Vec::new(),
         };
-        tell(&self.audit, actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)]).await?;
+        record_action(&self.audit, actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)])
+            .await?;
         for n in 0..TRIES_MAX {
             match self.publish_secret(&zone, &fresh, is_other, &secret, &key).await {
                 Ok(index) => {
@@ -74,25 +75,25 @@ impl Uploads {
         secret: &SecretBytes,
         key: &PolicyKey,
     ) -> Result<u64, Unwritten> {
-        let written = self.publisher.transact(|directory| {
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             plan.rest_on(zone.key());
-            let owner = directory.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
-            if !directory.standing(&fresh.key()).live {
-                check_quota(directory, owner)?;
+            let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+            if !record_index.standing(&fresh.key()).live {
+                check_quota(record_index, owner)?;
             }
-            let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
+            let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
             let policy = policy.ok_or(Unwritten::Outdated)?;
             let now = policy.reference();
             // It may be the same secret again, which the authority cannot see. Then whoever could open the stored one
             // may know it.
-            let before = directory.policy_of(&fresh.key()).filter(|_| !is_other);
-            let known = directory.rotations().earlier(&zone.id, &fresh.name);
-            let earlier = before.map(|last| earlier_bounded(directory, known, last, now)).unwrap_or_default();
+            let before = record_index.policy_of(&fresh.key()).filter(|_| !is_other);
+            let known = record_index.rotations().earlier(&zone.id, &fresh.name);
+            let earlier = before.map(|last| earlier_bounded(record_index, known, last, now)).unwrap_or_default();
             let mut record = Secret { policy: now, earlier, ..fresh.clone() };
             record.wrapped = wrapped(&*self.env.rng, policy.public_key, &record.context(&self.cluster), secret)?;
             plan.put(record);
-            check_ended(directory, &plan, owner)?;
+            check_ended(record_index, &plan, owner)?;
             Ok::<_, Unwritten>((plan, ()))
         });
         Ok(written.await?.1)
@@ -104,12 +105,12 @@ impl Uploads {
     /// `not-found`, `unavailable`.
     pub async fn delete_secret(&self, actor: &str, zone: &ZoneId, name: &SecretName) -> Result<Deleted, Problem> {
         let key = RecordKey::Secret(zone.clone(), name.clone());
-        let policy = self.publisher.directory().read().secrets().get(&(zone.clone(), name.clone())).copied();
+        let policy = self.publisher.record_index().read().secrets().get(&(zone.clone(), name.clone())).copied();
         let before = self.before(&policy.ok_or_else(|| not_found("secret"))?);
-        tell(&self.audit, actor, "delete secret", &key, &[]).await?;
-        let written = self.publisher.transact(|directory| {
+        record_action(&self.audit, actor, "delete secret", &key, &[]).await?;
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if !directory.standing(&key).live {
+            if !record_index.standing(&key).live {
                 return Err(not_found("secret"));
             }
             plan.end::<Secret>(key.clone());

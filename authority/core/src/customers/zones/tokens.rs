@@ -15,38 +15,38 @@ use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 use cinnabar_runtime::timestamp::rfc3339;
 
 use super::Zones;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::tokens::{self, TokenMaker};
 use crate::limits::{OPERATOR_TOKENS_MAX, ZONE_TOKENS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// Tokens of revoked certificates that are deleted in one change.
 const ENDED_AT_ONCE: usize = 100;
 
-pub(super) fn of_scope<'a>(directory: &'a Directory, scope: &'a TokenScope) -> impl Iterator<Item = &'a Token> {
-    directory.tokens().filter(move |token| token.scope == *scope)
+pub(super) fn of_scope<'a>(record_index: &'a RecordIndex, scope: &'a TokenScope) -> impl Iterator<Item = &'a Token> {
+    record_index.tokens().filter(move |token| token.scope == *scope)
 }
 
-fn check_zone(directory: &Directory, scope: &TokenScope) -> Result<(), Problem> {
+fn check_zone(record_index: &RecordIndex, scope: &TokenScope) -> Result<(), Problem> {
     match scope {
-        TokenScope::Zone(zone) if !directory.zones().contains_key(zone) => Err(not_found("zone")),
+        TokenScope::Zone(zone) if !record_index.zones().contains_key(zone) => Err(not_found("zone")),
         _ => Ok(()),
     }
 }
 
 /// The valid tokens of a scope, and the invalid ones.
-fn divided<'a>(directory: &'a Directory, scope: &'a TokenScope, now_ms: u64) -> (Vec<&'a Token>, Vec<&'a Token>) {
-    of_scope(directory, scope).partition(|token| tokens::fault(directory, token, now_ms).is_none())
+fn divided<'a>(record_index: &'a RecordIndex, scope: &'a TokenScope, now_ms: u64) -> (Vec<&'a Token>, Vec<&'a Token>) {
+    of_scope(record_index, scope).partition(|token| tokens::fault(record_index, token, now_ms).is_none())
 }
 
 /// The invalid tokens that a new one replaces. A certificate that was revoked by mistake gets its tokens back, so these
 /// are deleted only if there is no other room.
-fn outdated(directory: &Directory, scope: &TokenScope, now_ms: u64) -> Vec<CertId> {
-    let (good, mut others) = divided(directory, scope, now_ms);
+fn outdated(record_index: &RecordIndex, scope: &TokenScope, now_ms: u64) -> Vec<CertId> {
+    let (good, mut others) = divided(record_index, scope, now_ms);
     let kept = |token: &&Token| {
-        tokens::lost_its_maker(directory, token) && !tokens::lost_its_maker_for_good(directory, token, now_ms)
+        tokens::lost_its_maker(record_index, token) && !tokens::lost_its_maker_for_good(record_index, token, now_ms)
     };
     others.sort_by_key(kept);
     let over = others.iter().filter(|token| !kept(token)).count();
@@ -60,10 +60,10 @@ fn most(scope: &TokenScope) -> usize {
 }
 
 /// Checks that there is room for another token.
-fn check_quota(directory: &Directory, scope: &TokenScope, now_ms: u64) -> Result<(), Problem> {
-    check_zone(directory, scope)?;
+fn check_quota(record_index: &RecordIndex, scope: &TokenScope, now_ms: u64) -> Result<(), Problem> {
+    check_zone(record_index, scope)?;
     let most = most(scope);
-    if divided(directory, scope, now_ms).0.len() < most {
+    if divided(record_index, scope, now_ms).0.len() < most {
         return Ok(());
     }
     let detail = match scope {
@@ -84,7 +84,7 @@ fn check_name(name: &str, least: usize) -> Result<(), Problem> {
 }
 
 /// The audit log's names for creating and for revoking a token.
-fn acts(scope: &TokenScope) -> [&'static str; 2] {
+fn actions(scope: &TokenScope) -> [&'static str; 2] {
     match scope {
         TokenScope::Zone(_) => ["create token", "revoke token"],
         _ => ["create operator token", "revoke operator token"],
@@ -110,21 +110,21 @@ impl Zones {
             expires_ms = Some(expires_ms.unwrap_or(u64::MAX).min(by.expires_ms));
         }
         let expires_ms = expires_ms.unwrap_or(0);
-        check_quota(&self.publisher.directory().read(), &scope, now_ms)?;
+        check_quota(&self.publisher.record_index().read(), &scope, now_ms)?;
         let minted = tokens::mint(&*self.env.rng, scope.clone(), name, expires_ms);
         let (text, token) = minted.map_err(|error| internal("no randomness", &error))?;
         let expires_on = if expires_ms == 0 { "never".to_owned() } else { rfc3339(expires_ms / 1_000) };
         let mut details: Vec<_> = zone(&scope).map(|zone| ("zone", zone.as_str())).into_iter().collect();
         details.extend([("name", name), ("expires_on", &expires_on)]);
-        tell(&self.audit, &by.actor(), acts(&scope)[0], &token.key(), &details).await?;
-        let written = self.publisher.transact(|directory| {
-            check_quota(directory, &scope, now_ms)?;
+        record_action(&self.audit, &by.actor(), actions(&scope)[0], &token.key(), &details).await?;
+        let written = self.publisher.transact(|record_index| {
+            check_quota(record_index, &scope, now_ms)?;
             let mut plan = Plan::new();
             if let Some(zone) = zone(&scope) {
                 plan.rest_on(RecordKey::Zone(zone.clone()));
             }
-            for old in outdated(directory, &scope, now_ms) {
-                tokens::end(&mut plan, directory, &old);
+            for old in outdated(record_index, &scope, now_ms) {
+                tokens::end(&mut plan, record_index, &old);
             }
             by.put(&mut plan, token.clone());
             Ok::<_, Problem>((plan, ()))
@@ -141,33 +141,33 @@ impl Zones {
 
     /// The valid tokens, in the order of their ids.
     fn list_scope(&self, scope: &TokenScope) -> Result<Vec<TokenView>, Problem> {
-        let directory = self.publisher.directory().read();
-        check_zone(&directory, scope)?;
+        let record_index = self.publisher.record_index().read();
+        check_zone(&record_index, scope)?;
         let view = |token: &Token| TokenView {
             id: token.id.clone(),
             name: token.name.clone(),
             expires_on: tokens::expires_on(token.expires_ms),
-            made_by: directory.maker(&token.id).map(|maker| maker.operator.clone()),
+            made_by: record_index.maker(&token.id).map(|maker| maker.operator.clone()),
         };
         let mut views: Vec<TokenView> =
-            divided(&directory, scope, self.env.clock.unix_ms()).0.into_iter().map(view).collect();
+            divided(&record_index, scope, self.env.clock.unix_ms()).0.into_iter().map(view).collect();
         views.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(views)
     }
 
     async fn revoke_in(&self, actor: &str, scope: &TokenScope, id: &CertId) -> Result<(), Problem> {
-        let check = |directory: &Directory| {
-            let found = directory.token(id).is_some_and(|token| token.scope == *scope);
+        let check = |record_index: &RecordIndex| {
+            let found = record_index.token(id).is_some_and(|token| token.scope == *scope);
             if found { Ok(()) } else { Err(not_found("token")) }
         };
-        check(&self.publisher.directory().read())?;
+        check(&self.publisher.record_index().read())?;
         let key = RecordKey::Token(id.clone());
         let details: Vec<_> = zone(scope).map(|zone| ("zone", zone.as_str())).into_iter().collect();
-        tell(&self.audit, actor, acts(scope)[1], &key, &details).await?;
-        let written = self.publisher.transact_urgently(|directory| {
-            check(directory)?;
+        record_action(&self.audit, actor, actions(scope)[1], &key, &details).await?;
+        let written = self.publisher.transact_urgently(|record_index| {
+            check(record_index)?;
             let mut plan = Plan::new();
-            tokens::end(&mut plan, directory, id);
+            tokens::end(&mut plan, record_index, id);
             Ok::<_, Problem>((plan, ()))
         });
         written.await.map(drop)
@@ -181,11 +181,12 @@ impl Zones {
     /// `unavailable`: call it again.
     pub async fn end_revoked(&self) -> Result<(), Problem> {
         let now_ms = self.env.clock.unix_ms();
-        let over = |directory: &Directory, token: &Token| tokens::lost_its_maker_for_good(directory, token, now_ms);
-        let revoked = |directory: &Directory| -> Vec<Token> {
-            directory.tokens().filter(|token| over(directory, token)).take(ENDED_AT_ONCE).cloned().collect()
+        let over =
+            |record_index: &RecordIndex, token: &Token| tokens::lost_its_maker_for_good(record_index, token, now_ms);
+        let revoked = |record_index: &RecordIndex| -> Vec<Token> {
+            record_index.tokens().filter(|token| over(record_index, token)).take(ENDED_AT_ONCE).cloned().collect()
         };
-        let found = revoked(&self.publisher.directory().read());
+        let found = revoked(&self.publisher.record_index().read());
         if found.is_empty() {
             return Ok(());
         }
@@ -194,11 +195,13 @@ impl Zones {
         let zones = zones.into_iter().collect::<Vec<_>>().join(" ");
         let subject = format!("{} tokens", found.len());
         let details = [("tokens", ids.as_str()), ("zones", &zones)];
-        tell(&self.audit, "authority", "end tokens of a revoked certificate", &subject, &details).await?;
-        let written = self.publisher.transact(|directory| {
+        record_action(&self.audit, "authority", "end tokens of a revoked certificate", &subject, &details).await?;
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            for token in found.iter().filter(|token| directory.token(&token.id).is_some() && over(directory, token)) {
-                tokens::end(&mut plan, directory, &token.id);
+            for token in
+                found.iter().filter(|token| record_index.token(&token.id).is_some() && over(record_index, token))
+            {
+                tokens::end(&mut plan, record_index, &token.id);
             }
             Ok::<_, Problem>((plan, ()))
         });

@@ -1,6 +1,6 @@
 //! Regions that are determined by the country: their countries, by default and according to the operator.
 //!
-//! A data centre is in such a region only because of its country, so nobody has to remember it for each new one. The
+//! A data center is in such a region only because of its country, so nobody has to remember it for each new one. The
 //! table `regions` of the inventory replaces the countries of a region. So a country can join or leave a region without
 //! a new version of this program.
 
@@ -43,7 +43,7 @@ impl RegionCountries {
         Ok(Self(all))
     }
 
-    /// Adds the regions that are determined by the country to the properties of a data centre or machine.
+    /// Adds the regions that are determined by the country to the properties of a data center or machine.
     ///
     /// # Errors
     /// A region in the properties that does not include the country.

@@ -35,13 +35,13 @@ const NAME_BYTES: usize = 16;
 /// The first byte of a value.
 const FORMAT: u8 = 1;
 /// Interval between two rounds: the same as between two reports of a machine.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a process collects reports before it shares them: by then, each machine has reported to it. Until
 /// then, the reports that it shared before a restart count.
 const LISTEN_FOR: Duration = Duration::from_secs(25);
 // A process writes in every other round, and the others read as often.
-const _: () = assert!(4 * LOOK_EVERY.as_millis() < SILENT_MS as u128);
-const _: () = assert!(LISTEN_FOR.as_millis() + 3 * LOOK_EVERY.as_millis() < SILENT_MS as u128);
+const _: () = assert!(4 * POLL_INTERVAL.as_millis() < SILENT_MS as u128);
+const _: () = assert!(LISTEN_FOR.as_millis() + 3 * POLL_INTERVAL.as_millis() < SILENT_MS as u128);
 /// Time without a sign of life after which a process's values are deleted.
 const GONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum size of one machine in a value, in bytes: the length of its id, the id, and three numbers.
@@ -128,7 +128,7 @@ impl Sharing {
             if let Err(error) = shared {
                 tracing::debug!(%error, "cannot share machines' reports with other processes of the authority");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -154,7 +154,7 @@ impl Sharing {
         if now.duration_since(self.started) >= LISTEN_FOR {
             let is_alone = !others.values().any(|other| other.is_new(now));
             let machines = if is_alone { Vec::new() } else { self.reports.lately() };
-            let is_due = own.is_none_or(|own| now.duration_since(own.since) >= LOOK_EVERY);
+            let is_due = own.is_none_or(|own| now.duration_since(own.since) >= POLL_INTERVAL);
             ops.extend(self.news(&written, &machines, is_due));
         }
         for ops in ops.chunks(PAGES_AT_ONCE) {
@@ -182,7 +182,7 @@ impl Sharing {
         let pages = machines.chunks(MACHINES_PER_PAGE).enumerate();
         let pages: StoredReports =
             pages.map(|(n, page)| (format!("{}/{n}", self.name), (0, codec::encode(FORMAT, &page).into()))).collect();
-        let is_written = |name: &str, value: &Bytes| written.get(name).is_some_and(|(_, told)| told == value);
+        let is_written = |name: &str, value: &Bytes| written.get(name).is_some_and(|(_, message)| message == value);
         let changed = pages.iter().filter(|(name, (_, value))| !is_written(name, value));
         let mut ops: Vec<Op> =
             changed.map(|(name, (_, value))| Op::Put { key: key(name), value: value.clone() }).collect();
@@ -226,8 +226,8 @@ impl Sharing {
             }
         }
         let centers: HashSet<_> = {
-            let directory = self.publisher.directory().read();
-            let machines = said.keys().filter_map(|machine| directory.machines().get(machine));
+            let record_index = self.publisher.record_index().read();
+            let machines = said.keys().filter_map(|machine| record_index.machines().get(machine));
             machines.map(|machine| machine.data_center.clone()).collect()
         };
         self.reports.hear_elsewhere(said, centers);

@@ -14,7 +14,7 @@ use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::proto as machine_proto;
 use cinnabar_authority_api::records::PastIssued;
-use cinnabar_issuer::custody::{CaSource, NewCustody, Opener};
+use cinnabar_issuer::key_storage::{CaSource, NewKeyStorage, Opener};
 use cinnabar_issuer::testing::{TestIssuer, new_system};
 use cinnabar_kv_api::proto::kv_server::{Kv, KvServer};
 use cinnabar_kv_api::{Client, ClientConfig, Target, proto};
@@ -105,29 +105,29 @@ struct Running {
     operator: OperatorSecretKey,
     ca: CertificateAuthority,
     record_seed: [u8; 32],
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
-/// The service, with a directory of the store's present records.
+/// The service, with a record index of the store's present records.
 fn service(
-    folder: &tempfile::TempDir,
+    directory: &tempfile::TempDir,
     audit: &str,
     record_seed: [u8; 32],
     keys: &TestIssuer,
     store: &FakeStore,
 ) -> (Arc<Publisher>, Arc<Machines>) {
     let (env, key) = (Env::system(), RecordSigningKey::from_bytes(&record_seed));
-    let mut directory = Directory::new(Verifier::new(cluster(), key.verifying_key()));
+    let mut record_index = RecordIndex::new(Verifier::new(cluster(), key.verifying_key()));
     for (key, (value, index)) in &store.rows.lock().0 {
-        directory.take(key, value, *index).unwrap();
+        record_index.take(key, value, *index).unwrap();
     }
-    let target = Target::Unix(folder.path().join("kv"));
+    let target = Target::Unix(directory.path().join("kv"));
     let client = Client::new(ClientConfig { target, env: env.clone(), deadline: Duration::from_secs(2) }).unwrap();
-    let publisher = Publisher::new(client, Arc::new(RwLock::new(directory)), cluster(), key, env.clone());
+    let publisher = Publisher::new(client, Arc::new(RwLock::new(record_index)), cluster(), key, env.clone());
     let publisher = Arc::new(publisher);
     let schema = Schema::from_toml(SCHEMA).unwrap();
     let inventory = Inventory::from_toml(&inventory_text(), &schema, &cluster()).unwrap();
-    let audit = Arc::new(Audit::open(&folder.path().join(audit), &cluster(), env.clock.clone()).unwrap());
+    let audit = Arc::new(Audit::open(&directory.path().join(audit), &cluster(), env.clock.clone()).unwrap());
     let cores = Arc::new(Semaphore::new(2));
     let issuer = Issuer {
         publisher: publisher.clone(),
@@ -150,19 +150,19 @@ fn service(
 
 impl Running {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let store = FakeStore::default();
-        let socket = folder.path().join("kv");
+        let socket = directory.path().join("kv");
         let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
         tokio::spawn(Server::builder().add_service(KvServer::new(store.clone())).serve_with_incoming(incoming));
         let env = Env::system();
         let operator = OperatorSecretKey::generate(&mut generator(&SystemRng).unwrap());
-        let (dir, ca) = (folder.path().join("custody"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
-        let NewCustody { ca, records, system_public, .. } = new_system(&dir, &cluster(), ca, &operator, &env);
+        let (dir, ca) = (directory.path().join("key-storage"), CaSource::New(Validity::days(100, env.clock.unix_ms())));
+        let NewKeyStorage { ca, records, system_public, .. } = new_system(&dir, &cluster(), ca, &operator, &env);
         let keys = TestIssuer::start(&dir.join("issuer"), &operator, &env).await;
         let record_seed = records.to_bytes().expose().try_into().unwrap();
-        let (publisher, machines) = service(&folder, "audit", record_seed, &keys, &store);
-        let running = Self { machines, publisher, keys, store, operator, ca, record_seed, folder };
+        let (publisher, machines) = service(&directory, "audit", record_seed, &keys, &store);
+        let running = Self { machines, publisher, keys, store, operator, ca, record_seed, directory };
         let public_key = system_public.to_bytes().into();
         let first = System { generation: Generation::FIRST, public_key, state: State::Active, mode: Mode::Demo };
         running.put(first).await;
@@ -172,7 +172,7 @@ impl Running {
 
     /// Another process with the same store, which knows the present records but gets no later ones.
     fn second(&self, audit: &str) -> Arc<Machines> {
-        service(&self.folder, audit, self.record_seed, &self.keys, &self.store).1
+        service(&self.directory, audit, self.record_seed, &self.keys, &self.store).1
     }
 
     async fn put<T: Content>(&self, content: T) {
@@ -214,11 +214,11 @@ impl Running {
     }
 
     fn audit_path(&self) -> PathBuf {
-        self.folder.path().join("audit")
+        self.directory.path().join("audit")
     }
 
     fn record(&self, machine: &str) -> cinnabar_authority_api::records::Machine {
-        self.publisher.directory().read().machines()[&id(machine)].record(&id(machine))
+        self.publisher.record_index().read().machines()[&id(machine)].record(&id(machine))
     }
 }
 
@@ -268,7 +268,7 @@ async fn a_process_that_has_not_heard_of_an_enrolment_does_not_repeat_it() {
     let behind = running.second("audit-2");
     let request = NewKey::generate().unwrap().request_der;
     running.machines.enrol(&secret, &request).await.unwrap();
-    let key_sha256 = running.publisher.directory().read().enrolled(&id("fra-1")).unwrap().key_sha256;
+    let key_sha256 = running.publisher.record_index().read().enrolled(&id("fra-1")).unwrap().key_sha256;
     let caller = MachineCaller { id: id("fra-1"), key_sha256, not_after_s: i64::MAX, address: None };
     let before = running.record("fra-1");
     assert_eq!(behind.enrol(&secret, &request).await.unwrap_err().code(), Code::Conflict);
@@ -329,8 +329,8 @@ async fn the_store_keeps_a_machines_attributes_of_a_destroyed_generation() {
     running.machines.keys(&caller).await.unwrap();
     let issued = running.record("fra-1").issued;
     let (second, public) =
-        running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
-    let first = running.publisher.directory().read().systems()[&Generation::FIRST].clone();
+        running.keys.key_storage.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
+    let first = running.publisher.record_index().read().systems()[&Generation::FIRST].clone();
     running.put(System { state: State::Destroyed, ..first.clone() }).await;
     running.put(System { generation: second, public_key: public.to_bytes().into(), ..first }).await;
     running.unseal().await;
@@ -346,7 +346,7 @@ async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missin
     let running = Running::start().await;
     running.unseal().await;
     let Member { caller, .. } = running.enrol("fra-1").await;
-    let first = running.publisher.directory().read().systems()[&Generation::FIRST].clone();
+    let first = running.publisher.record_index().read().systems()[&Generation::FIRST].clone();
     // Another process of the authority made the second generation.
     let (second, public) = (generation(2), setup(&mut generator(&SystemRng).unwrap()).unwrap().0);
     let public_key = public.to_bytes().into();
@@ -355,7 +355,7 @@ async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missin
     assert_eq!(keys.iter().map(|key| key.generation).collect::<Vec<_>>(), [Generation::FIRST]);
     assert_eq!(running.record("fra-1").issued.len(), 1, "what was not issued is not said");
     // No record has the public key of this process's own second key pair: nothing is issued with it.
-    running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
+    running.keys.key_storage.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
     assert_eq!(running.machines.keys(&caller).await.unwrap().len(), 1);
     running.put(System { state: State::Destroyed, ..first }).await;
     let refused = running.machines.keys(&caller).await.unwrap_err();
@@ -369,13 +369,13 @@ async fn machines_get_keys_of_the_open_generations_while_another_one_is_sealed()
     running.unseal().await;
     let Member { caller, .. } = running.enrol("fra-1").await;
     let (second, public) =
-        running.keys.custody.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
+        running.keys.key_storage.add_generation(Generation::FIRST, Generation::FIRST, &SystemRng).unwrap();
     let public_key = public.to_bytes().into();
     running.put(System { generation: second, public_key, state: State::Prepared, mode: Mode::Demo }).await;
     running.keys.reseal().await;
     let opener = Opener::Operator(&running.operator);
     for (opened, keys) in [(second, 1), (Generation::FIRST, 2)] {
-        running.keys.custody.unseal_of(Some(opened), opener, Duration::from_secs(60)).unwrap();
+        running.keys.key_storage.unseal_of(Some(opened), opener, Duration::from_secs(60)).unwrap();
         assert_eq!(running.machines.keys(&caller).await.unwrap().len(), keys);
     }
 }
@@ -413,9 +413,9 @@ async fn a_token_of_another_machine_a_guess_and_an_old_one_enrol_nothing() {
     let first = running.secret("fra-1").await;
     let second = running.secret("fra-1").await;
     let request = NewKey::generate().unwrap().request_der;
-    let stranger = mint(&SystemRng, TokenScope::Machine(id("fra-1")), "fra-1", 0).unwrap().0;
+    let untrusted = mint(&SystemRng, TokenScope::Machine(id("fra-1")), "fra-1", 0).unwrap().0;
     let tried =
-        [("", "not a token"), ("cin_", "not a token"), (&first, "was replaced"), (stranger.expose(), "is unknown")];
+        [("", "not a token"), ("cin_", "not a token"), (&first, "was replaced"), (untrusted.expose(), "is unknown")];
     for (token, word) in tried {
         let refused = running.machines.enrol(token, &request).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated, "{token}");
@@ -426,14 +426,14 @@ async fn a_token_of_another_machine_a_guess_and_an_old_one_enrol_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_that_gives_up_before_its_turn_costs_no_key_and_a_stranger_takes_no_turn() {
+async fn a_machine_that_gives_up_before_its_turn_costs_no_key_and_an_untrusted_caller_takes_no_turn() {
     let running = Running::start().await;
     running.unseal().await;
     let machine = running.enrol("fra-1").await.caller;
     let turns = running.machines.issuing.acquire_many(u32::try_from(ISSUED_AT_ONCE).unwrap()).await.unwrap();
     assert!(running.machines.keys(&machine).now_or_never().is_none());
-    let stranger = MachineCaller { id: id("fra-2"), ..machine.clone() };
-    assert_eq!(running.machines.keys(&stranger).now_or_never().unwrap().unwrap_err().code(), Code::MachineUnknown);
+    let untrusted = MachineCaller { id: id("fra-2"), ..machine.clone() };
+    assert_eq!(running.machines.keys(&untrusted).now_or_never().unwrap().unwrap_err().code(), Code::MachineUnknown);
     assert!(!running.audit().contains("issue machine keys"));
     drop(turns);
     assert_eq!(running.machines.keys(&machine).await.unwrap().len(), 1);
@@ -512,7 +512,7 @@ async fn draining_the_last_holder_needs_confirmation() {
     }
     let mut fixture = Fixture::new();
     let policy = fixture.put_key(1, "dc: zrh");
-    let record = fixture.directory.active_policy(&policy).unwrap().record.clone();
+    let record = fixture.record_index.active_policy(&policy).unwrap().record.clone();
     let limits = ZoneLimits { data_centers_min: 3, keys_max: 10, changes_per_minute: 60 };
     running.put(Zone { id: zone(), domains: vec!["shop.example".parse().unwrap()], limits }).await;
     running.put(record).await;

@@ -51,11 +51,11 @@ impl TrustReports {
             live.map(|(process, report)| (name(process.role, process.name.as_str()), *report)).collect()
         };
         let all = expected.into_iter().chain(reports.keys().cloned());
-        let judged = all.map(|process| {
+        let checked = all.map(|process| {
             let missing = missing(&process, reports.get(&process), change, now);
             (process, missing)
         });
-        judged.collect()
+        checked.collect()
     }
 }
 

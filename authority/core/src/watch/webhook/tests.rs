@@ -25,22 +25,22 @@ struct Receiver {
     came: mpsc::UnboundedReceiver<String>,
     /// Number of accepted connections.
     accepted: Arc<AtomicUsize>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Receiver {
     /// Answers requests with these statuses, in order; the last one is repeated.
     fn start(statuses: &'static [u16]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-        std::fs::write(folder.path().join("ca.pem"), made.cert.pem()).unwrap();
+        std::fs::write(directory.path().join("ca.pem"), made.cert.pem()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
         let config = config.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key).unwrap();
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let (address, accepted) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
-        let (tell, came) = mpsc::unbounded_channel();
+        let (record_action, came) = mpsc::unbounded_channel();
         let (tls, count) = (TlsAcceptor::from(Arc::new(config)), accepted.clone());
         tokio::spawn(async move {
             let mut answers = statuses.iter().chain(std::iter::repeat(statuses.last().unwrap()));
@@ -55,16 +55,16 @@ impl Receiver {
                         break;
                     }
                 }
-                tell.send(String::from_utf8(request).unwrap()).unwrap();
+                record_action.send(String::from_utf8(request).unwrap()).unwrap();
                 let answer = format!("HTTP/1.1 {} X\r\ncontent-length: 0\r\n\r\n", answers.next().unwrap());
                 stream.write_all(answer.as_bytes()).await.unwrap();
             }
         });
-        Self { address, came, accepted, folder }
+        Self { address, came, accepted, directory }
     }
 
     fn file(&self, name: &str, text: &str, mode: u32) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         path
@@ -74,7 +74,7 @@ impl Receiver {
         WebhookConfig {
             url: format!("https://localhost:{}/hooks/cinnabar?to=oncall", self.address.port()),
             header_file: Some(self.file("header", "Authorization: Bearer s3cret\n", 0o600)),
-            ca: Some(self.folder.path().join("ca.pem")),
+            ca: Some(self.directory.path().join("ca.pem")),
             attempts: 2,
             interval: DurationMs(1_000),
         }
@@ -111,7 +111,7 @@ async fn a_change_arrives_once_with_the_secret_and_is_repeated_when_it_is_refuse
         let body: Value = serde_json::from_str(body).unwrap();
         assert_eq!(
             (&body["cluster"], &body["text"]),
-            (&"acme".into(), &"1 data centre holds `region: EU`; a zone wants 3.".into())
+            (&"acme".into(), &"Policy `region: EU` is available in 1 data center; minimum is 3.".into())
         );
         assert_eq!(body["policies"][0]["holders"], 1);
     }
@@ -154,8 +154,8 @@ impl Net for Deaf {
 #[tokio::test(start_paused = true)]
 async fn an_unresponsive_receiver_costs_bounded_attempts_and_holds_nobody_up() {
     let receiver = Receiver::start(&[204]);
-    let dialled = Arc::new(AtomicUsize::new(0));
-    let env = Env { net: Arc::new(Deaf(dialled.clone())), ..Env::system() };
+    let dialed = Arc::new(AtomicUsize::new(0));
+    let env = Env { net: Arc::new(Deaf(dialed.clone())), ..Env::system() };
     let conf = WebhookConfig { header_file: None, ..receiver.conf() };
     let (notices, seen) = watch::channel(Notice::default());
     let running = tokio::spawn(Webhook::load(conf, "acme".parse().unwrap(), env).unwrap().run(seen));
@@ -164,10 +164,10 @@ async fn an_unresponsive_receiver_costs_bounded_attempts_and_holds_nobody_up() {
         notices.send(notice(holders)).unwrap();
     }
     tokio::time::sleep(Duration::from_secs(3_600)).await;
-    assert_eq!(dialled.load(Ordering::Relaxed), 2, "two attempts at the newest notice, and it is given up");
+    assert_eq!(dialed.load(Ordering::Relaxed), 2, "two attempts at the newest notice, and it is given up");
     notices.send(notice(7)).unwrap();
     tokio::time::sleep(Duration::from_secs(3_600)).await;
-    assert_eq!(dialled.load(Ordering::Relaxed), 4);
+    assert_eq!(dialed.load(Ordering::Relaxed), 4);
     drop(notices);
     running.await.unwrap();
 }

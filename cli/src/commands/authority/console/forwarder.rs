@@ -35,7 +35,7 @@ use crate::commands::error::{CliError, failed};
 use crate::commands::report::{Format, print};
 
 /// Open connections that have not shown the secret; the oldest is closed.
-const STRANGERS_MAX: usize = 64;
+const UNAUTHENTICATED_MAX: usize = 64;
 /// Longest time for the headers of a request to arrive.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time from the headers of a request to those of its answer.
@@ -79,15 +79,15 @@ pub async fn serve(address: SocketAddr, at: AuthorityArgs, format: Format) -> Re
     let forwarder = Arc::new(Forwarder { at, digest: Sha256::digest(&secret).into(), session: Mutex::default() });
     timeout(ANSWER_TIMEOUT, forwarder.renew()).await.map_err(|_| silent())??;
     print(format, &json!({ "url": format!("http://{}/{secret}/", listener.local_addr().map_err(failed)?) }), None)?;
-    let strangers = Admission::new(STRANGERS_MAX, STRANGERS_MAX);
+    let unauthenticated = Admission::new(UNAUTHENTICATED_MAX, UNAUTHENTICATED_MAX);
     loop {
         let (socket, from) = next_connection("console", || listener.accept()).await;
-        tokio::spawn(converse(forwarder.clone(), socket, strangers.admit(Source::from(from.ip()))));
+        tokio::spawn(converse(forwarder.clone(), socket, unauthenticated.admit(Source::from(from.ip()))));
     }
 }
 
-/// Serves one connection. It is a stranger's until one of its requests has the secret.
-async fn converse(forwarder: Arc<Forwarder>, socket: BoxIo, stranger: Permit<Source>) {
+/// Serves one connection. It is unauthenticated until one of its requests has the secret.
+async fn converse(forwarder: Arc<Forwarder>, socket: BoxIo, unauthenticated: Permit<Source>) {
     let known = Arc::new(Notify::new());
     let shown = known.clone();
     let service = service_fn(move |request: Request<Incoming>| {
@@ -100,8 +100,8 @@ async fn converse(forwarder: Arc<Forwarder>, socket: BoxIo, stranger: Permit<Sou
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let evicted = async move {
-        tokio::select! { biased; () = known.notified() => {}, () = stranger.revoked() => return }
-        drop(stranger);
+        tokio::select! { biased; () = known.notified() => {}, () = unauthenticated.revoked() => return }
+        drop(unauthenticated);
         std::future::pending().await
     };
     tokio::select! { _ = builder.serve_connection(TokioIo::new(socket), service) => {}, () = evicted => {} }
@@ -225,7 +225,7 @@ fn silent() -> CliError {
     CliError::Unreachable("the authority does not answer".to_owned())
 }
 
-/// A refusal in the form of the authority's.
+/// A rejection in the form of the authority's.
 fn problem(status: StatusCode, code: &str, detail: &str) -> Response<Body> {
     let problem =
         json!({ "type": format!("/errors/{code}"), "code": code, "status": status.as_u16(), "detail": detail });

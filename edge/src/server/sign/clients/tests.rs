@@ -6,7 +6,7 @@ use cinnabar_edge_api::{Input, Scheme};
 use super::*;
 use crate::testing::{Cluster, EC, Node, digest, verify_ec};
 
-/// Gives a node the record of a client whose door is in `cdg`.
+/// Gives a node the record of a client whose listener is in `cdg`.
 fn add_client(node: &Node, number: u8, zone: &str) -> Option<String> {
     let client = Client {
         fingerprint: [number; 32],
@@ -28,46 +28,47 @@ fn requests(cluster: &Cluster, client: &Option<String>) -> [SignRequest; 2] {
 }
 
 #[tokio::test]
-async fn a_captured_machine_gets_a_digest_signed_only_as_the_door_of_a_client_of_that_zone() {
+async fn a_captured_machine_gets_a_digest_signed_only_as_the_listener_of_a_client_of_that_zone() {
     let cluster = Cluster::new();
     let holder = cluster.node("fra-1", "fra").start().await;
     holder.records.add(&cluster, "cdg-1", "cdg", &[("country", "FR")]);
     holder.records.add(&cluster, "iad-1", "iad", &[("country", "US")]);
-    let [door, other] = ["cdg-1", "iad-1"].map(|id| cluster.peer(&format!("spiffe://acme/edge/{id}"), &holder));
+    let [listener, other] = ["cdg-1", "iad-1"].map(|id| cluster.peer(&format!("spiffe://acme/edge/{id}"), &holder));
     let (of_shop, of_bank) = (add_client(&holder, 1, "shop"), add_client(&holder, 2, "bank"));
     let (invented, garbage) = (Some("0".repeat(32)), Some("?".repeat(32)));
-    for (peer, client) in [(&door, &None), (&door, &of_bank), (&door, &invented), (&door, &garbage), (&other, &of_shop)]
+    for (peer, client) in
+        [(&listener, &None), (&listener, &of_bank), (&listener, &invented), (&listener, &garbage), (&other, &of_shop)]
     {
         for request in requests(&cluster, client) {
-            let expected = if client.is_some() { RefusalCode::NotPermitted } else { RefusalCode::BadScheme };
+            let expected = if client.is_some() { RejectionCode::NotPermitted } else { RejectionCode::BadScheme };
             assert_eq!(peer.sign(request).await.unwrap_err().code, expected, "{client:?}");
         }
     }
     assert_eq!(holder.keys_opened(), 0);
     let [digest, message] = requests(&cluster, &of_shop);
-    verify_ec(&cluster, &door.sign(digest.clone()).await.unwrap());
-    door.sign(message).await.unwrap();
+    verify_ec(&cluster, &listener.sign(digest.clone()).await.unwrap());
+    listener.sign(message).await.unwrap();
     holder.records.clients.write().clear();
-    assert_eq!(door.sign(digest).await.unwrap_err().code, RefusalCode::NotPermitted, "on the same stream");
+    assert_eq!(listener.sign(digest).await.unwrap_err().code, RejectionCode::NotPermitted, "on the same stream");
 }
 
 #[tokio::test]
-async fn a_captured_terminator_cannot_name_a_client_even_on_the_machine_of_its_door() {
+async fn a_captured_terminator_cannot_name_a_client_even_on_the_machine_of_its_listener() {
     let cluster = Cluster::new();
     let holder = cluster.node("fra-1", "fra").start().await;
     holder.records.add(&cluster, "cdg-1", "cdg", &[("country", "FR")]);
     add_client(&holder, 1, "shop");
     for holds in [true, false] {
-        let mut door = cluster.node("cdg-1", "cdg");
-        door.holds = holds;
-        let door = door.start().await;
-        door.records.add(&cluster, "cdg-1", "cdg", &[("country", "FR")]);
-        door.records.set_holders(&[&holder]);
-        for request in requests(&cluster, &add_client(&door, 1, "shop")) {
-            let refusal = door.local().sign(request.clone()).await.unwrap_err();
-            assert_eq!((refusal.code, refusal.tried.len()), (RefusalCode::NotPermitted, 0));
-            let signed = door.service.sign_for_client(request, Instant::now()).await.unwrap();
-            assert_eq!(signed.remote, !holds, "the door itself may");
+        let mut listener = cluster.node("cdg-1", "cdg");
+        listener.holds = holds;
+        let listener = listener.start().await;
+        listener.records.add(&cluster, "cdg-1", "cdg", &[("country", "FR")]);
+        listener.records.set_holders(&[&holder]);
+        for request in requests(&cluster, &add_client(&listener, 1, "shop")) {
+            let rejection = listener.local().sign(request.clone()).await.unwrap_err();
+            assert_eq!((rejection.code, rejection.tried.len()), (RejectionCode::NotPermitted, 0));
+            let signed = listener.service.sign_for_client(request, Instant::now()).await.unwrap();
+            assert_eq!(signed.remote, !holds, "the listener itself may");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::server::resp::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX};
 use crate::server::resp::{Source, serve};
 
-/// A served endpoint in its own folder.
+/// A served endpoint in its own directory.
 pub(super) struct Served {
     dir: TempDir,
     shutdown: Shutdown,

@@ -15,7 +15,7 @@ use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
 use crate::problem::{Code, Problem};
-use crate::records::directory::{CertInfo, Directory};
+use crate::records::record_index::{CertInfo, RecordIndex};
 
 /// The zone's certificates for the names of a new one.
 enum ExistingCert {
@@ -40,7 +40,8 @@ impl Uploads {
             // The key of a key server must not be stored for other names either.
             let has_key =
                 |(id, info): (&CertId, &CertInfo)| (info.spki_sha256 == fresh.spki_sha256).then(|| id.clone());
-            let same_key: Vec<CertId> = self.publisher.directory().read().certs_of(zone).filter_map(has_key).collect();
+            let same_key: Vec<CertId> =
+                self.publisher.record_index().read().certs_of(zone).filter_map(has_key).collect();
             same_key.iter().try_for_each(|id| self.check_stays_home(zone, id, &upload))?;
         }
         let is_changed = upload.policy.is_some() || upload.served_by.is_some() || upload.key_server.is_some();
@@ -53,7 +54,7 @@ impl Uploads {
             ExistingCert::Same(id) | ExistingCert::Renewed(id) => {
                 self.check_stays_home(zone, &id, &upload)?;
                 if upload.policy.is_none() {
-                    // The owner already knows that few data centres hold the key. If the renewal failed because of it,
+                    // The owner already knows that few data centers hold the key. If the renewal failed because of it,
                     // the certificate would expire.
                     upload.acknowledge = vec![FEW_HOLDERS.to_owned()];
                 }
@@ -84,7 +85,7 @@ impl Uploads {
         let (chain, now_s) = (upload.certificate.clone().ok_or_else(missing)?, self.env.clock.unix_ms() / 1_000);
         let fresh = self.blocking(move |_| certificate::check(&chain, None, now_s).map_err(|error| error.problem()));
         let fresh = fresh.await?;
-        let found = find(&self.publisher.directory().read(), zone, &fresh);
+        let found = find(&self.publisher.record_index().read(), zone, &fresh);
         Ok((fresh, found))
     }
 }
@@ -98,14 +99,14 @@ fn needs_policy(other: &CertId) -> Problem {
 
 /// A certificate renews another one with the same kind of key if it has all of its names. Of several, it renews the one
 /// with the most names, then the latest upload.
-fn find(directory: &Directory, zone: &ZoneId, fresh: &Checked) -> ExistingCert {
-    if let Some(id) = directory.cert_with_leaf(zone, &sha256(&fresh.chain[0])) {
+fn find(record_index: &RecordIndex, zone: &ZoneId, fresh: &Checked) -> ExistingCert {
+    if let Some(id) = record_index.cert_with_leaf(zone, &sha256(&fresh.chain[0])) {
         return ExistingCert::Same(id.clone());
     }
     let names: BTreeSet<&Hostname> = fresh.hostnames.iter().collect();
-    let candidates = names.iter().flat_map(|name| directory.names().of(name)).filter(|found| found.zone == *zone);
+    let candidates = names.iter().flat_map(|name| record_index.names().of(name)).filter(|found| found.zone == *zone);
     let certs =
-        candidates.filter_map(|found| Some((&found.id, directory.certs().get(&(zone.clone(), found.id.clone()))?)));
+        candidates.filter_map(|found| Some((&found.id, record_index.certs().get(&(zone.clone(), found.id.clone()))?)));
     let certs: BTreeMap<&CertId, &CertInfo> = certs.collect();
     let is_renewed = |info: &CertInfo| {
         info.key_type.kind() == fresh.key_type.kind() && info.hostnames.iter().all(|name| names.contains(name))

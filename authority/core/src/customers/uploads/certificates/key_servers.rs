@@ -16,8 +16,8 @@ use crate::customers::uploads::{Upload, Uploads};
 use crate::input::certificate::{self, CertificateError, Checked, Field};
 use crate::input::fields::missing;
 use crate::problem::{Code, Problem, echo};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// The fields of an upload that name a key server.
 #[derive(Debug)]
@@ -104,13 +104,13 @@ fn in_field(error: &CertificateError, field: &str) -> Problem {
 }
 
 /// Is the private key of this certificate on a key server?
-pub(super) fn is_registered(directory: &Directory, zone: &ZoneId, id: &CertId) -> bool {
-    directory.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live
+pub(super) fn is_registered(record_index: &RecordIndex, zone: &ZoneId, id: &CertId) -> bool {
+    record_index.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live
 }
 
 /// Plans the deletion of a certificate's key server, if it has one.
-pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
-    if is_registered(directory, zone, id) {
+pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+    if is_registered(record_index, zone, id) {
         plan.end::<KeyServer>(RecordKey::KeyServer(zone.clone(), id.clone()));
     }
 }
@@ -118,7 +118,7 @@ pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &Ce
 impl Uploads {
     /// The addresses of a certificate's key server; none if its key is stored.
     pub(super) async fn key_servers(&self, zone: &ZoneId, id: &CertId) -> Result<Option<Vec<String>>, Problem> {
-        if !is_registered(&self.publisher.directory().read(), zone, id) {
+        if !is_registered(&self.publisher.record_index().read(), zone, id) {
             return Ok(None);
         }
         let found = self.publisher.read::<KeyServer>(&RecordKey::KeyServer(zone.clone(), id.clone())).await?;
@@ -127,8 +127,8 @@ impl Uploads {
 
     /// Refuses a deployment that would store a key which its owner keeps on a key server: hooks send it unasked.
     pub(super) fn check_stays_home(&self, zone: &ZoneId, id: &CertId, upload: &Upload) -> Result<(), Problem> {
-        let has_key = upload.private_key.is_some() || upload.sealed_key.is_some();
-        if !has_key || !is_registered(&self.publisher.directory().read(), zone, id) {
+        let has_key = upload.private_key.is_some() || upload.prewrapped_key.is_some();
+        if !has_key || !is_registered(&self.publisher.record_index().read(), zone, id) {
             return Ok(());
         }
         let detail = format!("The key of certificate {id} is on a key server; `private_key` was not stored.");

@@ -23,7 +23,7 @@ use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, Zone
 
 use super::standing;
 use super::undo::may_be_known;
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::{Decision, shown};
@@ -31,11 +31,11 @@ use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
 use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::record_index::RecordIndex;
 
 /// Interval between two searches for records that have expired.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A customer's request for a key pair. With `replaces`, absent fields keep the certificate's values.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ struct Draft {
 }
 
 /// Further checks and records of the log entry that stores a request.
-type Addition<'a> = &'a (dyn Fn(&Directory, &Zone, &mut Plan) -> Result<(), Problem> + Sync);
+type Addition<'a> = &'a (dyn Fn(&RecordIndex, &Zone, &mut Plan) -> Result<(), Problem> + Sync);
 
 impl Uploads {
     /// Makes a key pair, and stores its private key under the policy. `has_ca`: is an ACME CA configured?
@@ -84,19 +84,19 @@ impl Uploads {
         let draft = self.draft(&zone.id, new).await?;
         let (id, now_ms) = (draft.id.clone(), self.env.clock.unix_ms());
         let order_key = RecordKey::Order(zone.id.clone(), id.clone());
-        let acme = acme.unwrap_or_else(|| self.publisher.directory().read().standing(&order_key).live);
+        let acme = acme.unwrap_or_else(|| self.publisher.record_index().read().standing(&order_key).live);
         if acme {
             orders::check_possible(&draft.hostnames, has_ca)?;
         }
-        let addition = |directory: &Directory, owner: &Zone, plan: &mut Plan| {
+        let addition = |record_index: &RecordIndex, owner: &Zone, plan: &mut Plan| {
             if replaces {
-                rest_on_cert(directory, plan, &owner.id, &id)?;
+                rest_on_cert(record_index, plan, &owner.id, &id)?;
             } else {
-                check_room(directory, owner)?;
+                check_room(record_index, owner)?;
             }
             if acme {
                 plan.put(standing::fresh(&owner.id, &id, true, now_ms));
-            } else if directory.standing(&order_key).live {
+            } else if record_index.standing(&order_key).live {
                 plan.end::<Order>(order_key.clone());
             }
             Ok(())
@@ -169,21 +169,21 @@ impl Uploads {
         let (fresh, secret, mut decision, mut key) = made.await?;
         let (names, spki) = (joined(&fresh.hostnames), hex::encode(fresh.spki_sha256));
         let details = [("names", &*names), ("policy", &*decision.compiled.canonical), ("key", &*spki)];
-        tell(&self.audit, actor, "make key pair", &fresh.key(), &details).await?;
+        record_action(&self.audit, actor, "make key pair", &fresh.key(), &details).await?;
         for n in 0..TRIES_MAX {
-            let written = self.publisher.transact(|directory| {
+            let written = self.publisher.transact(|record_index| {
                 let mut plan = Plan::new();
                 plan.rest_on(zone.key());
-                let owner = directory.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+                let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
                 check_names(owner, &fresh.hostnames)?;
-                addition(directory, owner, &mut plan)?;
-                let policy = key.settle(directory, &mut plan, owner, self.env.clock.unix_ms())?;
+                addition(record_index, owner, &mut plan)?;
+                let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
                 let policy = policy.ok_or(Unwritten::Outdated)?;
                 let mut record = CertRequest { policy: policy.reference(), ..fresh.clone() };
                 let context = record.context(&self.cluster);
                 record.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &context, &secret)?;
                 plan.put(record.clone());
-                check_ended(directory, &plan, owner)?;
+                check_ended(record_index, &plan, owner)?;
                 Ok::<_, Unwritten>((plan, record))
             });
             match written.await {
@@ -199,7 +199,7 @@ impl Uploads {
     /// Reads a waiting key pair, and the version of its record.
     async fn waiting(&self, zone: &ZoneId, id: &CertId) -> Result<Option<(CertRequest, u64)>, Problem> {
         let key = RecordKey::Request(zone.clone(), id.clone());
-        if !self.publisher.directory().read().standing(&key).live {
+        if !self.publisher.record_index().read().standing(&key).live {
             return Ok(None);
         }
         let Some(found) = self.publisher.read::<CertRequest>(&key).await? else { return Ok(None) };
@@ -214,7 +214,7 @@ impl Uploads {
     /// `not-found`.
     pub fn request_ids(&self, zone: &ZoneId) -> Result<BTreeSet<CertId>, Problem> {
         self.zone(zone)?;
-        Ok(self.publisher.directory().read().requests().ids_in(zone).cloned().collect())
+        Ok(self.publisher.record_index().read().requests().ids_in(zone).cloned().collect())
     }
 
     /// Reads a request, or the standing order of a certificate.
@@ -232,7 +232,7 @@ impl Uploads {
     }
 
     fn view_of_request(&self, request: CertRequest) -> RequestView {
-        let exposed = is_exposed(&self.publisher.directory().read(), &request);
+        let exposed = is_exposed(&self.publisher.record_index().read(), &request);
         let key = WaitingKey {
             key_fingerprint: hex::encode(request.spki_sha256),
             expires_ms: request.created_ms + REQUEST_MS,
@@ -248,13 +248,13 @@ impl Uploads {
     /// # Errors
     /// `not-found`, `unavailable`.
     pub async fn cancel(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<u64, Problem> {
-        let planned = |directory: &Directory| {
+        let planned = |record_index: &RecordIndex| {
             let mut plan = Plan::new();
-            end(directory, &mut plan, zone, id);
+            end(record_index, &mut plan, zone, id);
             if plan.is_empty() { Err(not_found("request")) } else { Ok((plan, ())) }
         };
-        planned(&self.publisher.directory().read())?;
-        tell(&self.audit, actor, "delete request", &RecordKey::Request(zone.clone(), id.clone()), &[]).await?;
+        planned(&self.publisher.record_index().read())?;
+        record_action(&self.audit, actor, "delete request", &RecordKey::Request(zone.clone(), id.clone()), &[]).await?;
         Ok(self.publisher.transact(planned).await?.1)
     }
 
@@ -264,40 +264,41 @@ impl Uploads {
     /// `unavailable`.
     pub async fn end_requests(&self) -> Result<usize, Problem> {
         let now_ms = self.env.clock.unix_ms();
-        let found = expired(&self.publisher.directory().read(), now_ms);
+        let found = expired(&self.publisher.record_index().read(), now_ms);
         let names: Vec<String> = found.keys().map(ToString::to_string).collect();
         drop(found);
         if names.is_empty() {
             return Ok(0);
         }
         let subject = format!("{} records", names.len());
-        tell(&self.audit, "authority", "end expired requests", &subject, &[("records", &names.join(" "))]).await?;
-        self.publisher.transact(|directory| Ok::<_, Problem>((expired(directory, now_ms), ()))).await?;
+        record_action(&self.audit, "authority", "end expired requests", &subject, &[("records", &names.join(" "))])
+            .await?;
+        self.publisher.transact(|record_index| Ok::<_, Problem>((expired(record_index, now_ms), ()))).await?;
         Ok(names.len())
     }
 }
 
 /// Plans the deletion of the request and the standing order of an id, as far as they exist.
-pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
     let name = (zone.clone(), id.clone());
     // Another process may have written them a moment ago.
     plan.rest_on(RecordKey::Request(zone.clone(), id.clone())).rest_on(RecordKey::Order(zone.clone(), id.clone()));
-    if directory.requests().waiting.contains_key(&name) {
+    if record_index.requests().waiting.contains_key(&name) {
         plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
     }
-    if directory.requests().orders.contains_key(&name) {
+    if record_index.requests().orders.contains_key(&name) {
         plan.end::<Order>(RecordKey::Order(zone.clone(), id.clone()));
     }
 }
 
-fn expired(directory: &Directory, now_ms: u64) -> Plan {
-    let (mut plan, all) = (Plan::new(), directory.requests());
+fn expired(record_index: &RecordIndex, now_ms: u64) -> Plan {
+    let (mut plan, all) = (Plan::new(), record_index.requests());
     let old = all.waiting.iter().filter(|(_, info)| info.created_ms + REQUEST_MS <= now_ms);
     for ((zone, id), _) in old.take(REQUESTS_ENDED_AT_ONCE) {
         plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
     }
     let idle = all.orders.iter().filter(|(name, _)| !all.waiting.contains_key(name));
-    for (_, order) in idle.filter(|(name, _)| !directory.certs().contains_key(name)).take(REQUESTS_ENDED_AT_ONCE) {
+    for (_, order) in idle.filter(|(name, _)| !record_index.certs().contains_key(name)).take(REQUESTS_ENDED_AT_ONCE) {
         plan.end::<Order>(order.key());
     }
     for challenge in all.challenges.values().filter(|one| one.until_ms <= now_ms).take(REQUESTS_ENDED_AT_ONCE) {
@@ -312,17 +313,19 @@ pub async fn expire(uploads: Arc<Uploads>) {
         match uploads.end_requests().await {
             Ok(0) => {}
             Ok(_) => continue,
-            Err(problem) => tracing::warn!(problem = problem.detail(), "expired requests could not be ended yet"),
+            Err(problem) => {
+                tracing::warn!(problem = problem.detail(), "failed to delete expired certificate requests; retrying")
+            }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Refuses a request for another certificate to a zone that has reached a limit.
-fn check_room(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
-    let is_new = |id: &CertId| !directory.certs().contains_key(&(zone.id.clone(), id.clone()));
-    let waiting = directory.requests().waiting_in(&zone.id).filter(|(id, _)| is_new(id)).count();
-    let held = directory.keys_of(&zone.id);
+fn check_room(record_index: &RecordIndex, zone: &Zone) -> Result<(), Problem> {
+    let is_new = |id: &CertId| !record_index.certs().contains_key(&(zone.id.clone(), id.clone()));
+    let waiting = record_index.requests().waiting_in(&zone.id).filter(|(id, _)| is_new(id)).count();
+    let held = record_index.keys_of(&zone.id);
     if waiting < ZONE_REQUESTS_MAX && held + waiting < zone.limits.keys_max as usize {
         return Ok(());
     }
@@ -331,9 +334,9 @@ fn check_room(directory: &Directory, zone: &Zone) -> Result<(), Problem> {
 }
 
 /// Adds the condition that a certificate still exists.
-fn rest_on_cert(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
+fn rest_on_cert(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
     let key = RecordKey::Cert(zone.clone(), id.clone());
-    if !directory.standing(&key).live {
+    if !record_index.standing(&key).live {
         return Err(not_found("certificate"));
     }
     plan.rest_on(key);
@@ -341,14 +344,14 @@ fn rest_on_cert(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &Cert
 }
 
 /// Could an unauthorised party know the private key?
-fn is_exposed(directory: &Directory, request: &CertRequest) -> bool {
-    may_be_known(directory, &Exposure::of(directory), &request.policy, &request.earlier)
+fn is_exposed(record_index: &RecordIndex, request: &CertRequest) -> bool {
+    may_be_known(record_index, &Exposure::of(record_index), &request.policy, &request.earlier)
 }
 
 /// Can no machine open the private key any more, or could an unauthorised party know it?
-fn is_unusable(directory: &Directory, request: &CertRequest) -> bool {
-    let opens = directory.policy(&request.policy).is_some_and(|info| info.record.state.decrypts());
-    !opens || is_exposed(directory, request)
+fn is_unusable(record_index: &RecordIndex, request: &CertRequest) -> bool {
+    let opens = record_index.policy(&request.policy).is_some_and(|info| info.record.state.decrypts());
+    !opens || is_exposed(record_index, request)
 }
 
 fn joined(hostnames: &[Hostname]) -> String {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use cinnabar_authority_api::records::{Cert, CertRequest, Order, PolicyRef};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// An order without a running or failed attempt.
 pub(super) fn fresh(zone: &ZoneId, id: &CertId, is_requested: bool, next_ms: u64) -> Order {
@@ -16,21 +16,21 @@ pub(super) fn fresh(zone: &ZoneId, id: &CertId, is_requested: bool, next_ms: u64
 
 /// If the owner gives a certificate another key, policy, key server or other names, plans the end of what was ordered
 /// for it before: its completion would undo the change. The standing order stays, and renews the new certificate.
-pub(super) fn withdraw(directory: &Directory, plan: &mut Plan, cert: &Cert, has_key_server: bool, now_ms: u64) {
-    let (name, own) = ((cert.zone.clone(), cert.id.clone()), |key: &PolicyRef| directory.rotations().own(&key.id.0));
-    let Some(old) = directory.certs().get(&name) else { return };
+pub(super) fn withdraw(record_index: &RecordIndex, plan: &mut Plan, cert: &Cert, has_key_server: bool, now_ms: u64) {
+    let (name, own) = ((cert.zone.clone(), cert.id.clone()), |key: &PolicyRef| record_index.rotations().own(&key.id.0));
+    let Some(old) = record_index.certs().get(&name) else { return };
     let is_same_key = old.spki_sha256 == cert.spki_sha256 && own(&old.policy) == own(&cert.policy);
     if is_same_key && same(&old.hostnames, &cert.hostnames) && !has_key_server {
         return;
     }
-    if !directory.requests().orders.contains_key(&name) {
+    if !record_index.requests().orders.contains_key(&name) {
         // Another process may have written it a moment ago.
         plan.rest_on(RecordKey::Order(name.0, name.1));
         return;
     }
     plan.put(fresh(&cert.zone, &cert.id, false, now_ms));
     let request = RecordKey::Request(cert.zone.clone(), cert.id.clone());
-    if directory.requests().waiting.contains_key(&name) {
+    if record_index.requests().waiting.contains_key(&name) {
         plan.end::<CertRequest>(request);
     } else {
         plan.rest_on(request);

@@ -16,7 +16,7 @@ use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
 use super::{CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::expiry;
 use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::{Exposure, earlier};
@@ -25,74 +25,81 @@ use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::input::certificate::validity;
 use crate::limits::{COMPARED_SETS_MAX, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
 use crate::problem::{Code, Problem, not_found};
-use crate::records::directory::{CertInfo, Directory, Replaced};
 use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::record_index::{CertInfo, RecordIndex, Replaced};
 use crate::records::serving;
 use crate::words::count;
 
 /// Interval between two searches for copies that can no longer be used.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 // === Replacing ===
 
 /// Plans the copy of a certificate that `fresh` replaces.
-pub(super) fn keep(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
-    // If the same certificate is sent again, perhaps because the answer was lost, the existing copy stays.
-    if !is_repeated(directory, &old.content, fresh) {
-        make_copy(directory, plan, owner, old, fresh, now_ms);
-    }
-}
-
-/// As [`keep`], if the key of `fresh` is sealed. Its bytes may be wrong, so the same certificate needs a copy, too.
-pub(super) fn keep_before_sealed(
-    directory: &Directory,
+pub(super) fn keep(
+    record_index: &RecordIndex,
     plan: &mut Plan,
     owner: &Zone,
     old: &StoredCert,
     fresh: &Cert,
     now_ms: u64,
 ) {
-    let has_copy = directory.rotations().replaced_by(&fresh.key()).is_some_and(|copy| copy.until_ms >= now_ms);
-    if !has_copy || !is_repeated(directory, &old.content, fresh) {
-        make_copy(directory, plan, owner, old, fresh, now_ms);
+    // If the same certificate is sent again, perhaps because the answer was lost, the existing copy stays.
+    if !is_repeated(record_index, &old.content, fresh) {
+        make_copy(record_index, plan, owner, old, fresh, now_ms);
     }
 }
 
-fn is_repeated(directory: &Directory, before: &Cert, fresh: &Cert) -> bool {
-    before.chain == fresh.chain && before.served_by == fresh.served_by && is_same_policy(directory, before, fresh)
+/// As [`keep`], if the key of `fresh` is prewrapped. Its bytes may be wrong, so the same certificate needs a copy, too.
+pub(super) fn keep_before_prewrapped(
+    record_index: &RecordIndex,
+    plan: &mut Plan,
+    owner: &Zone,
+    old: &StoredCert,
+    fresh: &Cert,
+    now_ms: u64,
+) {
+    let has_copy = record_index.rotations().replaced_by(&fresh.key()).is_some_and(|copy| copy.until_ms >= now_ms);
+    if !has_copy || !is_repeated(record_index, &old.content, fresh) {
+        make_copy(record_index, plan, owner, old, fresh, now_ms);
+    }
 }
 
-fn make_copy(directory: &Directory, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
+fn is_repeated(record_index: &RecordIndex, before: &Cert, fresh: &Cert) -> bool {
+    before.chain == fresh.chain && before.served_by == fresh.served_by && is_same_policy(record_index, before, fresh)
+}
+
+fn make_copy(record_index: &RecordIndex, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
     let before = &old.content;
     let not_after_ms = validity(&before.chain[0]).map_or(0, |(_, not_after_s)| not_after_s.saturating_mul(1000));
     let until_ms = not_after_ms.min(now_ms + UNDO_MS);
     // Another policy needs room on every machine.
-    let fits = is_same_policy(directory, before, fresh) || has_room(directory, owner);
+    let fits = is_same_policy(record_index, before, fresh) || has_room(record_index, owner);
     if old.may_return && until_ms > now_ms && fits {
-        make_room(directory, plan, owner, &fresh.id);
+        make_room(record_index, plan, owner, &fresh.id);
         plan.put(Undo { cert: before.clone(), until_ms });
     } else {
-        end(directory, plan, &fresh.zone, &fresh.id);
+        end(record_index, plan, &fresh.zone, &fresh.id);
     }
 }
 
 /// Plans the deletion of a certificate's copy, if there is one.
-pub(super) fn end(directory: &Directory, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
     let key = RecordKey::Undo(zone.clone(), id.clone());
-    if directory.standing(&key).live {
+    if record_index.standing(&key).live {
         plan.end::<Undo>(key);
     }
 }
 
 /// Are both under the same policy of their owner, regardless of restrictions that began or ended?
-fn is_same_policy(directory: &Directory, before: &Cert, fresh: &Cert) -> bool {
-    let [before, fresh] = [before, fresh].map(|cert| directory.rotations().own(&cert.policy.id.0));
+fn is_same_policy(record_index: &RecordIndex, before: &Cert, fresh: &Cert) -> bool {
+    let [before, fresh] = [before, fresh].map(|cert| record_index.rotations().own(&cert.policy.id.0));
     before == fresh
 }
 
 /// If a zone has reached its limit of copies, plans the deletion of those that would expire first.
-fn make_room(directory: &Directory, plan: &mut Plan, owner: &Zone, id: &CertId) {
-    let Some(copies) = directory.rotations().replaced_in(&owner.id) else { return };
+fn make_room(record_index: &RecordIndex, plan: &mut Plan, owner: &Zone, id: &CertId) {
+    let Some(copies) = record_index.rotations().replaced_in(&owner.id) else { return };
     let others = || copies.iter().map(|(_, other)| other).filter(|other| *other != id);
     let most = (owner.limits.keys_max / KEYS_PER_UNDO).max(ZONE_UNDO_MIN) as usize;
     if copies.len() < most {
@@ -118,11 +125,13 @@ impl Uploads {
                 .hint("Have the certificate issued for a new key pair."));
         }
         let before = {
-            let directory = self.publisher.directory().read();
-            if upload.compromised || may_be_known(&directory, &Exposure::of(&directory), &old.policy, &old.earlier) {
+            let record_index = self.publisher.record_index().read();
+            if upload.compromised
+                || may_be_known(&record_index, &Exposure::of(&record_index), &old.policy, &old.earlier)
+            {
                 return Ok(false);
             }
-            OwnPolicy::of(&directory, &old.policy).and_then(|own| own.compiled.policy().ok())
+            OwnPolicy::of(&record_index, &old.policy).and_then(|own| own.compiled.policy().ok())
         };
         let is_same = self.is_under(&ready.decision, &old.policy);
         Ok(is_same || before.is_some_and(|before| !is_wider(&before, &ready.decision.compiled.policy)))
@@ -132,12 +141,12 @@ impl Uploads {
 /// Could an unauthorised party know a private key? `policy` is the policy key that it is wrapped to, `earlier` are the
 /// previous ones.
 pub(super) fn may_be_known(
-    directory: &Directory,
+    record_index: &RecordIndex,
     exposure: &Exposure,
     policy: &PolicyRef,
     earlier: &[PolicyRef],
 ) -> bool {
-    let reaches = |key: &PolicyRef| directory.policy(key).is_none_or(|key| exposure.reaches(directory, key));
+    let reaches = |key: &PolicyRef| record_index.policy(key).is_none_or(|key| exposure.reaches(record_index, key));
     reaches(policy) || earlier.iter().any(reaches)
 }
 
@@ -172,24 +181,24 @@ fn is_wider(old: &Policy, new: &Policy) -> bool {
 
 /// The state that decides whether certificates can be brought back.
 struct UndoContext<'a> {
-    directory: &'a Directory,
+    record_index: &'a RecordIndex,
     exposure: Exposure,
     now_ms: u64,
 }
 
 impl<'a> UndoContext<'a> {
-    fn new(directory: &'a Directory, now_ms: u64) -> Self {
-        Self { directory, exposure: Exposure::of(directory), now_ms }
+    fn new(record_index: &'a RecordIndex, now_ms: u64) -> Self {
+        Self { record_index, exposure: Exposure::of(record_index), now_ms }
     }
 
     /// The previous certificate, if it can be brought back now.
     fn returning(&self, zone: &ZoneId, id: &CertId) -> Option<&'a Replaced> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
-        let copy = self.directory.rotations().replaced_by(&key).filter(|copy| copy.until_ms >= self.now_ms)?;
+        let copy = self.record_index.rotations().replaced_by(&key).filter(|copy| copy.until_ms >= self.now_ms)?;
         let CertInfo { policy, earlier, .. } = &copy.cert;
-        let opens = self.directory.policy(policy).is_some_and(|info| info.record.state.decrypts());
-        let is_known = || may_be_known(self.directory, &self.exposure, policy, earlier);
-        (self.directory.standing(&key).live && opens && !is_known()).then_some(copy)
+        let opens = self.record_index.policy(policy).is_some_and(|info| info.record.state.decrypts());
+        let is_known = || may_be_known(self.record_index, &self.exposure, policy, earlier);
+        (self.record_index.standing(&key).live && opens && !is_known()).then_some(copy)
     }
 }
 
@@ -203,11 +212,11 @@ fn nothing() -> Problem {
 impl Uploads {
     /// Actions that the owner of a certificate should or can take.
     pub(super) fn outlook(&self, zone: &ZoneId, id: &CertId) -> Outlook {
-        let (directory, now_ms) = (self.publisher.directory().read(), self.env.clock.unix_ms());
-        let info = directory.certs().get(&(zone.clone(), id.clone()));
+        let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
+        let info = record_index.certs().get(&(zone.clone(), id.clone()));
         Outlook {
-            renewal_due: info.is_some_and(|info| expiry::is_due(&directory, info, now_ms / 1000)),
-            undo_until_ms: UndoContext::new(&directory, now_ms).returning(zone, id).map(|copy| copy.until_ms),
+            renewal_due: info.is_some_and(|info| expiry::is_due(&record_index, info, now_ms / 1000)),
+            undo_until_ms: UndoContext::new(&record_index, now_ms).returning(zone, id).map(|copy| copy.until_ms),
         }
     }
 
@@ -219,19 +228,19 @@ impl Uploads {
     /// its names; `quota`, `conflict`, `unavailable`.
     pub async fn undo(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<Undone, Problem> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
-        if !self.publisher.directory().read().standing(&key).live {
+        if !self.publisher.record_index().read().standing(&key).live {
             return Err(not_found("certificate"));
         }
         let (mut cert, mut version) = self.copy(zone, id).await?;
         let names = cert.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("names", names.as_str()), ("key", &hex::encode(cert.spki_sha256))];
-        tell(&self.audit, actor, "undo replacement", &key, &details).await?;
+        record_action(&self.audit, actor, "undo replacement", &key, &details).await?;
         for n in 0..TRIES_MAX {
-            let written = self.publisher.transact(|directory| {
-                if directory.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
+            let written = self.publisher.transact(|record_index| {
+                if record_index.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
                     return Err(Unwritten::Outdated);
                 }
-                Ok((self.bring_back(directory, cert.clone(), self.env.clock.unix_ms())?, ()))
+                Ok((self.bring_back(record_index, cert.clone(), self.env.clock.unix_ms())?, ()))
             });
             match written.await {
                 Ok((_, index)) => return Ok(Undone { certificate: self.get(zone, id).await?, index }),
@@ -258,27 +267,27 @@ impl Uploads {
         Ok((found.into_content().ok_or_else(nothing)?.cert, version))
     }
 
-    fn bring_back(&self, directory: &Directory, mut cert: Cert, now_ms: u64) -> Result<Plan, Problem> {
-        UndoContext::new(directory, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
-        let owner = directory.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
-        let present = directory.certs().get(&(cert.zone.clone(), cert.id.clone()));
+    fn bring_back(&self, record_index: &RecordIndex, mut cert: Cert, now_ms: u64) -> Result<Plan, Problem> {
+        UndoContext::new(record_index, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
+        let owner = record_index.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
+        let present = record_index.certs().get(&(cert.zone.clone(), cert.id.clone()));
         let present = present.ok_or_else(|| not_found("certificate"))?;
         self.check_names(owner, &cert.hostnames)?;
-        check_room(directory, &cert)?;
+        check_room(record_index, &cert)?;
         // An undo must not lower the site's minimum TLS version.
         cert.tls = present.tls;
         if present.spki_sha256 == cert.spki_sha256 {
             // The same private key has been wrapped to these policy keys since.
             let since = present.earlier.iter().chain([&present.policy]);
             let before = std::mem::take(&mut cert.earlier);
-            cert.earlier = since.fold(before, |before, policy| earlier(directory, &before, *policy, cert.policy));
+            cert.earlier = since.fold(before, |before, policy| earlier(record_index, &before, *policy, cert.policy));
             check_earlier(&cert.earlier)?;
         }
         let mut plan = Plan::new();
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
-        serving::put(directory, &mut plan, &cert, &present.hostnames);
-        end(directory, &mut plan, &cert.zone, &cert.id);
-        standing::withdraw(directory, &mut plan, &cert, false, now_ms);
+        serving::put(record_index, &mut plan, &cert, &present.hostnames);
+        end(record_index, &mut plan, &cert.zone, &cert.id);
+        standing::withdraw(record_index, &mut plan, &cert, false, now_ms);
         plan.put(cert);
         Ok(plan)
     }
@@ -289,9 +298,9 @@ impl Uploads {
     /// `unavailable`.
     pub async fn end_copies(&self) -> Result<usize, Problem> {
         let useless: Vec<(ZoneId, CertId)> = {
-            let directory = self.publisher.directory().read();
-            let moment = UndoContext::new(&directory, self.env.clock.unix_ms());
-            let copies = directory.rotations().replaced().keys();
+            let record_index = self.publisher.record_index().read();
+            let moment = UndoContext::new(&record_index, self.env.clock.unix_ms());
+            let copies = record_index.rotations().replaced().keys();
             let useless = copies.filter(|(zone, id)| moment.returning(zone, id).is_none());
             useless.take(UNDO_ENDED_AT_ONCE).cloned().collect()
         };
@@ -300,12 +309,18 @@ impl Uploads {
         }
         let names = useless.iter().map(|(zone, id)| format!("{zone}/{id}")).collect::<Vec<_>>().join(" ");
         let subject = count(useless.len(), "certificate", "certificates");
-        crate::audit::acts::tell(&self.audit, "authority", "end replaced certificates", &subject, &[("ids", &names)])
-            .await?;
-        let written = self.publisher.transact(|directory| {
-            let (mut plan, moment) = (Plan::new(), UndoContext::new(directory, self.env.clock.unix_ms()));
+        crate::audit::actions::record_action(
+            &self.audit,
+            "authority",
+            "end replaced certificates",
+            &subject,
+            &[("ids", &names)],
+        )
+        .await?;
+        let written = self.publisher.transact(|record_index| {
+            let (mut plan, moment) = (Plan::new(), UndoContext::new(record_index, self.env.clock.unix_ms()));
             for (zone, id) in useless.iter().filter(|(zone, id)| moment.returning(zone, id).is_none()) {
-                end(directory, &mut plan, zone, id);
+                end(record_index, &mut plan, zone, id);
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -321,10 +336,10 @@ pub async fn expire(uploads: Arc<Uploads>) {
             Ok(UNDO_ENDED_AT_ONCE) => continue,
             Ok(_) => {}
             Err(problem) => {
-                tracing::warn!(problem = problem.detail(), "replaced certificates could not be ended yet");
+                tracing::warn!(problem = problem.detail(), "failed to delete replaced certificates; retrying");
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -19,7 +19,7 @@ fn provisioner(running: &Running, data_centers: &[&str]) -> Provisioner {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_provisioner_lets_in_new_machines_of_its_data_centres_until_it_is_revoked() {
+async fn a_provisioner_lets_in_new_machines_of_its_data_centers_until_it_is_revoked() {
     let running = Running::start().await;
     running.enrol("fra-2").await;
     // This machine enrolled before the store had records of enrolments.
@@ -48,12 +48,12 @@ async fn a_provisioner_lets_in_new_machines_of_its_data_centres_until_it_is_revo
     // operator with the same name has no effect on them.
     let (name, issued_before_ms) = (night.certificate.name.clone(), u64::MAX);
     let revoke = |role| {
-        let directory = running.publisher.directory().read();
-        directory.revocations().replace([Revocation { role, name: name.clone(), issued_before_ms }]);
+        let record_index = running.publisher.record_index().read();
+        record_index.revocations().replace([Revocation { role, name: name.clone(), issued_before_ms }]);
     };
     let opens = || {
-        let directory = running.publisher.directory().read();
-        PresentedToken::parse(&secret(&second)).unwrap().machine(&directory, Env::system().clock.unix_ms()).is_ok()
+        let record_index = running.publisher.record_index().read();
+        PresentedToken::parse(&secret(&second)).unwrap().machine(&record_index, Env::system().clock.unix_ms()).is_ok()
     };
     revoke(Role::Operator);
     assert!(opens());

@@ -14,7 +14,7 @@ use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::orders::{self, Attempt};
 use super::{is_unusable, joined};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::certificates::standing::{fresh, same};
@@ -22,8 +22,8 @@ use crate::customers::uploads::certificates::{CheckedUpload, StoredCert, check_r
 use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads, check_ended, check_quota};
 use crate::input::certificate;
 use crate::problem::{Code, Problem, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::record_index::RecordIndex;
 use crate::records::serving;
 
 /// A certificate that is ready to be written, and the records that it was made from.
@@ -71,16 +71,16 @@ impl Uploads {
 
     /// The request that an upload without a key is for.
     async fn request_for(self: &Arc<Self>, zone: &ZoneId, upload: &Upload) -> Result<Option<CertId>, Problem> {
-        let has_key = upload.private_key.is_some() || upload.sealed_key.is_some() || upload.key_server.is_some();
-        if has_key || self.publisher.directory().read().requests().waiting_in(zone).next().is_none() {
+        let has_key = upload.private_key.is_some() || upload.prewrapped_key.is_some() || upload.key_server.is_some();
+        if has_key || self.publisher.record_index().read().requests().waiting_in(zone).next().is_none() {
             return Ok(None);
         }
         let (Some(chain), zone) = (upload.certificate.clone(), zone.clone()) else { return Ok(None) };
         let found = self.blocking(move |this| {
             let checked = certificate::check(&chain, None, this.env.clock.unix_ms() / 1_000);
             let spki_sha256 = checked.map_err(|error| error.problem())?.spki_sha256;
-            let directory = this.publisher.directory().read();
-            let found = directory.requests().waiting_in(&zone).find(|(_, info)| info.spki_sha256 == spki_sha256);
+            let record_index = this.publisher.record_index().read();
+            let found = record_index.requests().waiting_in(&zone).find(|(_, info)| info.spki_sha256 == spki_sha256);
             Ok(found.map(|(id, _)| id.clone()))
         });
         found.await
@@ -104,7 +104,7 @@ impl Uploads {
         for n in 0..TRIES_MAX {
             let (request, version) = self.waiting(&zone.id, id).await?.ok_or_else(|| not_found("request"))?;
             // A certificate that was deleted in the meantime is not found, and does not come back.
-            let standing = self.publisher.directory().read().standing(&RecordKey::Cert(zone.id.clone(), id.clone()));
+            let standing = self.publisher.record_index().read().standing(&RecordKey::Cert(zone.id.clone(), id.clone()));
             let mut old = if standing.version > 0 { Some(self.cert(&zone.id, id).await?) } else { None };
             let (owner, sent, pause_ms) = (zone.clone(), upload.clone(), attempt.map(Attempt::pause_ms));
             let checked = self.blocking(move |this| {
@@ -126,9 +126,9 @@ impl Uploads {
             let (certificate, index) = if upload.dry_run {
                 (view_of(&zone.id, id, &ready.checked, &ready.decision, self.env.clock.unix_ms()), 0)
             } else {
-                self.tell_completion(actor, &completion, &ready.decision.compiled.canonical).await?;
-                let planned = |directory: &Directory| {
-                    self.plan_completion(directory, &completion, attempt).map(|plan| (plan, ()))
+                self.record_completion(actor, &completion, &ready.decision.compiled.canonical).await?;
+                let planned = |record_index: &RecordIndex| {
+                    self.plan_completion(record_index, &completion, attempt).map(|plan| (plan, ()))
                 };
                 match self.publisher.transact(planned).await {
                     Ok(((), index)) => (self.get(&zone.id, id).await?, index),
@@ -145,39 +145,39 @@ impl Uploads {
         Err(contended())
     }
 
-    async fn tell_completion(&self, actor: &str, completion: &Completion, policy: &str) -> Result<(), Problem> {
+    async fn record_completion(&self, actor: &str, completion: &Completion, policy: &str) -> Result<(), Problem> {
         let Completion { cert, old, .. } = completion;
-        let act = if old.is_some() { "replace certificate" } else { "store certificate" };
+        let action = if old.is_some() { "replace certificate" } else { "store certificate" };
         let (names, spki) = (joined(&cert.hostnames), hex::encode(cert.spki_sha256));
         let served_by = cert.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
         let tls = format!("http2={} min_tls_version={}", cert.tls.http2, cert.tls.min_tls_version);
         let details =
             [("names", &*names), ("policy", policy), ("served_by", &served_by), ("key", &spki), ("tls", &tls)];
-        tell(&self.audit, actor, act, &cert.key(), &details).await
+        record_action(&self.audit, actor, action, &cert.key(), &details).await
     }
 
     fn plan_completion(
         &self,
-        directory: &Directory,
+        record_index: &RecordIndex,
         Completion { cert, request, version, old }: &Completion,
         attempt: Option<&Attempt>,
     ) -> Result<Plan, Unwritten> {
         let (mut plan, mut cert, now_ms) = (Plan::new(), cert.clone(), self.env.clock.unix_ms());
-        let owner = directory.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
-        let versions = (directory.standing(&request.key()).version, directory.standing(&cert.key()).version);
+        let owner = record_index.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
+        let versions = (record_index.standing(&request.key()).version, record_index.standing(&cert.key()).version);
         if versions != (*version, old.as_ref().map_or(0, |old| old.version)) {
             return Err(Unwritten::Outdated);
         }
-        if is_unusable(directory, request) {
+        if is_unusable(record_index, request) {
             let detail = "The private key of this request is lost, or a lost machine may know it.";
             return Err(Problem::new(Code::KeyRequired, detail).hint("Make a new request.").into());
         }
         self.check_names(owner, &cert.hostnames)?;
-        check_room(directory, &cert)?;
-        let is_remote = key_servers::is_registered(directory, &cert.zone, &cert.id);
-        let order = directory.requests().orders.get(&(cert.zone.clone(), cert.id.clone()));
+        check_room(record_index, &cert)?;
+        let is_remote = key_servers::is_registered(record_index, &cert.zone, &cert.id);
+        let order = record_index.requests().orders.get(&(cert.zone.clone(), cert.id.clone()));
         match old {
-            None => check_quota(directory, owner)?,
+            None => check_quota(record_index, owner)?,
             Some(StoredCert { content, .. }) if order.is_some_and(|order| !order.is_requested) => {
                 let is_same = content.policy_text == cert.policy_text && same(&content.hostnames, &cert.hostnames);
                 if is_remote || !is_same {
@@ -189,25 +189,25 @@ impl Uploads {
             Some(_) => {}
         }
         if let Some(attempt) = attempt {
-            attempt.check(directory, &mut plan)?;
+            attempt.check(record_index, &mut plan)?;
         }
         if order.is_some() {
             plan.put(fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
         }
         if cert.uploaded_ms == 0 {
-            cert.uploaded_ms = serving::uploaded_ms(directory, &cert.hostnames, now_ms);
+            cert.uploaded_ms = serving::uploaded_ms(record_index, &cert.hostnames, now_ms);
             plan.not_before(cert.uploaded_ms);
         }
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
         let before = old.as_ref().map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
-        serving::put(directory, &mut plan, &cert, before);
+        serving::put(record_index, &mut plan, &cert, before);
         if is_remote {
-            key_servers::end(directory, &mut plan, &cert.zone, &cert.id);
+            key_servers::end(record_index, &mut plan, &cert.zone, &cert.id);
         } else if let Some(old) = old {
-            undo::keep(directory, &mut plan, owner, old, &cert, now_ms);
+            undo::keep(record_index, &mut plan, owner, old, &cert, now_ms);
         }
         plan.end::<CertRequest>(request.key()).put(cert);
-        check_ended(directory, &plan, owner)?;
+        check_ended(record_index, &plan, owner)?;
         Ok(plan)
     }
 }

@@ -13,7 +13,7 @@ use cinnabar_authority_api::records::{CertRequest, Challenge, Content, Order, Zo
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
 use super::{Draft, is_unusable, joined, rest_on_cert};
-use crate::audit::acts::tell;
+use crate::audit::actions::record_action;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::uploads::certificates::key_servers;
 use crate::customers::uploads::certificates::undo::may_be_known;
@@ -21,8 +21,8 @@ use crate::customers::uploads::{Uploads, check_ended};
 use crate::issuer::OURSELVES;
 use crate::limits::{ACME_LEASE_MS, ACME_RETRY_MS_MAX};
 use crate::problem::{Code, Problem, not_found};
-use crate::records::directory::Directory;
 use crate::records::publisher::Plan;
+use crate::records::record_index::RecordIndex;
 
 /// A running attempt to get a certificate.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ impl Attempt {
     }
 
     /// Adds the condition that the order is still this attempt's.
-    pub(super) fn check(&self, directory: &Directory, plan: &mut Plan) -> Result<(), Problem> {
-        if order_in(directory, &self.order.zone, &self.order.id) != Some(&self.order) {
+    pub(super) fn check(&self, record_index: &RecordIndex, plan: &mut Plan) -> Result<(), Problem> {
+        if order_in(record_index, &self.order.zone, &self.order.id) != Some(&self.order) {
             return Err(Problem::new(Code::Conflict, "The order was changed or deleted during the attempt."));
         }
         plan.rest_on(self.order.key());
@@ -67,20 +67,20 @@ pub(super) fn check_possible(hostnames: &[Hostname], has_ca: bool) -> Result<(),
     Err(Problem::new(Code::InvalidField, detail).at(pointer).hint(hint))
 }
 
-fn order_in<'a>(directory: &'a Directory, zone: &ZoneId, id: &CertId) -> Option<&'a Order> {
-    directory.requests().orders.get(&(zone.clone(), id.clone()))
+fn order_in<'a>(record_index: &'a RecordIndex, zone: &ZoneId, id: &CertId) -> Option<&'a Order> {
+    record_index.requests().orders.get(&(zone.clone(), id.clone()))
 }
 
 /// The time from which an order needs a certificate, in milliseconds since 1970: at once for an owner's request or an
 /// exposed key, otherwise after two thirds of the certificate's lifetime. None if there is nothing to order.
-fn needed_ms(directory: &Directory, exposure: &Exposure, order: &Order) -> Option<u64> {
+fn needed_ms(record_index: &RecordIndex, exposure: &Exposure, order: &Order) -> Option<u64> {
     let name = (order.zone.clone(), order.id.clone());
-    if order.is_requested && directory.requests().waiting.contains_key(&name) {
+    if order.is_requested && record_index.requests().waiting.contains_key(&name) {
         return Some(0);
     }
-    let cert = directory.certs().get(&name)?;
+    let cert = record_index.certs().get(&name)?;
     let due_ms = renewal_ms(cert.candidate.not_before_s, cert.candidate.not_after_s);
-    Some(if may_be_known(directory, exposure, &cert.policy, &cert.earlier) { 0 } else { due_ms })
+    Some(if may_be_known(record_index, exposure, &cert.policy, &cert.earlier) { 0 } else { due_ms })
 }
 
 /// The end of two thirds of a certificate's lifetime, in milliseconds since 1970.
@@ -96,9 +96,9 @@ fn is_free(order: &Order, now_ms: u64) -> bool {
 impl Uploads {
     /// The standing order of a request or a certificate.
     pub fn order_of(&self, zone: &ZoneId, id: &CertId) -> Option<OrderView> {
-        let (directory, now_ms) = (self.publisher.directory().read(), self.env.clock.unix_ms());
-        let order = order_in(&directory, zone, id)?;
-        let needed_ms = needed_ms(&directory, &Exposure::of(&directory), order)?;
+        let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
+        let order = order_in(&record_index, zone, id)?;
+        let needed_ms = needed_ms(&record_index, &Exposure::of(&record_index), order)?;
         let state = match order {
             Order { is_running: true, .. } if !is_free(order, now_ms) => "ordering",
             // Also after the request has expired: what the owner asked for did not happen.
@@ -114,10 +114,12 @@ impl Uploads {
 
     /// The orders that need an attempt now, the longest waiting first; and the number of orders that are failing.
     pub fn due_orders(&self) -> (Vec<(ZoneId, CertId)>, usize) {
-        let (directory, now_ms) = (self.publisher.directory().read(), self.env.clock.unix_ms());
-        let (exposure, mut due, mut failing) = (Exposure::of(&directory), Vec::new(), 0);
-        for (name, order) in &directory.requests().orders {
-            let Some(since_ms) = needed_ms(&directory, &exposure, order).filter(|ms| *ms <= now_ms) else { continue };
+        let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
+        let (exposure, mut due, mut failing) = (Exposure::of(&record_index), Vec::new(), 0);
+        for (name, order) in &record_index.requests().orders {
+            let Some(since_ms) = needed_ms(&record_index, &exposure, order).filter(|ms| *ms <= now_ms) else {
+                continue;
+            };
             failing += usize::from(order.failures > 0);
             due.extend(is_free(order, now_ms).then_some((since_ms.max(order.next_ms), name)));
         }
@@ -127,9 +129,9 @@ impl Uploads {
 
     /// Is the next attempt of an order for its owner's request, and not a renewal?
     pub fn is_requested(&self, zone: &ZoneId, id: &CertId) -> bool {
-        let directory = self.publisher.directory().read();
-        let is_waiting = directory.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
-        is_waiting && order_in(&directory, zone, id).is_some_and(|order| order.is_requested)
+        let record_index = self.publisher.record_index().read();
+        let is_waiting = record_index.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
+        is_waiting && order_in(&record_index, zone, id).is_some_and(|order| order.is_requested)
     }
 
     /// Takes an order for one attempt; none if it is not due any more, for example because another process has it.
@@ -139,15 +141,15 @@ impl Uploads {
     pub async fn begin_attempt(&self, zone: &ZoneId, id: &CertId, pause_ms: u64) -> Result<Option<Attempt>, Problem> {
         self.publisher.guard().check()?;
         let key = RecordKey::Order(zone.clone(), id.clone());
-        tell(&self.audit, OURSELVES, "order certificate", &key, &[]).await?;
-        let written = self.publisher.transact(|directory| {
+        record_action(&self.audit, OURSELVES, "order certificate", &key, &[]).await?;
+        let written = self.publisher.transact(|record_index| {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
             let is_due = |order: &&Order| {
-                let needed_ms = needed_ms(directory, &Exposure::of(directory), order);
+                let needed_ms = needed_ms(record_index, &Exposure::of(record_index), order);
                 is_free(order, now_ms) && needed_ms.is_some_and(|needed_ms| needed_ms <= now_ms)
             };
-            let Some(order) = order_in(directory, zone, id).filter(is_due) else { return Ok((plan, None)) };
-            let is_waiting = directory.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
+            let Some(order) = order_in(record_index, zone, id).filter(is_due) else { return Ok((plan, None)) };
+            let is_waiting = record_index.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
             let (is_requested, next_ms) = (order.is_requested && is_waiting, now_ms + ACME_LEASE_MS);
             let order = Order { is_requested, is_running: true, next_ms, ..order.clone() };
             plan.put(order.clone());
@@ -165,21 +167,21 @@ impl Uploads {
         let (hostnames, policy, served_by) = if *is_requested {
             let (request, _) = self.waiting(zone, id).await?.ok_or_else(|| not_found("request"))?;
             self.confirm_attempt(attempt, &request.hostnames).await?;
-            if !is_unusable(&self.publisher.directory().read(), &request) {
+            if !is_unusable(&self.publisher.record_index().read(), &request) {
                 return Ok(request);
             }
             (request.hostnames, request.policy_text, request.served_by)
         } else {
             let cert = self.cert(zone, id).await?.content;
-            if key_servers::is_registered(&self.publisher.directory().read(), zone, id) {
+            if key_servers::is_registered(&self.publisher.record_index().read(), zone, id) {
                 return Err(Problem::new(Code::Conflict, "The key is on a key server now, so it is not renewed here."));
             }
             (cert.hostnames, cert.policy_text, None)
         };
         check_possible(&hostnames, true)?;
-        let addition = |directory: &Directory, _: &Zone, plan: &mut Plan| {
-            attempt.check(directory, plan)?;
-            if *is_requested { Ok(()) } else { rest_on_cert(directory, plan, zone, id) }
+        let addition = |record_index: &RecordIndex, _: &Zone, plan: &mut Plan| {
+            attempt.check(record_index, plan)?;
+            if *is_requested { Ok(()) } else { rest_on_cert(record_index, plan, zone, id) }
         };
         let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true };
         Ok(self.put_request(OURSELVES, &self.zone(zone)?, draft, &addition).await?.0)
@@ -192,15 +194,15 @@ impl Uploads {
     /// `hostname-outside-zone`, `conflict`, `not-found`, `unavailable`.
     pub async fn confirm_attempt(&self, attempt: &Attempt, names: &[Hostname]) -> Result<(), Problem> {
         let Order { zone, id, .. } = &attempt.order;
-        let confirmed = self.publisher.transact(|directory| {
+        let confirmed = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            attempt.check(directory, &mut plan)?;
-            let owner = directory.zones().get(zone).ok_or_else(|| not_found("zone"))?;
+            attempt.check(record_index, &mut plan)?;
+            let owner = record_index.zones().get(zone).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, names)?;
             plan.rest_on(owner.key());
             // A certificate that the store lost is ended without its order.
-            if directory.standing(&RecordKey::Cert(zone.clone(), id.clone())).version > 0 {
-                rest_on_cert(directory, &mut plan, zone, id)?;
+            if record_index.standing(&RecordKey::Cert(zone.clone(), id.clone())).version > 0 {
+                rest_on_cert(record_index, &mut plan, zone, id)?;
             }
             Ok::<_, Problem>((plan, ()))
         });
@@ -213,21 +215,28 @@ impl Uploads {
     /// `hostname-outside-zone`; `conflict` while a name has the challenge of another attempt; `quota`, `unavailable`.
     pub async fn put_challenges(&self, attempt: &Attempt, challenges: &[Challenge]) -> Result<u64, Problem> {
         let names: Vec<Hostname> = challenges.iter().map(|challenge| challenge.hostname.clone()).collect();
-        tell(&self.audit, OURSELVES, "publish challenges", &attempt.order.key(), &[("names", &joined(&names))]).await?;
-        let written = self.publisher.transact(|directory| {
+        record_action(
+            &self.audit,
+            OURSELVES,
+            "publish challenges",
+            &attempt.order.key(),
+            &[("names", &joined(&names))],
+        )
+        .await?;
+        let written = self.publisher.transact(|record_index| {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
-            attempt.check(directory, &mut plan)?;
-            let owner = directory.zones().get(&attempt.order.zone).ok_or_else(|| not_found("zone"))?;
+            attempt.check(record_index, &mut plan)?;
+            let owner = record_index.zones().get(&attempt.order.zone).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, &names)?;
             plan.rest_on(owner.key());
             for challenge in challenges {
                 let name = &challenge.hostname;
-                if directory.requests().challenges.get(name).is_some_and(|other| now_ms < other.until_ms) {
+                if record_index.requests().challenges.get(name).is_some_and(|other| now_ms < other.until_ms) {
                     return Err(Problem::new(Code::Conflict, format!("Another order is validating `{name}`.")));
                 }
                 plan.put(challenge.clone());
             }
-            check_ended(directory, &plan, owner)?;
+            check_ended(record_index, &plan, owner)?;
             Ok((plan, ()))
         });
         Ok(written.await?.1)
@@ -246,14 +255,15 @@ impl Uploads {
         // The text may come from the CA.
         let visible = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
         let problem: String = failure.unwrap_or_default().chars().map(visible).take(REASON_BYTES_MAX).collect();
-        tell(&self.audit, OURSELVES, "end attempt", &attempt.order.key(), &[("problem", &problem)]).await?;
-        let written = self.publisher.transact(|directory| {
+        record_action(&self.audit, OURSELVES, "end attempt", &attempt.order.key(), &[("problem", &problem)]).await?;
+        let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            for ours in challenges.iter().filter(|one| directory.requests().challenges.get(&one.hostname) == Some(one))
+            for ours in
+                challenges.iter().filter(|one| record_index.requests().challenges.get(&one.hostname) == Some(one))
             {
                 plan.end::<Challenge>(ours.key());
             }
-            if failure.is_some() && attempt.check(directory, &mut Plan::new()).is_ok() {
+            if failure.is_some() && attempt.check(record_index, &mut Plan::new()).is_ok() {
                 let pause_ms = attempt.pause_ms.saturating_mul(2_u64.saturating_pow(attempt.order.failures));
                 let next_ms = self.env.clock.unix_ms() + pause_ms.min(ACME_RETRY_MS_MAX);
                 let (failures, problem) = (attempt.order.failures.saturating_add(1), problem.clone());

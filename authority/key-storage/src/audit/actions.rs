@@ -1,0 +1,59 @@
+//! Actions: each is written to the audit log before it is performed.
+//!
+//! Invariant: no action without its line on disk. A caller that gets an error here refuses the action, and nothing was
+//! done.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cinnabar_runtime::threads::blocking;
+
+use crate::audit::{Audit, Entry};
+use crate::metrics;
+use crate::problem::{Code, Problem, internal};
+
+/// Writes an action on a record or machine to the audit log, completely. Runs outside the asynchronous threads, because
+/// it waits for the disk.
+///
+/// # Errors
+/// `unavailable` if the line cannot be written.
+pub async fn record_action(
+    audit: &Arc<Audit>,
+    actor: &str,
+    action: &'static str,
+    subject: &(dyn Display + Sync),
+    details: &[(&'static str, &str)],
+) -> Result<(), Problem> {
+    let (audit, actor, subject) = (audit.clone(), actor.to_owned(), subject.to_string());
+    let details: Vec<(&'static str, String)> = details.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
+    let appended = blocking(move || {
+        let details: Vec<(&'static str, &str)> = details.iter().map(|(name, text)| (*name, text.as_str())).collect();
+        audit.append(&Entry { actor: &actor, action, subject: &subject, details: &details })
+    });
+    let appended = appended.await.map_err(|error| internal("the audit log", &error))?;
+    appended.map(drop).map_err(|error| {
+        tracing::error!(%error, "cannot write the audit log: request refused");
+        Problem::new(Code::Unavailable, "The audit log cannot be written, so nothing was changed.")
+            .hint("An operator must free space on the authority's disk; then try again.")
+    })
+}
+
+/// Interval between attempts to write to an audit log that failed.
+const RESUME_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Continues the audit log automatically once its disk has room again. Runs until it is dropped.
+pub async fn resume(audit: Arc<Audit>) {
+    loop {
+        let failing = audit.failing();
+        metrics::audit_log(failing.is_some());
+        if failing.is_some() {
+            let audit = audit.clone();
+            if let Ok(Ok(())) = blocking(move || audit.recover()).await {
+                tracing::info!("the audit log can be written again");
+                continue;
+            }
+        }
+        tokio::time::sleep(RESUME_INTERVAL).await;
+    }
+}
