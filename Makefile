@@ -136,7 +136,7 @@ fix: ## apply lints' suggestions and format
 bench: ## benchmark the encryption: a summary (ARGS="--runs 40 --json"), then criterion
 	$(CARGO) build --release --locked --package cinnabar
 	$(CARGO) bench --locked -p cinnabar-bench --bench abe -- $(ARGS)
-	$(CARGO) bench --locked -p cinnabar-abe
+	$(CARGO) bench --locked -p cinnabar-bench --bench tkn20
 
 bench-kv: ## compare the store with etcd and Redis; make bench-kv ARGS="--quick --parts puts"
 	@scripts/bench-kv $(ARGS)

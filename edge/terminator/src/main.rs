@@ -1,5 +1,6 @@
 //! `cinnabar-terminator`: terminates visitors' TLS next to an edge node.
 #![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
 use std::num::NonZero;
 use std::process::ExitCode;

@@ -4,6 +4,7 @@
 //! by its SKI, in a directory or on a PKCS #11 token ([`pkcs11`]).
 //! Invariant: this program links neither the store nor the encryption, and no other program links `cryptoki`.
 #![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
 mod keys;
 mod limits;

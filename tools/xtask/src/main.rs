@@ -143,7 +143,7 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
 }
 
 fn services_use_files_and_threads_through_their_modules(found: &mut Vec<String>) {
-    const SIMULATED: [&str; 4] = ["authority/src", "authority/core/src", "authority/issuer/src", "edge/src"];
+    const SIMULATED: [&str; 5] = ["authority/src", "authority/key-storage/src", "authority/core/src", "authority/issuer/src", "edge/src"];
     const THREADS: [&str; 3] = ["std::thread", "spawn_blocking", "process::exit"];
     let files = [&THREADS[..], &["std::fs::"][..]].concat();
     for (path, text) in sources() {
@@ -182,15 +182,16 @@ const ARROWS: &[(&str, &str)] = &[
     ("runtime", ""),
     ("kv/api", "runtime"),
     ("kv", "runtime kv/api"),
-    ("keyless", "runtime edge/api"),
+    ("keyless", "edge/api"),
     ("keyless/server", "runtime keyless edge/api"),
     ("edge/api", "runtime"),
     ("edge/terminator", "runtime edge/api"),
     ("edge", "abe runtime kv/api kv keyless edge/api authority/api"),
     ("authority/api", "abe runtime"),
-    ("authority/issuer", "abe runtime authority/api"),
-    ("authority/core", "abe runtime kv/api keyless authority/api"),
-    ("authority", "abe runtime kv/api authority/api authority/core"),
+    ("authority/key-storage", "abe runtime kv/api authority/api"),
+    ("authority/issuer", "abe runtime authority/api authority/key-storage"),
+    ("authority/core", "abe runtime kv/api keyless authority/api authority/key-storage"),
+    ("authority", "abe runtime kv/api authority/api authority/key-storage authority/core"),
     ("cli", "abe runtime kv/api kv keyless edge/api edge authority/api"),
 ];
 

@@ -45,7 +45,7 @@ pub struct TokenView {
     pub name: String,
     /// Last valid moment, RFC 3339; none if it does not expire.
     pub expires_on: Option<String>,
-    /// The operator who created it; none for a token of an older version.
+    /// The operator who created it; none if the store has no record of it.
     #[schemars(with = "Option<String>")]
     pub made_by: Option<NodeName>,
 }

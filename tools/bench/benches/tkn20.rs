@@ -1,4 +1,4 @@
-//! Criterion's view of the scheme: distributions and comparisons between commits. `cinnabar abe bench` prints the
+//! Criterion's view of the scheme: distributions and comparisons between commits. The benchmark `abe` prints the
 //! figures that are quoted.
 #![allow(missing_docs)]
 
