@@ -31,7 +31,6 @@ use tower::Service;
 
 use crate::accept::next_connection;
 use crate::admission::Admission;
-use crate::config::EXIT_CONFIG;
 use crate::env::{BoxListener, Net};
 use crate::shutdown::Shutdown;
 use crate::threads::blocking;
@@ -75,14 +74,6 @@ pub enum AdminError {
         /// The cause.
         source: io::Error,
     },
-}
-
-impl AdminError {
-    /// The exit code of a process that stops for this.
-    #[must_use]
-    pub const fn exit_code(&self) -> u8 {
-        EXIT_CONFIG
-    }
 }
 
 /// The named checks of a process; cheap to clone.
@@ -380,7 +371,6 @@ mod tests {
         for address in ["0.0.0.0:0", "[::]:0", "192.0.2.1:80", "[::ffff:10.0.0.1]:80"] {
             let refused = Admin::bind(address.parse().unwrap(), &SystemNet).err().unwrap();
             assert!(matches!(refused, AdminError::NotLoopback { .. }), "{address}");
-            assert_eq!(refused.exit_code(), 64);
         }
         let taken = Admin::bind("127.0.0.1:0".parse().unwrap(), &SystemNet).unwrap();
         assert!(matches!(Admin::bind(taken.local_addr(), &SystemNet), Err(AdminError::Listen { .. })));

@@ -49,7 +49,7 @@ pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result};
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
 pub use self::io::{RevocableIo, TlsIo};
-pub use self::rejection::{REVOKED, certificate_rejection, is_refused_as_revoked, is_same_fault, server_rejection};
+pub use self::rejection::{REVOKED, certificate_rejection, is_same_fault, server_rejection};
 pub use self::revocations::{OpenCertificate, Revocation, Revocations};
 pub use self::signed::{CONTEXT, SIGNATURE_BYTES_MAX, Signature, VERIFIED_CERTIFICATES_MAX, VerifiedCertificates};
 pub use self::verifier::IsKnown;

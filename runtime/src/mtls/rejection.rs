@@ -45,12 +45,6 @@ pub fn certificate_rejection(status: &Status) -> Option<String> {
     texts.find_map(|text| text.split_once(MARK).map(|(_, explained)| explained.to_owned()))
 }
 
-/// Did the peer refuse our certificate because it is revoked?
-#[must_use]
-pub fn is_refused_as_revoked(status: &Status) -> bool {
-    certificate_rejection(status).as_deref() == Some(REVOKED)
-}
-
 /// Reason why the certificate of the server at an address is refused; none when the handshake failed for another
 /// reason. `trusted` names the file of the authorities that are trusted.
 #[must_use]

@@ -67,15 +67,9 @@ impl Verified {
 
 impl VerifiedCertificates {
     /// Number of certificates in memory.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
         self.entries.lock().len()
-    }
-
-    /// Are there none?
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 
     /// The identity of a certificate that is valid at `now`, from memory or by walking its chain.
