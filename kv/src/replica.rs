@@ -231,11 +231,6 @@ impl Reader {
         state.close_scan(scan);
         result
     }
-
-    /// Age of the newest verified checkpoint, in milliseconds.
-    pub fn behind_ms(&self) -> u64 {
-        self.local.behind_ms(self.clock.unix_ms())
-    }
 }
 
 fn own(error: impl std::fmt::Display) -> TailEnd {

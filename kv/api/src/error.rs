@@ -42,12 +42,6 @@ pub enum Error {
         /// Number of bytes left.
         bytes: usize,
     },
-    /// A required field is missing.
-    #[error("{what} is missing")]
-    Missing {
-        /// The field.
-        what: &'static str,
-    },
 }
 
 /// Checks a number against its bounds.

@@ -2,11 +2,9 @@
 
 use cinnabar_kv_api::limits::{CLUSTER_PREFIX, KEY_BYTES_MAX, OPERATOR_PREFIX, SERVICE_PREFIX};
 use cinnabar_kv_api::{Op, Write};
-use cinnabar_runtime::grpc::{self, rule};
+use cinnabar_runtime::grpc::{Rule, rule};
 use cinnabar_runtime::{Identity, PeerInfo, Role};
 use tonic::Status;
-
-pub use cinnabar_runtime::grpc::Rule;
 
 const READERS: &[Role] = &Role::MEMBERS;
 const WRITERS: &[Role] = &[Role::Authority, Role::Operator, Role::Service];
@@ -42,11 +40,6 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.raft.v1.Raft/Propose", VOTERS, false),
     rule("/cinnabar.raft.v1.Raft/InstallSnapshot", VOTERS, false),
 ];
-
-/// May this caller make this call? `caller` is none for a local one.
-pub fn allowed(path: &str, caller: Option<Role>) -> bool {
-    grpc::allowed(ACCESS, path, caller)
-}
 
 /// The prefix of a service's records. A name contains no `/`, so no service's prefix begins with another's.
 pub fn service_prefix(service: &Identity) -> Vec<u8> {

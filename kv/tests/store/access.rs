@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use cinnabar_kv::server::access::{ACCESS, Rule, allowed};
+use cinnabar_kv::server::access::ACCESS;
 use cinnabar_kv_api::proto::WriteRequest;
 use cinnabar_kv_api::{Condition, Key, Op};
 use cinnabar_runtime::Role;
+use cinnabar_runtime::grpc::{Rule, allowed};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -80,9 +81,9 @@ fn the_table_matches_the_specified_permissions() {
     for path in described() {
         let (roles, local) = decided(&path);
         for role in Role::ALL {
-            assert_eq!(allowed(&path, Some(role)), roles.contains(&role), "{path} by {role}");
+            assert_eq!(allowed(ACCESS, &path, Some(role)), roles.contains(&role), "{path} by {role}");
         }
-        assert_eq!(allowed(&path, None), local, "{path} locally");
+        assert_eq!(allowed(ACCESS, &path, None), local, "{path} locally");
     }
 }
 
