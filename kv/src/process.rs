@@ -300,20 +300,12 @@ async fn finish(node: Arc<Node>, shutdown: Shutdown) -> Result<(), ProcessError>
     Ok(())
 }
 
-/// Runs a voter until shutdown.
+/// Runs a voter until shutdown. Calls `begin` with the node before it serves, for code in the same process that
+/// observes it. Tasks that `begin` spawns on the node's shutdown are waited for.
 ///
 /// # Errors
 /// [`ProcessError`] with its exit code.
-pub async fn run_voter(env: Env, conf: VoterConfig, build: impl Into<Build>) -> Result<(), ProcessError> {
-    run_voter_with(env, conf, build, |_| Ok(())).await
-}
-
-/// As [`run_voter`]; calls `begin` with the node before it serves, for code in the same process that observes it. Tasks
-/// that `begin` spawns on the node's shutdown are waited for.
-///
-/// # Errors
-/// As [`run_voter`].
-pub async fn run_voter_with(
+pub async fn run_voter(
     env: Env,
     conf: VoterConfig,
     build: impl Into<Build>,
@@ -400,14 +392,6 @@ fn remove_directory(dir: &Path) -> Result<(), ProcessError> {
         }
         _ => Ok(()),
     }
-}
-
-/// Runs a replica until shutdown.
-///
-/// # Errors
-/// [`ProcessError`] with its exit code.
-pub async fn run_replica(env: Env, conf: ReplicaConfig, build: impl Into<Build>) -> Result<(), ProcessError> {
-    EmbeddedReplica::start(env, &conf, build, None, |_| {}).await?.run().await
 }
 
 /// A replica inside a process: the process of `cinnabar replica`, or one that reads the copy directly. It uses the

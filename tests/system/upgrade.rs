@@ -8,8 +8,9 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cinnabar_kv::config::ReplicaConfig;
 use cinnabar_kv::formats::Build;
-use cinnabar_kv::process;
+use cinnabar_kv::process::{self, EmbeddedReplica};
 use cinnabar_kv_api::COMMAND_FORMAT;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
@@ -58,8 +59,11 @@ fn process() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let ended = runtime.block_on(async {
         match role.as_str() {
-            "voter" => process::run_voter(Env::system(), load(&file), build).await,
-            "replica" => process::run_replica(Env::system(), load(&file), build).await,
+            "voter" => process::run_voter(Env::system(), load(&file), build, |_| Ok(())).await,
+            "replica" => {
+                let conf: ReplicaConfig = load(&file);
+                EmbeddedReplica::start(Env::system(), &conf, build, None, |_| {}).await?.run().await
+            }
             _ => panic!("no role {role}"),
         }
     });

@@ -133,7 +133,7 @@ pub fn voter(process: &Process) -> Result<(), CliError> {
     let conf: VoterConfig = load(process)?;
     let (authorities, data_dir) = (conf.renew_from.clone(), conf.data_dir.clone());
     let begin = |node: &Arc<Node>| follow_ca(&node.tls, authorities, &data_dir, &node.shutdown);
-    block_on(async { process::run_voter_with(Env::system(), conf, VERSION, begin).await.map_err(process_error) })
+    block_on(async { process::run_voter(Env::system(), conf, VERSION, begin).await.map_err(process_error) })
 }
 
 /// Runs a replica until the process is stopped.

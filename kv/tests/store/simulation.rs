@@ -120,7 +120,7 @@ async fn voters_elect_write_and_sync_on_one_thread() {
         );
         let conf = place(&format!("v{n}.toml"));
         std::fs::write(&conf, text).unwrap();
-        tokio::spawn(run_voter(env.clone(), load_with(Some(&conf), "TEST", [], &[]).unwrap(), "test"));
+        tokio::spawn(run_voter(env.clone(), load_with(Some(&conf), "TEST", [], &[]).unwrap(), "test", |_| Ok(())));
     }
     let load = |files: &TlsFiles| Tls::load(files, &cluster, env.clock.clone()).unwrap();
     let operator = load(&certify(Role::Operator, "olga"));

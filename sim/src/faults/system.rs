@@ -12,7 +12,7 @@ use cinnabar_harness::load::LocalCopy;
 use cinnabar_harness::random::Random;
 use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use cinnabar_kv::node::Node;
-use cinnabar_kv::process::{EmbeddedReplica, run_voter_with};
+use cinnabar_kv::process::{EmbeddedReplica, run_voter};
 use cinnabar_kv::raft::{Voter, stored_membership};
 use cinnabar_kv::state::Point;
 use cinnabar_runtime::config::Bytes;
@@ -227,7 +227,7 @@ impl System {
                     lock(&seen).node = Some(node.clone());
                     Ok(())
                 };
-                let ended = run_voter_with(env, config, "simulated", show).await;
+                let ended = run_voter(env, config, "simulated", show).await;
                 lock(&process).refused = Some(ended.err().map_or("it ended".to_owned(), |error| error.message));
             });
             return;

@@ -63,7 +63,7 @@ fn process() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let ended = runtime.block_on(async {
         match role.as_str() {
-            "voter" => process::run_voter(env, load(&file), "test").await,
+            "voter" => process::run_voter(env, load(&file), "test", |_| Ok(())).await,
             "edge" => app::run(env, load(&file), "test").await,
             _ => panic!("no role {role}"),
         }
