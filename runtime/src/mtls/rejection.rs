@@ -24,17 +24,11 @@ pub const REVOKED: &str = "this certificate was revoked: issue another one";
 const MARK: &str = "certificate refused: ";
 
 /// The error of a handshake with its explanation.
-#[derive(Debug, derive_more::Display)]
-#[display("{MARK}{}", self.text)]
+#[derive(Debug, thiserror::Error)]
+#[error("{MARK}{text}")]
 struct Explained {
     text: String,
     source: rustls::Error,
-}
-
-impl Error for Explained {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&self.source)
-    }
 }
 
 /// Reason why one side's certificate ended a call; none when the call failed for another reason. A status that the peer
