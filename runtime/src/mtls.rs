@@ -143,6 +143,7 @@ pub struct Tls {
 type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<ReplacedCa>);
 
 /// One consistent set of certificates; never changed, only replaced.
+#[derive(Clone)]
 struct Loaded {
     identity: Identity,
     not_before_s: u64,
@@ -154,7 +155,7 @@ struct Loaded {
     members: Arc<ServerConfig>,
     authority: Arc<ServerConfig>,
     scrapers: Arc<ServerConfig>,
-    verified: VerifiedCertificates,
+    verified: Arc<VerifiedCertificates>,
     /// Hash of the three files' bytes; compared only with our own hashes.
     fingerprint: u64,
 }
@@ -487,7 +488,7 @@ impl Loaded {
             certified,
             authorities,
             roots,
-            verified: VerifiedCertificates::default(),
+            verified: Arc::default(),
             fingerprint: hasher.finish(),
         })
     }

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 
-use super::signed::VerifiedCertificates;
 use super::verifier::IsKnown;
 use super::verify::{AuthorityError, Roots, VerifyError};
 use super::{AUTHORITIES_MAX, Loaded, Tls, TlsError};
@@ -46,19 +45,7 @@ impl Tls {
         let algorithms = self.provider.signature_verification_algorithms;
         let roots = Roots::new(&authorities, self.cluster.clone(), algorithms)
             .map_err(|(number, source)| TlsError::Authority { path: path.to_owned(), number, source })?;
-        let loaded = Loaded {
-            identity: now.identity.clone(),
-            not_before_s: now.not_before_s,
-            not_after_s: now.not_after_s,
-            certified: now.certified.clone(),
-            authorities,
-            roots,
-            members: now.members.clone(),
-            authority: now.authority.clone(),
-            scrapers: now.scrapers.clone(),
-            verified: VerifiedCertificates::default(),
-            fingerprint: now.fingerprint,
-        };
+        let loaded = Loaded { authorities, roots, verified: Arc::default(), ..Loaded::clone(&now) };
         Ok(Arc::new(Self {
             files: self.files.clone(),
             cluster: self.cluster.clone(),
