@@ -6,15 +6,15 @@
 //! one store, and changes to another only by an operator's command or a history that the authority signed
 //! (`replica/history.rs`).
 
-mod fetch;
 mod history;
 mod join;
 pub mod upstream;
 pub mod verify;
-mod voters;
 
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::{COPY_ROLES, Checkpoint, Frame, SignedCheckpoint, StoreId, VOTER_ROLES};
 use cinnabar_runtime::mtls::{certificate_rejection, is_same_fault};
-use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls};
+use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls, fs};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -35,13 +36,15 @@ use tonic::{Code, Status};
 use crate::feed::{Checkpoints, Feed};
 use crate::limits::{
     SNAPSHOT_REFUSED_MS, TICK_MS, UPSTREAM_BEHIND_MS_MAX, UPSTREAM_SILENT_MS_MAX, UPSTREAM_STILL_MS_MAX,
+    VOTERS_AFTER_MS, VOTERS_LEARNT_MAX,
 };
 use crate::local::{CheckpointFile, Local, ReadError};
 use crate::log::{Log, LogPoint};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
+use crate::raft::stored_membership;
 use crate::snapshot;
-use crate::snapshot_files::client;
+use crate::snapshot_files::{Fetch, client};
 use crate::state::scan::ScanError;
 use crate::state::{Point, Read, Record};
 use crate::store::StoreError;
@@ -249,6 +252,22 @@ fn align(log: &Log, milestones: &Milestones, applied: LogPoint) -> io::Result<()
     }
     milestones.truncate_after(applied.index);
     Ok(())
+}
+
+/// Names and addresses of the voters in the newest membership that a copy has. Each node has them in a different order,
+/// so that not all ask the same one.
+fn voters(point: &Point, us: &NodeName) -> Vec<(NodeName, String)> {
+    let Ok(stored) = stored_membership(point) else { return Vec::new() };
+    let votes: BTreeSet<u64> = stored.membership().voter_ids().collect();
+    let nodes = stored.membership().nodes().filter(|(id, _)| votes.contains(id));
+    let named = nodes.filter_map(|(_, node)| Some((node.name.parse::<NodeName>().ok()?, node.address.clone())));
+    let mut voters: Vec<_> = named.take(VOTERS_LEARNT_MAX).collect();
+    voters.sort_by_cached_key(|(name, _)| {
+        let mut hasher = DefaultHasher::new();
+        (us.as_str(), name.as_str()).hash(&mut hasher);
+        hasher.finish()
+    });
+    voters
 }
 
 impl Replica {
@@ -662,5 +681,97 @@ impl Replica {
             self.milestones.purge(upto);
             self.log.purge(point, Box::new(|_| {}));
         }
+    }
+
+    /// Fetches a snapshot, verifies it, and serves its state in place of the old one.
+    async fn fetch(&self, client: &mut ReplicationClient<Channel>) -> Result<(), TailEnd> {
+        self.local.set_stale(true);
+        let result = self.fetch_and_install(client).await;
+        match &result {
+            Ok(()) => self.metrics.snapshots_installed.increment(1),
+            Err(end) => {
+                self.metrics.snapshots_failed.increment(1);
+                // Only fetched data that fails verification is an alarm; an upstream that cannot be reached is not.
+                let is_alarm = match end {
+                    TailEnd::Unverified(why) => why.is_alarm(),
+                    TailEnd::Snapshot(error) => matches!(error, snapshot::SnapshotError::Damaged { .. }),
+                    _ => false,
+                };
+                if is_alarm {
+                    self.metrics.alarm.set(1.0);
+                }
+            }
+        }
+        result
+    }
+
+    async fn fetch_and_install(&self, client: &mut ReplicationClient<Channel>) -> Result<(), TailEnd> {
+        let mut fetch = Fetch::for_install(&self.fetch_dir, self.oldest_believed()).map_err(own)?;
+        let path = fetch.run(client, self.verifier.store_id()).await?;
+        let result = self.install(&path).await;
+        let _ = fs::remove_file(&path);
+        result
+    }
+
+    /// Lowest log index at which a snapshot is accepted. It is part of the request, so that an upstream does not offer
+    /// an older file.
+    fn oldest_believed(&self) -> u64 {
+        let (point, newest) = (self.local.point(), self.verifier.newest());
+        let followed = point.store_id() == self.verifier.store_id();
+        let ours = if followed && !self.local.is_wrong() { point.applied.index } else { 0 };
+        newest.map_or(0, |newest| newest.index).max(ours)
+    }
+
+    /// Refuses a snapshot that is behind this node's verified state, which may be ahead of the newest checkpoint that
+    /// an earlier process stored.
+    fn not_behind(&self, checkpoint: &Checkpoint) -> Result<(), Rejection> {
+        let point = self.local.point();
+        let same = point.store.as_ref().is_some_and(|(_, id)| *id == checkpoint.store_id);
+        if same && !self.local.is_wrong() && checkpoint.index < point.applied.index {
+            let (index, unix_ms, seen) = (checkpoint.index, checkpoint.unix_ms, point.applied.index);
+            return Err(Rejection::Old { index, unix_ms, seen });
+        }
+        Ok(())
+    }
+
+    /// Verifies a snapshot file and serves it.
+    async fn install(&self, path: &Path) -> Result<(), TailEnd> {
+        let header = snapshot::read_header(path)?;
+        let chain = || Rejection::Chain { after: 0, index: header.index };
+        let signed = header.checkpoint.clone().ok_or_else(chain)?;
+        let checkpoint = self.verifier.checkpoint(&signed)?;
+        self.verifier.not_older(&checkpoint)?;
+        self.not_behind(&checkpoint)?;
+        if !header.agrees_with(&checkpoint) {
+            return Err(chain().into());
+        }
+        let (local, file) = (self.local.clone(), path.to_owned());
+        let installed = blocking(move || local.install(&file)).await.map_err(own)?;
+        installed?;
+        let _one = self.frames.lock();
+        align(&self.log, &self.milestones, header.point()).map_err(own)?;
+        self.accept(&checkpoint, signed, true)?;
+        self.feed.restart(header.index);
+        self.passed.send_replace(header.index);
+        self.metrics.alarm.set(0.0);
+        tracing::info!(index = header.index, records = header.records, "snapshot installed and verified");
+        Ok(())
+    }
+
+    /// Lists the cluster's voters after the configured upstreams while those send nothing new, and no longer.
+    ///
+    /// All configured upstreams may leave the cluster, while this node's own copy names the voters that replaced them.
+    /// If no configured upstream has sent anything new for a while, these voters are added after them in the list.
+    ///
+    /// Invariant: only the named voter may answer at its address, because a snapshot's membership is not verified, only
+    /// claimed by its sender. Configured upstreams are still tried in every round, and followed again as soon as one
+    /// answers well.
+    fn learn_voters(&self) {
+        // A relay above this node finds a voter first, and then feeds this node again.
+        let nodes_above = u32::try_from(self.path.lock().len()).unwrap_or(u32::MAX).max(1);
+        let after = Duration::from_millis(VOTERS_AFTER_MS).saturating_mul(nodes_above);
+        let is_lost = self.upstreams.still_for(self.env.clock.now()) >= after;
+        let learnt = if is_lost { voters(&self.local.point(), &self.tls.identity().name) } else { Vec::new() };
+        self.upstreams.learn(learnt);
     }
 }
