@@ -3,7 +3,6 @@
 
 pub mod access;
 mod cluster;
-mod history;
 mod kv;
 mod leader;
 mod quota;

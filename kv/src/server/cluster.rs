@@ -1,27 +1,28 @@
-//! Membership. The leader makes every change, one at a time; another voter forwards the call.
+//! Membership, and the history after a restore. The leader makes every change, one at a time; another voter forwards
+//! the call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cinnabar_kv_api::limits::{ADDRESS_BYTES_MAX, VOTERS_MAX};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::cluster_server::Cluster;
-use cinnabar_kv_api::{Command, NodeId, StoreId};
+use cinnabar_kv_api::{Command, Condition, NodeId, Op, SignedHistory, StoreId, history};
 use cinnabar_runtime::{ClusterId, Identity, Role};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
-use super::history::publish;
 use super::leader::{leader_channel, passed_on, propose};
 use super::restore::restore;
-use super::revoke::revoke;
+use super::revoke::{revoke, write};
 use super::unassigned;
 use crate::directory::Assignment;
 use crate::limits::WRITE_WAIT_MS_MAX;
-use crate::node::{Node, NodeError};
+use crate::node::{Core, Node, NodeError};
 use crate::raft::{self, RaftProblem, Voter};
 use crate::state::Outcome;
 
@@ -163,6 +164,51 @@ fn check_count(count: usize) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!("a cluster has 1 to {VOTERS_MAX} voters, this would make {count}")))
+}
+
+/// Stores an encoded [`SignedHistory`] for every node that will follow this store; returns the index of its entry. The
+/// same history again changes nothing.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if no authority signed it; `FAILED_PRECONDITION` if it is for another store, or has a lower
+/// number than the known one.
+async fn publish(
+    node: &Arc<Node>,
+    core: &Core,
+    voter: &Arc<Voter>,
+    caller: &Identity,
+    encoded: &Bytes,
+) -> Result<u64, Status> {
+    let invalid = |problem: &dyn std::fmt::Display| Status::invalid_argument(format!("history: {problem}"));
+    let signed = SignedHistory::decode(encoded).map_err(|error| invalid(&error))?;
+    let now_ms = node.env.clock.unix_ms();
+    let history = signed.verify(&node.tls, now_ms).map_err(|error| invalid(&error))?;
+    let ours = node.assignment()?.ok_or_else(unassigned)?.store_id;
+    if history.store_id != ours {
+        let message = format!("history: it is of store {}, this voter has store {ours}", history.store_id);
+        return Err(Status::failed_precondition(message));
+    }
+    if core.log.head_at(history.index) != Some(history.chain_head) {
+        let message = format!("history: this voter's log has another chain head at entry {}, or none", history.index);
+        return Err(Status::failed_precondition(message));
+    }
+    let key = history::key();
+    let record = core.local.get(key.as_bytes())?.record;
+    let mod_index = record.as_ref().map_or(0, |record| record.mod_index);
+    if let Some(record) = record.filter(|record| record.value != encoded) {
+        // A history whose signer was revoked since then can be replaced by any other.
+        let known = SignedHistory::decode(&record.value).ok().and_then(|known| known.verify(&node.tls, now_ms).ok());
+        if let Some(known) = known.filter(|known| known.number >= history.number) {
+            let message = format!("history: number {} is known, this one has {}", known.number, history.number);
+            return Err(Status::failed_precondition(message));
+        }
+    } else if mod_index > 0 {
+        return Ok(mod_index);
+    }
+    let op = Op::Put { key: key.clone(), value: encoded.clone() };
+    let index = write(node, core, voter, caller, vec![Condition { key, mod_index }], op).await?;
+    tracing::warn!(number = history.number, replaced = %history.replaced, store_id = %ours, "the cluster continues with this store");
+    Ok(index)
 }
 
 #[tonic::async_trait]
