@@ -26,6 +26,3 @@ pub use message::{ErrorCode, Header, Message, Selector};
 pub use operation::{KeyKind, Operation, opcode};
 pub use server::{End, Limits, Request, serve};
 pub use ski::Ski;
-
-/// The usual TCP port of a key server.
-pub const PORT: u16 = 2407;

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// The identifier of a key, 20 bytes. It is displayed in hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -16,12 +16,6 @@ impl Ski {
     /// From the content of `subjectPublicKey`: RSAPublicKey in DER, an uncompressed point, or 32 bytes of Ed25519.
     pub fn of_public_key(key: &[u8]) -> Self {
         Self(digest(&SHA1_FOR_LEGACY_USE_ONLY, key).as_ref().try_into().expect("SHA-1 has 20 bytes"))
-    }
-
-    /// From a SubjectPublicKeyInfo in DER; none if it cannot be parsed.
-    pub fn of_spki(der: &[u8]) -> Option<Self> {
-        let (_, spki) = SubjectPublicKeyInfo::from_der(der).ok()?;
-        Some(Self::of_public_key(&spki.subject_public_key.data))
     }
 
     /// From a certificate in DER; none if it cannot be parsed.
