@@ -31,7 +31,7 @@ use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-pub use self::sealed::{InMemory, KeyFile, KeyFileError, Sealing, TLS_PURPOSE, TlsKey};
+pub use self::sealed::{InMemory, KeyFile, Sealing, TLS_PURPOSE, TlsKey};
 use crate::keyring::MachineKeys;
 use crate::limits::{
     IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_MS_FIRST, IDENTITY_PAUSE_MS_MAX, IDENTITY_POLL_INTERVAL_MS,
@@ -72,7 +72,7 @@ pub enum IdentityError {
         /// The error of the system.
         source: std::io::Error,
     },
-    /// A file has unexpected content.
+    /// A file cannot be decrypted, or has unexpected content.
     #[error("{}: {problem}", path.display())]
     Content {
         /// The file.

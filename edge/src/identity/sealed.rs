@@ -24,33 +24,12 @@ use cinnabar_runtime::{ClusterId, Rng, codec, file, random};
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 
+use super::IdentityError;
 use crate::limits::{IDENTITY_FILE_BYTES_MAX, KEY_FILE_BYTES_MAX};
 
 const FILE: &str = "attribute-keys";
 const PURPOSE: &str = "attribute keys";
 const FORMAT: u8 = 1;
-
-/// Reason why keys cannot be stored or read.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum KeyFileError {
-    /// A file cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The error of the system.
-        source: io::Error,
-    },
-    /// A file cannot be decrypted, or has unexpected content.
-    #[error("{}: {problem}", path.display())]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// The problem.
-        problem: String,
-    },
-}
 
 /// Encryption of the file.
 #[derive(Clone)]
@@ -65,11 +44,11 @@ impl Sealing {
     /// Reads the sealing key, from a file that no other user may read.
     ///
     /// # Errors
-    /// [`KeyFileError`], with the name of the file.
-    pub fn load(path: &Path) -> Result<Self, KeyFileError> {
-        let content = |problem: String| KeyFileError::Content { path: path.to_owned(), problem };
+    /// [`IdentityError`], with the name of the file.
+    pub fn load(path: &Path) -> Result<Self, IdentityError> {
+        let content = |problem: String| IdentityError::Content { path: path.to_owned(), problem };
         let bytes = file::read_private(path, IDENTITY_FILE_BYTES_MAX);
-        let bytes = bytes.map_err(|source| KeyFileError::File { path: path.to_owned(), source })?;
+        let bytes = bytes.map_err(|source| IdentityError::File { path: path.to_owned(), source })?;
         let text = SecretBytes::new(bytes.trim_ascii_end().to_vec());
         let key = OperatorSecretKey::from_text(&text).map_err(|error| content(format!("no sealing key: {error}")))?;
         Ok(Self::Key(Arc::new(key)))
@@ -78,21 +57,19 @@ impl Sealing {
     /// Creates a new file with a sealing key, and reads it. An existing file is only read.
     ///
     /// # Errors
-    /// [`KeyFileError`], with the name of the file.
-    pub fn load_or_make(path: &Path, rng: &dyn Rng) -> Result<Self, KeyFileError> {
-        let content = |problem: String| KeyFileError::Content { path: path.to_owned(), problem };
+    /// [`IdentityError`], with the name of the file.
+    pub fn load_or_make(path: &Path, rng: &dyn Rng) -> Result<Self, IdentityError> {
+        let content = |problem: String| IdentityError::Content { path: path.to_owned(), problem };
         if !path.exists() {
             let mut random = random::generator(rng).map_err(|error| content(error.to_string()))?;
             let key = OperatorSecretKey::generate(&mut random);
             let text = key.to_text();
             file::write_synced(path, text.expose(), file::PRIVATE, false)
-                .map_err(|source| KeyFileError::File { path: path.to_owned(), source })?;
+                .map_err(|source| IdentityError::File { path: path.to_owned(), source })?;
         }
         Self::load(path)
     }
-}
 
-impl Sealing {
     /// Seals a secret for one purpose; without a sealing key it stays unencrypted.
     ///
     /// # Errors
@@ -180,10 +157,10 @@ impl TlsKey {
     /// Opens the sealed file.
     ///
     /// # Errors
-    /// [`KeyFileError`], with the name of the file.
-    pub fn open(file: &Path, sealing: &Sealing, cluster: &ClusterId) -> Result<Self, KeyFileError> {
+    /// [`IdentityError`], with the name of the file.
+    pub fn open(file: &Path, sealing: &Sealing, cluster: &ClusterId) -> Result<Self, IdentityError> {
         let nothing = SecretBytes::new(Vec::new());
-        let opened = InMemory::new(&nothing).map_err(|source| KeyFileError::File { path: file.to_owned(), source })?;
+        let opened = InMemory::new(&nothing).map_err(|source| IdentityError::File { path: file.to_owned(), source })?;
         let (file, sealing, cluster) = (file.to_owned(), sealing.clone(), cluster.clone());
         let key = Self { file, sealing, cluster, opened, digest: Mutex::default() };
         key.refresh()?;
@@ -198,9 +175,9 @@ impl TlsKey {
     /// Opens the file again if another enrolment has changed it; false if it is unchanged.
     ///
     /// # Errors
-    /// [`KeyFileError`], with the name of the file; the key stays as it was.
-    pub fn refresh(&self) -> Result<bool, KeyFileError> {
-        let failed = |source| KeyFileError::File { path: self.file.clone(), source };
+    /// [`IdentityError`], with the name of the file; the key stays as it was.
+    pub fn refresh(&self) -> Result<bool, IdentityError> {
+        let failed = |source| IdentityError::File { path: self.file.clone(), source };
         let bytes = file::read_bounded(&self.file, IDENTITY_FILE_BYTES_MAX).map_err(failed)?;
         let bytes = zeroize::Zeroizing::new(bytes);
         let found = digest(&SHA256, &bytes).as_ref().to_vec();
@@ -209,7 +186,7 @@ impl TlsKey {
             return Ok(false);
         }
         let opened = self.sealing.open(TLS_PURPOSE, &self.cluster, &bytes);
-        let opened = opened.map_err(|problem| KeyFileError::Content { path: self.file.clone(), problem })?;
+        let opened = opened.map_err(|problem| IdentityError::Content { path: self.file.clone(), problem })?;
         self.opened.replace(&opened).map_err(failed)?;
         *known = found;
         Ok(true)
@@ -235,15 +212,15 @@ impl KeyFile {
         matches!(self.sealing, Sealing::Plain)
     }
 
-    fn content(&self, problem: impl std::fmt::Display) -> KeyFileError {
-        KeyFileError::Content { path: self.path.clone(), problem: problem.to_string() }
+    fn content(&self, problem: impl std::fmt::Display) -> IdentityError {
+        IdentityError::Content { path: self.path.clone(), problem: problem.to_string() }
     }
 
     /// Replaces the keys in the file.
     ///
     /// # Errors
-    /// [`KeyFileError`].
-    pub fn store(&self, cluster: &ClusterId, keys: &[MachineKey]) -> Result<(), KeyFileError> {
+    /// [`IdentityError`].
+    pub fn store(&self, cluster: &ClusterId, keys: &[MachineKey]) -> Result<(), IdentityError> {
         let list: Vec<(u32, &[u8])> = keys.iter().map(|key| (key.generation.get(), key.key.expose())).collect();
         // There is enough capacity for everything, so that no part remains in a smaller buffer that was freed.
         let room = 64 + list.iter().map(|(_, key)| key.len() + 16).sum::<usize>();
@@ -254,18 +231,18 @@ impl KeyFile {
         let sealed = self.sealing.close(PURPOSE, cluster, &plain, &*self.rng);
         let sealed = sealed.map_err(|problem| self.content(problem))?;
         let written = file::write_synced(&self.path, &sealed, file::PRIVATE, true);
-        written.map_err(|source| KeyFileError::File { path: self.path.clone(), source })
+        written.map_err(|source| IdentityError::File { path: self.path.clone(), source })
     }
 
     /// Reads the keys; none if there is no file.
     ///
     /// # Errors
-    /// [`KeyFileError`]. Nothing can be opened without the sealing key.
-    pub fn load(&self, cluster: &ClusterId) -> Result<BTreeMap<Generation, AttributeKey>, KeyFileError> {
+    /// [`IdentityError`]. Nothing can be opened without the sealing key.
+    pub fn load(&self, cluster: &ClusterId) -> Result<BTreeMap<Generation, AttributeKey>, IdentityError> {
         let bytes = match file::read_bounded(&self.path, KEY_FILE_BYTES_MAX) {
             Ok(bytes) => zeroize::Zeroizing::new(bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-            Err(source) => return Err(KeyFileError::File { path: self.path.clone(), source }),
+            Err(source) => return Err(IdentityError::File { path: self.path.clone(), source }),
         };
         let plain = self.sealing.open(PURPOSE, cluster, &bytes).map_err(|problem| self.content(problem))?;
         let list = codec::decode::<Vec<(u32, Vec<u8>)>, SEALED_SECRET_BYTES_MAX>(PURPOSE, FORMAT, plain.expose());
@@ -275,7 +252,7 @@ impl KeyFile {
             let number = NonZeroU32::new(number).ok_or_else(|| self.content("generation 0"))?;
             Ok(MachineKey { generation: Generation(number), key })
         });
-        let keys: Vec<MachineKey> = keys.collect::<Result<_, KeyFileError>>()?;
+        let keys: Vec<MachineKey> = keys.collect::<Result<_, IdentityError>>()?;
         super::keys::parse(&keys).map_err(|problem| self.content(problem))
     }
 }
