@@ -47,7 +47,7 @@ use crate::server::local::users;
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
 use crate::server::tickets::TicketService;
-use crate::server::{peer_limits, serve_local, serve_peers_with, signer};
+use crate::server::{peer_limits, serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer};
 use crate::tickets::Tickets;
 
@@ -389,7 +389,7 @@ impl SigningSetup {
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
         let local = serve_local(grpc, local, listed, metrics.clone(), stop.clone());
         let peers =
-            serve_peers_with(Grpc::new(tickets), service, self.tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
+            serve_peers(Grpc::new(tickets), service, self.tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
         let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)
     }

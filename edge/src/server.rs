@@ -55,26 +55,11 @@ pub fn peer_limits() -> AcceptorLimits {
 }
 
 /// Serves signatures and probes to peers over mutual TLS, until the shutdown. A connection above `connections_max`
-/// closes the one that has requested no signature for the longest time.
+/// closes the one that has requested no signature for the longest time. `routes` has further services.
 ///
 /// # Errors
 /// An error of the transport.
 pub async fn serve_peers(
-    service: Arc<SignService>,
-    tls: Arc<Tls>,
-    listener: BoxListener,
-    connections_max: usize,
-    metrics: SignMetrics,
-    shutdown: Shutdown,
-) -> Result<(), tonic::transport::Error> {
-    serve_peers_with(Routes::default(), service, tls, listener, connections_max, metrics, shutdown).await
-}
-
-/// As [`serve_peers`], with further services.
-///
-/// # Errors
-/// An error of the transport.
-pub async fn serve_peers_with(
     routes: Routes,
     service: Arc<SignService>,
     tls: Arc<Tls>,

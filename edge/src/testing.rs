@@ -448,6 +448,7 @@ impl Build<'_> {
         let listener = env.net.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(serve_peers(
+            Routes::default(),
             service.clone(),
             tls.clone(),
             listener,

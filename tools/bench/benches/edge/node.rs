@@ -169,6 +169,7 @@ impl Inside {
         let listener = env.net.listen(([127, 0, 0, 1], 0).into())?;
         let address = listener.local_addr()?.to_string();
         tokio::spawn(serve_peers(
+            Routes::default(),
             service.clone(),
             tls,
             listener,
