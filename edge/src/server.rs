@@ -5,7 +5,6 @@ pub mod agent;
 pub mod answers;
 pub mod connections;
 pub mod local;
-pub mod peer;
 pub mod rates;
 pub mod sign;
 pub mod tickets;
@@ -29,7 +28,6 @@ use crate::signer::SignMetrics;
 use access::ACCESS;
 use connections::{connections, spread};
 use local::Open;
-use peer::PeerService;
 use sign::SignService;
 
 /// Counts the calls that the access table refuses.
@@ -69,7 +67,7 @@ pub async fn serve_peers(
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
     let incoming = connections(Acceptor::new(listener, tls, peer_limits()), connections_max, metrics.closed.clone());
-    let probes = PeerServer::new(PeerService::new(service.clone()))
+    let probes = PeerServer::from_arc(service.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     grpc::server()

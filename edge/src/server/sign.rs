@@ -25,6 +25,7 @@ use std::sync::{Arc, Weak};
 
 use cinnabar_authority_api::records::{Client, KeyType, TlsVersion};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
+use cinnabar_edge_api::proto::peer_server::Peer as PeerRpc;
 use cinnabar_edge_api::proto::signer_server::Signer as SignerRpc;
 use cinnabar_edge_api::proto::{self, ProbeResponse, Signature};
 use cinnabar_edge_api::rejection::RejectionCode;
@@ -487,19 +488,6 @@ impl SignService {
             ..Signature::default()
         })
     }
-
-    /// Answers a peer's probe.
-    ///
-    /// # Errors
-    /// `NOT_PERMITTED` if the caller is not a peer or is revoked.
-    pub fn probe<T>(&self, request: &Request<T>) -> Result<ProbeResponse, Rejection> {
-        let Caller::Peer(peer) = self.caller(request)? else {
-            return refuse(RejectionCode::NotPermitted, "only edge nodes probe");
-        };
-        self.admitted(&peer)?;
-        let signs = self.params.records.may_sign_for_others().is_ok();
-        Ok(ProbeResponse { signs, routes: self.params.router.routes(&peer) })
-    }
 }
 
 fn named(request: &SignRequest) -> Result<(ZoneId, CertId), Rejection> {
@@ -577,5 +565,17 @@ impl SignerRpc for SignService {
         };
         self.params.shutdown.spawn(service.serve(caller, request.into_inner(), connection, stream, sender, cut));
         Ok(Response::new(answers))
+    }
+}
+
+#[tonic::async_trait]
+impl PeerRpc for SignService {
+    async fn probe(&self, request: Request<proto::ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+        let Caller::Peer(peer) = self.caller(&request)? else {
+            return Err(Rejection::new(RejectionCode::NotPermitted, "only edge nodes probe").into());
+        };
+        self.admitted(&peer)?;
+        let signs = self.params.records.may_sign_for_others().is_ok();
+        Ok(Response::new(ProbeResponse { signs, routes: self.params.router.routes(&peer) }))
     }
 }
