@@ -42,7 +42,7 @@ use crate::metrics;
 use crate::record_index::{RecordIndex, RecordIndexParams, Staleness};
 use crate::reports::{Reports, UpstreamPath};
 use crate::router::{Router, RouterConfig};
-use crate::server::agent::{AgentParams, AgentService};
+use crate::server::agent::AgentService;
 use crate::server::local::users;
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
@@ -357,7 +357,7 @@ impl SigningSetup {
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
         self.probe_canaries(service.clone());
-        let agent = AgentService::server(AgentParams {
+        let agent = AgentService {
             record_index: self.record_index.clone(),
             keyring: self.keyring.clone(),
             router,
@@ -369,7 +369,7 @@ impl SigningSetup {
             insecure: self.conf.machine.insecure_machine_key,
             version: self.version.clone(),
             shutdown: self.shutdown.clone(),
-        });
+        };
         if let Some(listeners) = listener {
             let listener = KeylessListener::new(
                 self.record_index.clone(),
@@ -383,7 +383,7 @@ impl SigningSetup {
             Tickets::new(self.record_index.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
         self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
         let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());
-        let grpc = Grpc::new(signer(service.clone())).add_service(agent).add_service(tickets.clone());
+        let grpc = Grpc::new(signer(service.clone())).add_service(agent.into_server()).add_service(tickets.clone());
         tracing::info!(machine = %self.record_index.me(), %data_center, "signing");
         let stop = self.shutdown.clone();
         let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();

@@ -26,9 +26,9 @@ use crate::keyring::Keyring;
 use crate::record_index::{CertRef, CertView, RecordIndex, Staleness};
 use crate::router::Router;
 
-/// Parameters of an [`AgentService`].
+/// Serves certificates, secrets and status to the services of this machine.
 #[allow(missing_docs, reason = "the names are the types'")]
-pub struct AgentParams {
+pub struct AgentService {
     pub record_index: RecordIndex,
     pub keyring: Keyring,
     pub router: Arc<Router>,
@@ -46,25 +46,18 @@ pub struct AgentParams {
     pub shutdown: Shutdown,
 }
 
-/// Serves certificates, secrets and status to the services of this machine.
-pub struct AgentService {
-    params: AgentParams,
-}
-
 impl AgentService {
     /// The service with its limits.
-    pub fn server(params: AgentParams) -> AgentServer<Self> {
-        AgentServer::new(Self { params })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    pub fn into_server(self) -> AgentServer<Self> {
+        AgentServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Holders of a certificate's key, in the order in which this node would send requests to them. Holders that it
     /// would not use come last.
     fn holders(&self, cert: &CertView) -> Vec<proto::ExplainedHolder> {
         let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
-        let holders = self.params.record_index.holders(cert);
-        let order = self.params.router.order(&holders);
+        let holders = self.record_index.holders(cert);
+        let order = self.router.order(&holders);
         let shown = holders.data_centers.iter().map(|(center, machines)| {
             let rank = order.iter().position(|ranked| ranked.data_center == *center);
             let asked = rank.map(|rank| &order[rank]);
@@ -82,7 +75,7 @@ impl AgentService {
     }
 
     fn explained(&self, cert: &CertRef) -> proto::ExplainedCertificate {
-        let could = self.params.keyring.could_open(&cert.cert.policy);
+        let could = self.keyring.could_open(&cert.cert.policy);
         proto::ExplainedCertificate {
             zone: cert.cert.zone.to_string(),
             id: cert.cert.id.to_string(),
@@ -136,10 +129,10 @@ impl Agent for AgentService {
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
         let hostname = hostname(&request.get_ref().hostname)?;
         if request.get_ref().acme_challenge {
-            let acme_digest = self.params.record_index.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
+            let acme_digest = self.record_index.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
             return Ok(Response::new(proto::CertificatesResponse { certificates: Vec::new(), acme_digest }));
         }
-        let certificates = match self.params.record_index.serving(&hostname) {
+        let certificates = match self.record_index.serving(&hostname) {
             // Visitors must not be able to use up the rate limits of canaries.
             Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
             Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
@@ -162,19 +155,18 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::WatchCertificatesRequest>,
     ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
-        self.params.sign.caller(&request)?;
-        let shutdown = self.params.shutdown.clone();
-        let notices = self.params.record_index.notices().take_until(async move { shutdown.wait().await });
+        self.sign.caller(&request)?;
+        let shutdown = self.shutdown.clone();
+        let notices = self.record_index.notices().take_until(async move { shutdown.wait().await });
         Ok(Response::new(notices.map(Ok).boxed()))
     }
 
     async fn secret(&self, request: Request<proto::SecretRequest>) -> Result<Response<proto::SecretResponse>, Status> {
-        check_user(&request, &self.params.secret_uids)?;
+        check_user(&request, &self.secret_uids)?;
         let proto::SecretRequest { zone, name } = request.into_inner();
         let zone: ZoneId = zone.parse().map_err(|error| Status::invalid_argument(format!("zone: {error}")))?;
         let name: SecretName = name.parse().map_err(|error| Status::invalid_argument(format!("name: {error}")))?;
-        let secret =
-            self.params.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Rejection::from(error)))?;
+        let secret = self.keyring.secret(&zone, &name).await.map_err(|error| Status::from(Rejection::from(error)))?;
         Ok(Response::new(proto::SecretResponse { secret: secret.expose().to_vec().into() }))
     }
 
@@ -183,59 +175,59 @@ impl Agent for AgentService {
         request: Request<proto::ExplainRequest>,
     ) -> Result<Response<proto::ExplainResponse>, Status> {
         let hostname = hostname(&request.into_inner().hostname)?;
-        let (certificates, problem) = match self.params.record_index.serving(&hostname) {
+        let (certificates, problem) = match self.record_index.serving(&hostname) {
             Ok(found) => (found.iter().map(|(_, view)| self.explained(view)).collect(), String::new()),
             Err(error) => (Vec::new(), error.to_string()),
         };
-        let trust = self.params.record_index.trust();
+        let trust = self.record_index.trust();
         Ok(Response::new(proto::ExplainResponse {
             certificates,
             problem,
             head_age_ms: trust.head_age_ms,
             checkpoint_age_ms: trust.checkpoint_age_ms,
-            applied_index: self.params.record_index.local().applied_index(),
+            applied_index: self.record_index.local().applied_index(),
         }))
     }
 
     async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
-        let trust = self.params.record_index.trust();
-        let mut alarms = self.params.record_index.alarms(&self.params.staleness);
-        let generation = self.params.keyring.generation();
-        if self.params.insecure {
+        let trust = self.record_index.trust();
+        let mut alarms = self.record_index.alarms(&self.staleness);
+        let generation = self.keyring.generation();
+        if self.insecure {
             alarms.push("this machine's attribute keys are in a plain file".to_owned());
         }
         if generation == 0 {
             alarms.push("this machine has no attribute key: it signs nothing itself".to_owned());
         }
-        let unproven = self.params.keyring.unproven();
+        let unproven = self.keyring.unproven();
         if unproven > 0 {
             alarms.push(format!("{unproven} policy keys open through an older generation only"));
         }
-        let refused = self.params.record_index.refused();
+        let refused = self.record_index.refused();
         if refused > 0 {
             alarms.push(format!("{refused} records are refused: their names are not served"));
         }
-        let counts = self.params.sign.counts();
-        let fed_by = self.params.replica.path().last().cloned();
+        let counts = self.sign.counts();
+        let fed_by = self.replica.path().last().cloned();
         Ok(Response::new(proto::StatusResponse {
-            machine: self.params.record_index.me().to_string(),
-            data_center: self.params.record_index.data_center().map(|center| center.to_string()).unwrap_or_default(),
-            country: self.params.record_index.country().unwrap_or_default(),
+            machine: self.record_index.me().to_string(),
+            data_center: self.record_index.data_center().map(|center| center.to_string()).unwrap_or_default(),
+            country: self.record_index.country().unwrap_or_default(),
             health: trust.word().to_owned(),
             alarms,
-            applied_index: self.params.record_index.local().applied_index(),
+            applied_index: self.record_index.local().applied_index(),
             behind_ms: trust.checkpoint_age_ms,
             head_age_ms: trust.head_age_ms,
             generation,
-            version: self.params.version.clone(),
+            version: self.version.clone(),
             fed_by: fed_by.unwrap_or_default(),
             demo: trust.demo,
-            insecure_machine_key: self.params.insecure,
+            insecure_machine_key: self.insecure,
             signed_here: counts.here,
             signed_elsewhere: counts.elsewhere,
             signed_for_others: counts.for_others,
             records_refused: u64::try_from(refused).unwrap_or(u64::MAX),
-            proven_generation: self.params.keyring.proven_generation(),
+            proven_generation: self.keyring.proven_generation(),
         }))
     }
 
@@ -243,13 +235,13 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::SetDistanceRequest>,
     ) -> Result<Response<proto::SetDistanceResponse>, Status> {
-        check_user(&request, &self.params.secret_uids)?;
-        if !self.params.record_index.trust().demo {
+        check_user(&request, &self.secret_uids)?;
+        if !self.record_index.trust().demo {
             return Err(Status::failed_precondition("distances are simulated in a demonstration only"));
         }
         let proto::SetDistanceRequest { data_center, round_trip_us } = request.into_inner();
         let center = data_center.parse().map_err(|error| Status::invalid_argument(format!("data_center: {error}")))?;
-        let distances = self.params.distances.as_ref();
+        let distances = self.distances.as_ref();
         let distances = distances.ok_or_else(|| Status::failed_precondition("this node has no distances to set"))?;
         distances.set(center, round_trip_us).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(proto::SetDistanceResponse {}))
