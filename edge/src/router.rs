@@ -43,7 +43,7 @@ use tokio::time::Instant;
 pub use self::candidates::Ranked;
 use self::hedge::Hedges;
 use self::latency::Latency;
-use self::metrics::RouterMetrics;
+use self::metrics::Metrics;
 use self::owners::Owners;
 use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
 use self::relay::{Forward, Way, relayed};
@@ -112,7 +112,7 @@ pub struct Router {
     owners: Owners,
     /// Requests that this node relays for the members of its pod.
     open_relays: Admission<MachineId>,
-    counts: RouterMetrics,
+    counts: Metrics,
     /// Time of the next measurement for each data center without a connection.
     surveys: Mutex<HashMap<DataCenterId, Instant>>,
     random: AtomicU64,
@@ -149,7 +149,7 @@ impl Router {
             hedges: Hedges::default(),
             owners: Owners::default(),
             open_relays: Admission::new(RELAYS_OPEN_MAX, RELAYS_OPEN_PER_MACHINE_MAX),
-            counts: RouterMetrics::new(),
+            counts: Metrics::new(),
             surveys,
             random,
             metrics,
