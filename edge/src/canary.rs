@@ -17,7 +17,6 @@ use std::time::Duration;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::canary::{self, Profile};
-use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest};
@@ -122,17 +121,8 @@ impl Prober {
             .fill(&mut transcript)
             .map_err(|error| Rejection::new(RejectionCode::Internal, error.to_string()))?;
         let input = Input::certificate_verify(&transcript);
-        let request = SignRequest {
-            id: 0,
-            zone: cert.cert.zone.to_string(),
-            certificate: cert.cert.id.to_string(),
-            spki_sha256: cert.cert.spki_sha256,
-            scheme: Scheme::EcdsaSecp256r1Sha256,
-            input: input.clone(),
-            budget: BUDGET_DEFAULT,
-            traceparent: String::new(),
-            client: None,
-        };
+        let (zone, id) = (cert.cert.zone.to_string(), cert.cert.id.to_string());
+        let request = SignRequest::new(zone, id, cert.cert.spki_sha256, Scheme::EcdsaSecp256r1Sha256, input.clone());
         let answer = tokio::time::timeout(CANARY_TIMEOUT, (self.sign)(request)).await;
         let signature = answer.map_err(|_| Rejection::new(RejectionCode::Deadline, "no answer in time"))??;
         if verifies(cert, &input, &signature.signature) {

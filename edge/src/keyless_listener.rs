@@ -1,8 +1,8 @@
 //! The listener for clients of the Keyless protocol: a TCP port and a Unix socket, both with mutual TLS.
 //!
 //! Flow: a connection gets a permit for its handshake, in which `tls.rs` looks up the client's record. Then it gets a
-//! permit of that client, and [`cinnabar_keyless::serve`] reads its requests. `keys.rs` finds the certificate of each, and
-//! `server/sign/clients.rs` signs or forwards it.
+//! permit of that client, and [`cinnabar_keyless::serve`] reads its requests. `keys.rs` finds the certificate of each,
+//! and `server/sign/clients.rs` signs or forwards it.
 //! Invariant: no record, no signature: the record is read again for every request. No connection waits for another,
 //! and handshakes, connections, open requests and rates each have a limit for one source or client.
 
@@ -245,17 +245,9 @@ impl KeylessListener {
         }
         let cert = keys::find(&self.record_index, &record, request).await?;
         let (scheme, input) = keys::input(&cert, &request.operation)?;
-        let request = SignRequest {
-            id: 0,
-            zone: cert.cert.zone.to_string(),
-            certificate: cert.cert.id.to_string(),
-            spki_sha256: cert.cert.spki_sha256,
-            scheme,
-            input,
-            budget: BUDGET_DEFAULT,
-            traceparent: String::new(),
-            client: Some(client.to_string()),
-        };
+        let (zone, id) = (cert.cert.zone.to_string(), cert.cert.id.to_string());
+        let mut request = SignRequest::new(zone, id, cert.cert.spki_sha256, scheme, input);
+        request.client = Some(client.to_string());
         let signed = self.service.sign_for_client(request, arrived).await?;
         let (certificate, by) = (&cert.cert.id, &signed.machine);
         tracing::info!(%client, %certificate, %scheme, %by, "signed for a Keyless client");

@@ -2,7 +2,6 @@
 
 mod keyless;
 
-use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::rejection::{RejectionCode, word};
 use cinnabar_edge_api::{Input, Rejection, Scheme, SignRequest, proto};
 use cinnabar_keyless::Operation;
@@ -63,17 +62,9 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
         let certificate = found.into_iter().find(|certificate| certificate.kind() == kind).ok_or_else(|| {
             CliError::Conflict(format!("no certificate of {} has a key for {}", command.hostname, command.scheme))
         })?;
-        let request = SignRequest {
-            id: 0,
-            zone: certificate.zone,
-            certificate: certificate.id,
-            spki_sha256: certificate.spki_sha256.as_ref().try_into().unwrap_or_default(),
-            scheme: command.scheme,
-            input: Input::certificate_verify(&Sha256::digest(&message[..])),
-            budget: BUDGET_DEFAULT,
-            client: None,
-            traceparent: String::new(),
-        };
+        let spki_sha256 = certificate.spki_sha256.as_ref().try_into().unwrap_or_default();
+        let input = Input::certificate_verify(&Sha256::digest(&message[..]));
+        let request = SignRequest::new(certificate.zone, certificate.id, spki_sha256, command.scheme, input);
         edge.sign(request).await.map_err(refused)
     })?;
     if let Some(out) = &command.out {

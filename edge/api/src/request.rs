@@ -52,6 +52,14 @@ pub struct SignRequest {
     pub traceparent: String,
 }
 
+impl SignRequest {
+    /// A request with the default budget, without a client and a trace.
+    pub fn new(zone: String, certificate: String, spki_sha256: [u8; 32], scheme: Scheme, input: Input) -> Self {
+        let (budget, traceparent) = (BUDGET_DEFAULT, String::new());
+        Self { id: 0, zone, certificate, spki_sha256, scheme, input, client: None, budget, traceparent }
+    }
+}
+
 /// Maximum length of a zone's name, in bytes.
 const ZONE_BYTES_MAX: usize = 63;
 /// Length of a certificate's id, in bytes.
