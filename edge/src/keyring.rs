@@ -9,7 +9,6 @@
 //! During a change of generations, a policy is opened through the newest generation whose key and ciphertext have
 //! arrived, in whatever order they arrive. `proof` then shows that the older generation is no longer needed.
 
-mod client;
 mod machine;
 mod proof;
 #[cfg(test)]
@@ -22,11 +21,14 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, SecretBytes};
-use cinnabar_authority_api::records::PolicyRef;
+use cinnabar_authority_api::records::{KeyServer, PolicyRef};
 use cinnabar_authority_api::{CertId, Generation, SecretName, ZoneId};
 use cinnabar_runtime::Shutdown;
 use cinnabar_runtime::threads::{self, blocking};
 use quick_cache::sync::Cache;
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Semaphore;
 
 pub use self::machine::{KeyRefused, MachineKeys};
@@ -143,8 +145,7 @@ impl Keyring {
     /// [`KeyUnavailable`].
     pub async fn key(&self, cert: &CertRef) -> Result<Arc<SigningKey>, KeyUnavailable> {
         let record = &cert.cert;
-        let policy = self.allowed(&record.policy)?;
-        self.check_opens(&policy)?;
+        let policy = self.openable(&record.policy)?;
         let name = (record.zone.clone(), record.id.clone(), record.version(), record.spki_sha256);
         let opened = self.shared.customers.get_or_insert_async(&name, async {
             let secret = self.policy_key(&policy).await?;
@@ -161,11 +162,28 @@ impl Keyring {
     /// [`KeyUnavailable`].
     pub async fn secret(&self, zone: &ZoneId, name: &SecretName) -> Result<SecretBytes, KeyUnavailable> {
         let record = self.shared.record_index.secret(zone, name)?;
-        let policy = self.allowed(&record.policy)?;
-        self.check_opens(&policy)?;
+        let policy = self.openable(&record.policy)?;
         let secret = self.policy_key(&policy).await?;
         let wrapped = WrappedSecret::from_bytes(&record.wrapped).map_err(rejected)?;
         secret.unwrap(&record.context(self.shared.record_index.cluster()), &wrapped).map_err(rejected)
+    }
+
+    /// The TLS configuration for connections to a certificate's key server.
+    ///
+    /// Invariant: the client key leaves the keyring only inside a configuration that trusts the CA of the same record.
+    ///
+    /// # Errors
+    /// [`KeyUnavailable`]; `Rejected` if the wrapped key is not that of the client certificate.
+    pub async fn client_tls(&self, cert: CertRef) -> Result<ClientConfig, KeyUnavailable> {
+        let server = cert.key_server.clone().ok_or(Unusable::Missing("key server's record"))?;
+        let policy = self.openable(&cert.cert.policy)?;
+        let (secret, cluster) = (self.policy_key(&policy).await?, self.shared.record_index.cluster().clone());
+        let opened = self.shared.parsing.run(move || {
+            let wrapped = WrappedSecret::from_bytes(&cert.cert.wrapped_key).map_err(rejected)?;
+            let pkcs8 = secret.unwrap(&cert.cert.context(&cluster), &wrapped).map_err(rejected)?;
+            client_config(&server.record, pkcs8.expose()).map_err(rejected)
+        });
+        opened.await?
     }
 
     /// Checks whether this machine may open a policy with its attributes; the error is the reason if not.
@@ -173,8 +191,7 @@ impl Keyring {
     /// # Errors
     /// [`KeyUnavailable`].
     pub fn could_open(&self, policy: &PolicyRef) -> Result<(), KeyUnavailable> {
-        let policy = self.allowed(policy)?;
-        self.check_opens(&policy)
+        self.openable(policy).map(drop)
     }
 
     /// The newest generation of which this machine has a usable key; 0 for none.
@@ -198,11 +215,13 @@ impl Keyring {
         self.shared.decryptions.load(Ordering::Relaxed)
     }
 
-    /// The policy's record, unless its key is destroyed.
-    fn allowed(&self, policy: &PolicyRef) -> Result<Arc<PolicyView>, KeyUnavailable> {
+    /// The record of a policy whose key still decrypts, and which this machine satisfies.
+    fn openable(&self, policy: &PolicyRef) -> Result<Arc<PolicyView>, KeyUnavailable> {
         let view = self.shared.record_index.policy(policy).ok_or(Unusable::Missing("policy's record"))?;
-        let usable = view.record.state.decrypts();
-        if usable { Ok(view) } else { Err(Unusable::Missing("policy's key").into()) }
+        if !view.record.state.decrypts() {
+            return Err(Unusable::Missing("policy's key").into());
+        }
+        self.check_opens(&view).map(|()| view)
     }
 
     /// This machine's key of a generation, if its own signed record allows it.
@@ -434,4 +453,17 @@ fn unwrap(
         return Err(KeyUnavailable::Rejected("it does not match the certificate".to_owned()));
     }
     Ok(Arc::new(key))
+}
+
+fn client_config(record: &KeyServer, pkcs8: &[u8]) -> Result<ClientConfig, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    record.ca.iter().try_for_each(|der| roots.add(CertificateDer::from(&der[..])))?;
+    let chain = record.client_chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    // Key servers of other makers may stop at TLS 1.2.
+    let builder = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions()?;
+    let key = PrivatePkcs8KeyDer::from(pkcs8.to_vec()).into();
+    let mut config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+    config.resumption = Resumption::disabled();
+    Ok(config)
 }
