@@ -13,13 +13,11 @@
 //! all is used before a signed head covers the copy, or while a signed head contradicts it. Versions can start again
 //! only after a restore that the authority signed (`history`).
 
-mod challenges;
 mod clients;
 mod follow;
 mod generations;
 mod history;
 mod kept;
-mod key_servers;
 mod notices;
 mod signers;
 mod standing;
@@ -35,10 +33,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use arc_swap::ArcSwap;
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{Context, SHA256, digest};
 use cinnabar_abe::{Policy, PolicyId};
 use cinnabar_authority_api::records::{
-    Cert, CompiledPolicy, Content, KeyKind, PolicyCiphertext, PolicyRef, Secret, Sni, State,
+    Cert, Challenge, CompiledPolicy, Content, KeyKind, KeyServer, PolicyCiphertext, PolicyRef, Secret, Sni, State,
 };
 use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, Hostname, MachineId, RecordError, RecordKey, Schema, SchemaVersion,
@@ -57,7 +55,6 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub(crate) use self::kept::forget_signers;
 use self::kept::{Kept, KeptFile};
-pub use self::key_servers::KeyServerView;
 use self::standing::key_hash;
 pub use self::trust::{Staleness, Trust};
 pub use self::world::{MachineView, PolicyView};
@@ -82,6 +79,17 @@ impl CertView {
     fn is_valid(&self, now_s: u64) -> bool {
         (self.valid_s.0..=self.valid_s.1).contains(&now_s)
     }
+}
+
+/// The key server of a usable certificate.
+#[derive(Debug)]
+pub struct KeyServerView {
+    /// Its record.
+    pub record: Checked<KeyServer>,
+    /// SHA-256 of zone, addresses, CA and client certificate. Certificates with the same one may share connections.
+    pub link_id: [u8; 32],
+    /// The content of the leaf's `subjectPublicKey`.
+    pub public_key: Vec<u8>,
 }
 
 /// A machine whose issued attributes satisfy a policy.
@@ -431,6 +439,30 @@ impl RecordIndex {
         Ok(view)
     }
 
+    /// Adds its key server to a certificate, if it has one.
+    ///
+    /// Invariant: a certificate is not used while the record of its key server is refused.
+    fn with_key_server(&self, inner: &Inner, view: CertView) -> Result<CertView, Unusable> {
+        let key = RecordKey::KeyServer(view.cert.zone.clone(), view.cert.id.clone());
+        let record = match self.look_up(inner, &key, || self.read::<KeyServer>(inner, &key)) {
+            Ok(record) => record,
+            Err(Unusable::Unknown | Unusable::Ended) => return Ok(view),
+            Err(error @ Unusable::Store(_)) => return Err(error),
+            Err(_) => return Err(Unusable::Missing("key server's record")),
+        };
+        let (_, leaf) = X509Certificate::from_der(&view.cert.chain[0]).map_err(|_| Unusable::Missing("chain"))?;
+        let public_key = leaf.public_key().subject_public_key.data.to_vec();
+        let key_server = KeyServerView { link_id: link_id(&record), record, public_key };
+        Ok(CertView { key_server: Some(key_server.into()), ..view })
+    }
+
+    /// As [`RecordIndex::is_current`], for a certificate and its key server.
+    fn is_current_cert(&self, view: &CertView) -> bool {
+        let server = view.key_server.as_ref().map(|server| &server.record);
+        self.is_current(view.cert.key(), view.cert.version())
+            && server.is_none_or(|record| self.is_current(record.key(), record.version()))
+    }
+
     /// The certificate for a handshake in which the client has already received this public key. If the certificate was
     /// replaced since then, the replaced one is returned, so that the handshake succeeds. A deleted certificate is not
     /// returned.
@@ -535,6 +567,17 @@ impl RecordIndex {
         } else {
             Ok(usable.into_iter().map(|view| (sni.hostname.clone(), view)).collect())
         }
+    }
+
+    /// SHA-256 of the key authorization for a name, while the name has a usable challenge.
+    ///
+    /// Invariant: a challenge depends on no certificate, policy or key, so every machine has it. It is found only by
+    /// its exact name, and only until it expires.
+    pub fn challenge(&self, hostname: &Hostname) -> Option<[u8; 32]> {
+        self.check().ok()?;
+        let (key, inner) = (RecordKey::Challenge(hostname.clone()), self.shared.inner.load());
+        let found = self.look_up(&inner, &key, || self.read::<Challenge>(&inner, &key)).ok()?;
+        (self.shared.clock.unix_ms() < found.until_ms).then_some(found.digest)
     }
 
     /// A secret that is not the key of a certificate.
@@ -701,4 +744,22 @@ fn cert_view(inner: &Inner, cert: Checked<Cert>) -> Result<CertView, Unusable> {
     let validity = leaf.validity();
     let valid_s = [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
     Ok(CertView { policy: policy.policy.clone(), served_by, valid_s: valid_s.into(), cert, key_server: None })
+}
+
+fn link_id(record: &KeyServer) -> [u8; 32] {
+    let lists: [Vec<&[u8]>; 4] = [
+        vec![record.zone.as_str().as_bytes()],
+        record.addresses.iter().map(String::as_bytes).collect(),
+        record.ca.iter().map(|der| &der[..]).collect(),
+        record.client_chain.iter().map(|der| &der[..]).collect(),
+    ];
+    let mut hash = Context::new(&SHA256);
+    for list in lists {
+        hash.update(&list.len().to_be_bytes());
+        for item in list {
+            hash.update(&item.len().to_be_bytes());
+            hash.update(item);
+        }
+    }
+    hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }

@@ -560,3 +560,20 @@ fn a_wildcard_serves_a_name_whose_own_certificate_has_ended() {
     assert_eq!(served_on(20), name("*.b.example"));
     assert_eq!(served_on(28), name("www.b.example"), "both have ended");
 }
+
+#[test]
+fn only_a_signed_and_unexpired_challenge_is_found_and_it_serves_no_visitor() {
+    let (mut world, _) = served();
+    let record_index = world.store.record_index(None);
+    let of = |name: &str, until_ms| Challenge { hostname: name.parse().unwrap(), digest: [7; 32], until_ms };
+    let [live, expired, moved] = [of("new.example", u64::MAX), of("old.example", NOW_MS), of("a.example", u64::MAX)];
+    let record = world.store.put(live.clone());
+    world.store.put(expired.clone());
+    world.store.put_raw(&moved.key().to_bytes(), record);
+    record_index.catch_up();
+    assert_eq!([&live, &expired, &moved].map(|one| record_index.challenge(&one.hostname)), [Some([7; 32]), None, None]);
+    assert!(record_index.serving(&live.hostname).is_err() && record_index.serving(&moved.hostname).is_ok());
+    world.store.end::<Challenge>(live.key());
+    record_index.catch_up();
+    assert_eq!(record_index.challenge(&live.hostname), None);
+}
