@@ -144,7 +144,7 @@ impl TlsServer {
             signed,
         };
         // tokio-rustls has no other way to take over a connection.
-        let rest = TlsAcceptor::from(config).accept_with(wire.into_socket(), |unused| *unused = connection);
+        let rest = TlsAcceptor::from(config).accept_with(wire.socket, |unused| *unused = connection);
         let mut stream = Box::new(rest.await.map_err(HandshakeError::from)?);
         if tickets.is_none() {
             let _ = stream.shutdown().await;
@@ -331,10 +331,6 @@ impl Wire {
     /// Does not wait, since the visitor may not read it.
     fn send_last(&self, alert: &[u8]) {
         let _ = self.socket.try_write(alert);
-    }
-
-    fn into_socket(self) -> TcpStream {
-        self.socket
     }
 }
 

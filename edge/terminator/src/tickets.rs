@@ -8,9 +8,7 @@
 //! client that offers another ticket gets a full handshake (RFC 8446 section 4.2.11, RFC 5077 section 3.4). Resumption
 //! never moves the end of a session. A TLS 1.2 ticket contains the secret of its whole connection, so its key never
 //! leaves this process, and its session ends after two lifetimes. Tickets of TLS 1.3 use the keys of the data center
-//! (`shared`), if the site allows this.
-
-mod shared;
+//! ([`TicketKeys::follow`]), if the site allows this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,19 +16,25 @@ use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
+use cinnabar_edge_api::client::EdgeClient;
+use cinnabar_edge_api::limits::TICKET_KEYS_MAX;
+use cinnabar_edge_api::proto::{self, WatchTicketKeysRequest};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::env::RngError;
 use parking_lot::RwLock;
 use rustls::server::ProducesTickets;
+use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
-use crate::limits::SESSION_LIFE_MAX;
+use crate::limits::{SESSION_LIFE_MAX, TICKET_KEYS_AGAIN, TICKET_KEYS_SILENCE_MAX};
 use crate::site::SiteId;
 
 /// Length of a key's name, and of a ticket's salt, in bytes.
 const NAME_BYTES: usize = 16;
 /// Separates the keys of single tickets from every other use of a ticket key.
 const LABEL: &[u8] = b"cinnabar ticket v1\0";
+/// Separates a key's name from every other use of the key.
+const NAME_LABEL: &[u8] = b"cinnabar ticket name v1\0";
 
 /// A key of tickets.
 pub struct TicketKey {
@@ -55,6 +59,13 @@ impl TicketKey {
         let key = UnboundKey::new(&AES_256_GCM, mac.sign().as_ref()).ok()?;
         Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12])))
     }
+}
+
+/// A key with its name. The name follows from the key, so that no sibling can give one key the name of another.
+fn named(key: &proto::TicketKey) -> Option<TicketKey> {
+    let secret: Zeroizing<[u8; 32]> = Zeroizing::new(key.secret[..].try_into().ok()?);
+    let name = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &*secret), NAME_LABEL);
+    Some(TicketKey { name: *name.as_ref().first_chunk()?, secret })
 }
 
 /// Lists of keys; the first of a list makes tickets, and all read them.
@@ -90,6 +101,24 @@ impl TicketKeys {
             let own = &mut self.keys.write().own;
             own.truncate(usize::from(next.is_ok()));
             own.splice(0..0, next);
+        }
+    }
+
+    /// Follows the edge node's keys, for ever.
+    ///
+    /// Invariant: these keys are used only while the node confirms them. Without the node, this process would not learn
+    /// of their replacement after a revocation, so it drops them and uses its own.
+    pub async fn follow(self: Arc<Self>, edge: EdgeClient) {
+        loop {
+            let mut client = edge.tickets();
+            if let Ok(Ok(stream)) = timeout(TICKET_KEYS_SILENCE_MAX, client.watch(WatchTicketKeysRequest {})).await {
+                let mut stream = stream.into_inner();
+                while let Ok(Ok(Some(message))) = timeout(TICKET_KEYS_SILENCE_MAX, stream.message()).await {
+                    self.share(message.keys.iter().take(TICKET_KEYS_MAX).filter_map(named).collect());
+                }
+            }
+            self.share(Vec::new());
+            sleep(TICKET_KEYS_AGAIN).await;
         }
     }
 
