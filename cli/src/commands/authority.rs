@@ -31,12 +31,14 @@ use serde_json::{Value, json};
 
 use super::error::CliError;
 use super::people;
-use super::report::{Format, print, print_error, print_text};
+use super::report::{Format, LiveOutput, print, print_error, print_text};
 
 /// Limit on enrolment attempts while busy.
 const ENROL_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two of them: half a minute in all.
 const ENROL_PAUSE: Duration = Duration::from_secs(3);
+/// Interval at which `--watch` asks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A response of the authority.
 pub struct Reply<T> {
@@ -128,6 +130,40 @@ pub fn show_as<T>(format: Format, answer: &Reply<T>, text: impl FnOnce(&T) -> St
     match format {
         Format::Json => show(format, &answer.json, None),
         Format::Text => print_text(&text(&answer.body)),
+    }
+}
+
+/// Shows each change of a resource. `describe` gets it and whether the output is a terminal, and returns its text and
+/// whether to stop. A restart of the authority does not end this; `shows_errors` reports it in the text output.
+fn watch_resource<T: DeserializeOwned>(
+    at: &AuthorityArgs,
+    path: &str,
+    format: Format,
+    shows_errors: bool,
+    describe: impl Fn(&T, bool) -> (String, bool),
+) -> Result<(), CliError> {
+    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
+    loop {
+        let (output, is_over) = match at.call::<T>(&rest::Call::get(path)) {
+            Ok(None) => return Ok(()),
+            Ok(Some(Reply { json, body })) => {
+                let (text, is_over) = describe(&body, live.is_terminal());
+                (if format == Format::Json { format!("{json}\n") } else { text }, is_over)
+            }
+            Err(error) if !seen.is_empty() && error.may_pass() => match format {
+                Format::Text if shows_errors => (format!("{error}; retrying every second\n"), false),
+                _ => (seen.clone(), false),
+            },
+            Err(error) => return Err(error),
+        };
+        if output != seen {
+            live.show(&output)?;
+            seen = output;
+        }
+        if is_over {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -1,7 +1,6 @@
 //! `cinnabar rotate ca`: replaces the cluster's CA while everything runs.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cinnabar_authority_api::http::{CaChangeView, CaEnd, CaRequest, CaView, Share};
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
@@ -13,15 +12,13 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::rest::{AuthorityArgs, Call};
-use super::{Reply, time};
+use super::time;
 use crate::commands::error::CliError;
 use crate::commands::people;
-use crate::commands::report::{Format, LiveOutput};
+use crate::commands::report::Format;
 
 /// Path of the change of CA in the authority's HTTP interface.
 const CA: &str = "/v1/ca";
-/// Interval at which `--watch` asks.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Most processes in the text output; JSON has all.
 const SHOWN_MAX: usize = 10;
 
@@ -146,28 +143,10 @@ fn is_ready(change: &CaChangeView) -> bool {
 }
 
 fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
-    loop {
-        let (message, is_over) = match at.call::<CaView>(&Call::get(CA)) {
-            Ok(None) => return Ok(()),
-            Ok(Some(Reply { json, body })) => {
-                let is_running = |change: &CaChangeView| matches!(change.step.as_str(), "trust" | "issue");
-                let is_over = body.change.as_ref().is_none_or(|change| is_ready(change) || !is_running(change));
-                (if format == Format::Json { format!("{json}\n") } else { text(&body) }, is_over)
-            }
-            // The authority may be restarted meanwhile: the change resumes.
-            Err(error) if !seen.is_empty() && error.may_pass() => (seen.clone(), false),
-            Err(error) => return Err(error),
-        };
-        if message != seen {
-            live.show(&message)?;
-            seen = message;
-        }
-        if is_over {
-            return Ok(());
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let is_running = |change: &CaChangeView| matches!(change.step.as_str(), "trust" | "issue");
+    super::watch_resource(at, CA, format, false, |view: &CaView, _| {
+        (text(view), view.change.as_ref().is_none_or(|change| is_ready(change) || !is_running(change)))
+    })
 }
 
 #[cfg(test)]

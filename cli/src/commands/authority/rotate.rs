@@ -12,15 +12,13 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::rest::{AuthorityArgs, Call, Next};
-use super::{Reply, count, csv, names, show_as, show_list, table, time};
+use super::{count, csv, names, show_as, show_list, table, time};
 use crate::commands::error::CliError;
 use crate::commands::people;
-use crate::commands::report::{Format, LiveOutput, print_error, print_text};
+use crate::commands::report::{Format, print_error, print_text};
 
 /// Path of the rotation in the authority's HTTP interface.
 const ROTATION: &str = "/v1/rotation";
-/// Interval at which `--watch` asks.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Entries of a list that are shown when the user did not ask for the list itself.
 const SHOWN_MAX: usize = 10;
 /// Columns of the report, for people and for spreadsheets.
@@ -302,36 +300,10 @@ pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
 
 /// Follows a rotation to its end: written over on a terminal, else a line for each change.
 fn watch(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let (mut live, mut seen) = (LiveOutput::new(format), String::new());
-    loop {
-        let (message, is_over) = match at.call(&Call::get(ROTATION)) {
-            Ok(None) => return Ok(()),
-            Ok(Some(Reply { json, body: answer })) => {
-                let (line, is_whole) = (line(&answer), live.is_terminal());
-                let is_over = line.is_none();
-                let message = match (format, line) {
-                    (Format::Json, _) => format!("{json}\n"),
-                    (Format::Text, Some(line)) if !is_whole => format!("{line}\n"),
-                    (Format::Text, _) => text(&answer),
-                };
-                (message, is_over)
-            }
-            // The authority may be restarted meanwhile: the rotation resumes.
-            Err(error) if !seen.is_empty() && error.may_pass() => match format {
-                Format::Json => (seen.clone(), false),
-                Format::Text => (format!("{error}; retrying every second\n"), false),
-            },
-            Err(error) => return Err(error),
-        };
-        if message != seen {
-            live.show(&message)?;
-            seen = message;
-        }
-        if is_over {
-            return Ok(());
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    super::watch_resource(at, ROTATION, format, true, |status: &RotationStatus, is_terminal| match line(status) {
+        Some(line) if !is_terminal => (format!("{line}\n"), false),
+        line => (text(status), line.is_none()),
+    })
 }
 
 #[cfg(test)]
