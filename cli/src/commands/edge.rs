@@ -199,27 +199,20 @@ pub fn explain(command: &Explain, format: Format) -> Result<(), CliError> {
 }
 
 fn explained(answer: &proto::ExplainResponse) -> Value {
-    let certificates: Vec<Value> = answer
-        .certificates
-        .iter()
-        .map(|cert| {
-            let holders: Vec<Value> = cert
-                .holders
-                .iter()
-                .map(|holder| {
-                    json!({
-                        "data_center": holder.data_center, "machines": holder.machines, "healthy": holder.healthy,
-                        "round_trip_us": holder.round_trip_us, "rank": holder.rank,
-                    })
-                })
-                .collect();
-            json!({
-                "zone": cert.zone, "id": cert.id, "version": cert.version, "key_type": cert.key_type,
-                "policy": cert.policy, "compiled": cert.compiled, "here": cert.here, "why": cert.why,
-                "holders": holders,
-            })
+    let holder = |holder: &proto::ExplainedHolder| {
+        json!({
+            "data_center": holder.data_center, "machines": holder.machines, "healthy": holder.healthy,
+            "round_trip_us": holder.round_trip_us, "rank": holder.rank,
         })
-        .collect();
+    };
+    let certificate = |cert: &proto::ExplainedCertificate| {
+        json!({
+            "zone": cert.zone, "id": cert.id, "version": cert.version, "key_type": cert.key_type,
+            "policy": cert.policy, "compiled": cert.compiled, "here": cert.here, "why": cert.why,
+            "holders": Vec::from_iter(cert.holders.iter().map(holder)),
+        })
+    };
+    let certificates = Vec::from_iter(answer.certificates.iter().map(certificate));
     json!({
         "certificates": certificates, "problem": answer.problem, "head_age_ms": behind_ms(answer.head_age_ms),
         "checkpoint_age_ms": behind_ms(answer.checkpoint_age_ms), "applied_index": answer.applied_index,
