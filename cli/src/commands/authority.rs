@@ -7,7 +7,6 @@ pub mod client;
 pub mod console;
 mod csv;
 mod deploy;
-mod history;
 pub mod inventory;
 pub mod policy;
 mod prewrap;
@@ -18,14 +17,13 @@ pub mod restrict;
 pub mod rotate;
 pub mod zone;
 
-pub use history::take_restored_store;
 pub use inventory::machines;
 pub use rest::{AuthorityArgs, Rejection};
 
 use std::fmt::Display;
 use std::time::Duration;
 
-use cinnabar_authority_api::http::{AlarmsAnswer, EnrolRequest, Enrolled};
+use cinnabar_authority_api::http::{AlarmsAnswer, EnrolRequest, Enrolled, StoreRequest, StoreTaken};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -77,6 +75,13 @@ pub fn enrol(
         std::thread::sleep(ENROL_PAUSE);
     };
     Ok(while_busy(|| at.answer(&call), again)?.body)
+}
+
+/// Requests that the authority accepts a restored store: it writes back the records that must not be undone and signs
+/// the new history. The answer lists these and the lost changes. Safe to repeat.
+pub fn take_restored_store(at: &AuthorityArgs, store_id: &str) -> Result<StoreTaken, CliError> {
+    let call = rest::Call::post("/v1/history", &StoreRequest { store_id: store_id.to_owned() });
+    Ok(while_busy(|| at.answer(&call), |_, _| std::thread::sleep(ENROL_PAUSE))?.body)
 }
 
 /// Repeats a call that is answered with 503, up to [`ENROL_ATTEMPTS_MAX`] calls in all. `again` gets the reason and the
