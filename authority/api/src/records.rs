@@ -5,6 +5,19 @@
 //! field. Invariant: a record means nothing before [`crate::verify::Verifier`] checked it. Everything here is public:
 //! every secret in a record is a ciphertext.
 
+/// Implements [`Content::KIND`], [`Content::ENDS`] and [`Content::key`] from a variant of [`RecordKey`].
+macro_rules! stored_as {
+    (ends: $ends:literal, |$this:pat_param| $kind:ident $(($($part:expr),+))?) => {
+        const KIND: $crate::keyspace::Kind = $crate::keyspace::Kind::$kind;
+        const ENDS: bool = $ends;
+
+        fn key(&self) -> $crate::keyspace::RecordKey {
+            let $this = self;
+            $crate::keyspace::RecordKey::$kind $(($($part),+))?
+        }
+    };
+}
+
 mod acme;
 mod ca;
 mod certs;

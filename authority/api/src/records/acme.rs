@@ -4,7 +4,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::REASON_BYTES_MAX;
 use crate::names::{CertId, Hostname, ZoneId};
 
@@ -28,12 +27,7 @@ pub struct Order {
 }
 
 impl Content for Order {
-    const KIND: Kind = Kind::Order;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Order(self.zone.clone(), self.id.clone())
-    }
+    stored_as!(ends: true, |this| Order(this.zone.clone(), this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("problem", 0, REASON_BYTES_MAX, self.problem.len())
@@ -52,12 +46,7 @@ pub struct Challenge {
 }
 
 impl Content for Challenge {
-    const KIND: Kind = Kind::Challenge;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Challenge(self.hostname.clone())
-    }
+    stored_as!(ends: true, |this| Challenge(this.hostname.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         if self.hostname.is_wildcard() { Err("hostname: a wildcard has no challenge".to_owned()) } else { Ok(()) }

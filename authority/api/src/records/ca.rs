@@ -11,7 +11,6 @@ use cinnabar_runtime::pki::check_successor;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::CA_BYTES_MAX;
 use crate::trust::CHANGE_AHEAD_MS_MAX;
 
@@ -94,12 +93,7 @@ impl CaChange {
 }
 
 impl Content for CaChange {
-    const KIND: Kind = Kind::Ca;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Ca
-    }
+    stored_as!(ends: false, |_| Ca);
 
     fn check(&self, cluster: &ClusterId) -> Result<(), String> {
         for (field, certificate) in [("next", &self.next), ("last", &self.last), ("link", &self.link)] {

@@ -9,7 +9,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, PolicyIdField, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{
     CERT_HOSTNAMES_MAX, CHAIN_BYTES_MAX, CHAIN_CERTIFICATES_MAX, EARLIER_POLICIES_MAX, POLICY_TEXT_BYTES_MAX,
     SNI_CERTS_MAX,
@@ -163,12 +162,7 @@ impl Cert {
 }
 
 impl Content for Cert {
-    const KIND: Kind = Kind::Cert;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Cert(self.zone.clone(), self.id.clone())
-    }
+    stored_as!(ends: true, |this| Cert(this.zone.clone(), this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("chain", 1, CHAIN_CERTIFICATES_MAX, self.chain.len())?;
@@ -216,12 +210,7 @@ impl CertRequest {
 }
 
 impl Content for CertRequest {
-    const KIND: Kind = Kind::Request;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Request(self.zone.clone(), self.id.clone())
-    }
+    stored_as!(ends: true, |this| Request(this.zone.clone(), this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("request bytes", 1, CHAIN_BYTES_MAX, self.csr.len())?;
@@ -240,12 +229,7 @@ pub struct Undo {
 }
 
 impl Content for Undo {
-    const KIND: Kind = Kind::Undo;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Undo(self.cert.zone.clone(), self.cert.id.clone())
-    }
+    stored_as!(ends: true, |this| Undo(this.cert.zone.clone(), this.cert.id.clone()));
 
     fn check(&self, cluster: &ClusterId) -> Result<(), String> {
         self.cert.check(cluster)
@@ -300,12 +284,7 @@ impl Secret {
 }
 
 impl Content for Secret {
-    const KIND: Kind = Kind::Secret;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Secret(self.zone.clone(), self.name.clone())
-    }
+    stored_as!(ends: true, |this| Secret(this.zone.clone(), this.name.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("policy text", 0, POLICY_TEXT_BYTES_MAX, self.policy_text.len())?;
@@ -346,12 +325,7 @@ pub struct SniCert {
 }
 
 impl Content for Sni {
-    const KIND: Kind = Kind::Sni;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Sni(self.hostname.clone())
-    }
+    stored_as!(ends: true, |this| Sni(this.hostname.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("certificates", 1, SNI_CERTS_MAX, self.certs.len())?;

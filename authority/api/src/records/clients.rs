@@ -6,7 +6,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{CERT_ID_BYTES, CLIENT_DATA_CENTERS_MAX, CLIENT_ZONES_MAX};
 use crate::names::{CertId, ClientName, DataCenterId, ZoneId};
 
@@ -38,12 +37,7 @@ impl Client {
 }
 
 impl Content for Client {
-    const KIND: Kind = Kind::Client;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Client(self.id())
-    }
+    stored_as!(ends: true, |this| Client(this.id()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("zones", 1, CLIENT_ZONES_MAX, self.zones.len())?;

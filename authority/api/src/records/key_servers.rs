@@ -10,7 +10,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{ADDRESS_BYTES_MAX, CHAIN_BYTES_MAX, CHAIN_CERTIFICATES_MAX, KEY_SERVER_ADDRESSES_MAX};
 use crate::names::{CertId, Hostname, ZoneId};
 
@@ -44,12 +43,7 @@ impl KeyServer {
 }
 
 impl Content for KeyServer {
-    const KIND: Kind = Kind::KeyServer;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::KeyServer(self.zone.clone(), self.id.clone())
-    }
+    stored_as!(ends: true, |this| KeyServer(this.zone.clone(), this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("addresses", 1, KEY_SERVER_ADDRESSES_MAX, self.addresses.len())?;

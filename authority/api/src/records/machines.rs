@@ -5,7 +5,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{ADDRESS_BYTES_MAX, ATTRIBUTES_MAX, LIVE_GENERATIONS_MAX, REASON_BYTES_MAX, WORD_BYTES_MAX};
 use crate::names::{DataCenterId, Generation, MachineId};
 
@@ -64,12 +63,7 @@ pub struct Machine {
 }
 
 impl Content for Machine {
-    const KIND: Kind = Kind::Machine;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Machine(self.id.clone())
-    }
+    stored_as!(ends: true, |this| Machine(this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("address", 0, ADDRESS_BYTES_MAX, self.address.len())?;
@@ -92,12 +86,7 @@ pub struct PastIssued {
 }
 
 impl Content for PastIssued {
-    const KIND: Kind = Kind::PastIssued;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::PastIssued(self.machine.clone(), self.issued.generation)
-    }
+    stored_as!(ends: false, |this| PastIssued(this.machine.clone(), this.issued.generation));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         self.issued.check()
@@ -116,12 +105,7 @@ pub struct Revoked {
 }
 
 impl Content for Revoked {
-    const KIND: Kind = Kind::Revoked;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Revoked(self.id.clone())
-    }
+    stored_as!(ends: false, |this| Revoked(this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("reason", 1, REASON_BYTES_MAX, self.reason.len())
@@ -141,12 +125,7 @@ pub struct Enrolled {
 }
 
 impl Content for Enrolled {
-    const KIND: Kind = Kind::Enrolled;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Enrolled(self.id.clone())
-    }
+    stored_as!(ends: false, |this| Enrolled(this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         Ok(())

@@ -7,7 +7,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, PolicyIdField, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{POLICY_TEXT_BYTES_MAX, ROTATION_MACHINES_MAX};
 use crate::names::{Generation, MachineId};
 
@@ -58,12 +57,7 @@ fn ascending(field: &str, machines: &[MachineId]) -> Result<(), String> {
 }
 
 impl Content for Rotation {
-    const KIND: Kind = Kind::Rotation;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Rotation(self.generation)
-    }
+    stored_as!(ends: false, |this| Rotation(this.generation));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         if self.replaces >= self.generation {
@@ -91,12 +85,7 @@ pub struct Restriction {
 }
 
 impl Content for Restriction {
-    const KIND: Kind = Kind::Restriction;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Restriction
-    }
+    stored_as!(ends: true, |_| Restriction);
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         check_texts(&self.text, &self.canonical, &self.compiled)
@@ -119,12 +108,7 @@ pub struct Narrowed {
 }
 
 impl Content for Narrowed {
-    const KIND: Kind = Kind::Narrowed;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Narrowed(self.id.0)
-    }
+    stored_as!(ends: false, |this| Narrowed(this.id.0));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         check_texts(&self.text, &self.canonical, &self.compiled)

@@ -11,7 +11,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::SIGNERS_MAX;
 
 #[cfg(test)]
@@ -144,12 +143,7 @@ impl Signers {
 }
 
 impl Content for Signers {
-    const KIND: Kind = Kind::Signers;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Signers
-    }
+    stored_as!(ends: false, |_| Signers);
 
     fn check(&self, cluster: &ClusterId) -> Result<(), String> {
         bounded("keys", 1, SIGNERS_MAX, self.keys.len())?;

@@ -6,7 +6,6 @@ use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::{Content, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::names::{Generation, SchemaVersion};
 use crate::schema::Schema;
 
@@ -74,12 +73,7 @@ pub struct System {
 }
 
 impl Content for System {
-    const KIND: Kind = Kind::System;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::System(self.generation)
-    }
+    stored_as!(ends: false, |this| System(this.generation));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("public key", PUBLIC_KEY_BYTES, PUBLIC_KEY_BYTES, self.public_key.len())
@@ -120,12 +114,7 @@ pub struct SchemaRecord {
 }
 
 impl Content for SchemaRecord {
-    const KIND: Kind = Kind::Schema;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Schema(self.version)
-    }
+    stored_as!(ends: false, |this| Schema(this.version));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         self.schema.check().map_err(|error| error.to_string())
@@ -146,12 +135,7 @@ pub struct Head {
 }
 
 impl Content for Head {
-    const KIND: Kind = Kind::Head;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Head
-    }
+    stored_as!(ends: false, |_| Head);
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("index", 1, usize::MAX, usize::try_from(self.index).unwrap_or(usize::MAX))
@@ -177,12 +161,7 @@ pub struct History {
 }
 
 impl Content for History {
-    const KIND: Kind = Kind::History;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::History
-    }
+    stored_as!(ends: false, |_| History);
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         if self.replaced == self.store_id {

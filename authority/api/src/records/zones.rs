@@ -9,7 +9,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{CompiledPolicy, Content, PolicyIdField, PolicyRef, State, bounded};
-use crate::keyspace::{Kind, RecordKey};
 use crate::limits::{ID_BYTES_MAX, POLICY_TEXT_BYTES_MAX, SCHEMA_MEMBERS_MAX, WORD_BYTES_MAX, ZONE_DOMAINS_MAX};
 use crate::names::{CertId, Generation, Hostname, MachineId, PolicyKeyVersion, SchemaVersion, ZoneId};
 
@@ -36,12 +35,7 @@ pub struct ZoneLimits {
 }
 
 impl Content for Zone {
-    const KIND: Kind = Kind::Zone;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Zone(self.id.clone())
-    }
+    stored_as!(ends: true, |this| Zone(this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("domains", 1, ZONE_DOMAINS_MAX, self.domains.len())?;
@@ -110,12 +104,7 @@ impl PolicyRecord {
 }
 
 impl Content for PolicyRecord {
-    const KIND: Kind = Kind::Policy;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Policy(self.id.0, self.version)
-    }
+    stored_as!(ends: false, |this| Policy(this.id.0, this.version));
 
     fn check(&self, cluster: &ClusterId) -> Result<(), String> {
         bounded("text", 0, POLICY_TEXT_BYTES_MAX, self.text.len())?;
@@ -144,12 +133,7 @@ pub struct PolicyCiphertext {
 }
 
 impl Content for PolicyCiphertext {
-    const KIND: Kind = Kind::PolicyCiphertext;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::PolicyCiphertext(self.id.0, self.version, self.generation)
-    }
+    stored_as!(ends: true, |this| PolicyCiphertext(this.id.0, this.version, this.generation));
 
     fn check(&self, cluster: &ClusterId) -> Result<(), String> {
         bounded("ciphertext", 1, CIPHERTEXT_BYTES_MAX, self.ciphertext.len())?;
@@ -172,12 +156,7 @@ pub struct Minted {
 }
 
 impl Content for Minted {
-    const KIND: Kind = Kind::Minted;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Minted(self.zone.clone())
-    }
+    stored_as!(ends: false, |this| Minted(this.zone.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         Ok(())
@@ -199,12 +178,7 @@ pub struct Accepted {
 }
 
 impl Content for Accepted {
-    const KIND: Kind = Kind::Accepted;
-    const ENDS: bool = false;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Accepted(self.zone.clone(), self.policy.0)
-    }
+    stored_as!(ends: false, |this| Accepted(this.zone.clone(), this.policy.0));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         bounded("waits", 0, SCHEMA_MEMBERS_MAX, self.waits_ms.len())?;
@@ -258,12 +232,7 @@ pub struct Token {
 }
 
 impl Content for Token {
-    const KIND: Kind = Kind::Token;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Token(self.id.clone())
-    }
+    stored_as!(ends: true, |this| Token(this.id.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         // Actions with an operator's token are recorded under this name.
@@ -285,12 +254,7 @@ pub struct Maker {
 }
 
 impl Content for Maker {
-    const KIND: Kind = Kind::Maker;
-    const ENDS: bool = true;
-
-    fn key(&self) -> RecordKey {
-        RecordKey::Maker(self.token.clone())
-    }
+    stored_as!(ends: true, |this| Maker(this.token.clone()));
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
         Ok(())
