@@ -171,38 +171,32 @@ impl<T> Deref for Checked<T> {
     }
 }
 
-/// The content of a record of any kind.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant is the type of its name")]
-pub enum AnyContent {
-    Signers(Signers),
-    Ca(CaChange),
-    System(System),
-    Schema(SchemaRecord),
-    Zone(Zone),
-    Policy(PolicyRecord),
-    PolicyCiphertext(PolicyCiphertext),
-    Cert(Cert),
-    Secret(Secret),
-    Request(CertRequest),
-    Order(Order),
-    Challenge(Challenge),
-    Undo(Undo),
-    KeyServer(KeyServer),
-    Sni(Sni),
-    Machine(Machine),
-    PastIssued(PastIssued),
-    Revoked(Revoked),
-    Enrolled(Enrolled),
-    Token(Token),
-    Maker(Maker),
-    Client(Client),
-    Minted(Minted),
-    Accepted(Accepted),
-    Rotation(Rotation),
-    Restriction(Restriction),
-    Narrowed(Narrowed),
-    Head(Head),
+/// Declares [`AnyContent`] and its reader from one table: each kind with the type of its content.
+macro_rules! contents {
+    ($($kind:ident($content:ty),)*) => {
+        /// The content of a record of any kind.
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        #[allow(missing_docs, reason = "each variant is the type of its name")]
+        pub enum AnyContent {
+            $($kind($content),)*
+        }
+
+        impl AnyContent {
+            fn read(by: &Verifier, at: u64, key: &[u8], record: &[u8]) -> Result<Checked<Option<Self>>, RecordError> {
+                Ok(match RecordKey::parse(key)?.kind() {
+                    $(Kind::$kind => by.read_at::<$content>(at, key, record)?.map(|found| found.map(Self::$kind)),)*
+                })
+            }
+        }
+    };
+}
+
+contents! {
+    Signers(Signers), Ca(CaChange), System(System), Schema(SchemaRecord), Zone(Zone), Policy(PolicyRecord),
+    PolicyCiphertext(PolicyCiphertext), Cert(Cert), Secret(Secret), Request(CertRequest), Order(Order),
+    Challenge(Challenge), Undo(Undo), KeyServer(KeyServer), Sni(Sni), Machine(Machine), PastIssued(PastIssued),
+    Revoked(Revoked), Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), Minted(Minted),
+    Accepted(Accepted), Rotation(Rotation), Restriction(Restriction), Narrowed(Narrowed), Head(Head),
     History(History),
 }
 
@@ -360,23 +354,7 @@ impl Verifier {
         key: &[u8],
         record: &[u8],
     ) -> Result<Checked<Option<AnyContent>>, RecordError> {
-        macro_rules! read {
-            ($($kind:ident => $content:ty),*) => {
-                match RecordKey::parse(key)?.kind() {
-                    $(Kind::$kind => self.read_at::<$content>(index, key, record)?.map(|found| found.map(AnyContent::$kind)),)*
-                }
-            };
-        }
-        Ok(read! {
-            Signers => Signers, Ca => CaChange, System => System, Schema => SchemaRecord, Zone => Zone, Policy => PolicyRecord,
-            PolicyCiphertext => PolicyCiphertext, Cert => Cert, Secret => Secret, Request => CertRequest, Undo => Undo, Sni => Sni,
-            KeyServer => KeyServer, Machine => Machine, PastIssued => PastIssued,
-            Client => Client, Order => Order, Challenge => Challenge,
-            Revoked => Revoked, Enrolled => Enrolled, Token => Token, Maker => Maker, Minted => Minted,
-            Accepted => Accepted,
-            Rotation => Rotation, Restriction => Restriction, Narrowed => Narrowed, Head => Head,
-            History => History
-        })
+        AnyContent::read(self, index, key, record)
     }
 
     /// The version that a record of any known format claims to have. Nothing is verified: for a reader that has too
