@@ -573,17 +573,6 @@ impl Machines {
         let world = World { cluster: self.cluster(), record_index: &record_index, inventory: &inventory };
         view::page(world, &self.deps.reports, after, len)
     }
-
-    /// State of one machine.
-    ///
-    /// # Errors
-    /// `machine-unknown`.
-    pub fn status(&self, machine: &MachineId) -> Result<MachineView, Problem> {
-        let (record_index, inventory) = (self.record_index(), self.deps.inventory.load());
-        let world = World { cluster: self.cluster(), record_index: &record_index, inventory: &inventory };
-        let unknown = || Problem::new(Code::MachineUnknown, format!("There is no machine {machine}."));
-        view::view(world, &self.deps.reports, machine).ok_or_else(unknown)
-    }
 }
 
 /// Is `address` a port of the host that a connection comes from?

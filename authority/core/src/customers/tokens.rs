@@ -19,7 +19,7 @@ use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::http::SecretText;
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{Maker, Token, TokenScope};
-use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey, ZoneId};
+use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey};
 use cinnabar_runtime::env::RngError;
 use cinnabar_runtime::id::{ClusterId, NodeName, Role, named_data_center};
 use cinnabar_runtime::mtls::issued_ms;
@@ -257,22 +257,6 @@ impl PresentedToken {
         Problem::new(Code::Unauthenticated, detail).hint("Ask for a new one.")
     }
 
-    /// The zone whose keys the token may change.
-    ///
-    /// # Errors
-    /// As [`PresentedToken::record`]; `forbidden` for a machine's token.
-    pub fn zone(&self, record_index: &RecordIndex, now_ms: u64) -> Result<ZoneId, Problem> {
-        match &self.record(record_index, now_ms)?.scope {
-            TokenScope::Zone(zone) => Ok(zone.clone()),
-            TokenScope::Machine(_) | TokenScope::NewMachine(_) => {
-                Err(Problem::new(Code::Forbidden, "This token is for enrolling a machine."))
-            }
-            TokenScope::Operator => {
-                Err(Problem::new(Code::Forbidden, "Operator tokens cannot be used for this request."))
-            }
-        }
-    }
-
     /// The machine that the token may enrol.
     ///
     /// # Errors
@@ -316,12 +300,27 @@ impl Pins {
 #[cfg(test)]
 mod tests {
     use cinnabar_abe::signature::RecordSigningKey;
-    use cinnabar_authority_api::Verifier;
     use cinnabar_authority_api::records::{Content, Signer};
+    use cinnabar_authority_api::{Verifier, ZoneId};
     use cinnabar_runtime::env::SystemRng;
     use proptest::prelude::*;
 
     use super::*;
+
+    impl PresentedToken {
+        /// The zone whose keys the token may change.
+        fn zone(&self, record_index: &RecordIndex, now_ms: u64) -> Result<ZoneId, Problem> {
+            match &self.record(record_index, now_ms)?.scope {
+                TokenScope::Zone(zone) => Ok(zone.clone()),
+                TokenScope::Machine(_) | TokenScope::NewMachine(_) => {
+                    Err(Problem::new(Code::Forbidden, "This token is for enrolling a machine."))
+                }
+                TokenScope::Operator => {
+                    Err(Problem::new(Code::Forbidden, "Operator tokens cannot be used for this request."))
+                }
+            }
+        }
+    }
 
     const NOW: u64 = 1_800_000_000_000;
 

@@ -73,18 +73,8 @@ pub fn regions(sets: &[(Arc<Attributes>, BTreeSet<DataCenterId>)]) -> Regions {
     members
 }
 
-/// Previews a compiled policy for live machines.
+/// Previews a compiled policy for live machines, given their [`regions`].
 pub fn preview(
-    policy: &Policy,
-    sets: &[(Arc<Attributes>, BTreeSet<DataCenterId>)],
-    inventory: &Inventory,
-    measured: &RoundTrips,
-) -> Preview {
-    preview_in(policy, sets, &regions(sets), inventory, measured)
-}
-
-/// As [`preview`], if the machines' regions are already known.
-pub fn preview_in(
     policy: &Policy,
     sets: &[(Arc<Attributes>, BTreeSet<DataCenterId>)],
     regions: &Regions,

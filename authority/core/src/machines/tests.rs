@@ -21,7 +21,7 @@ use cinnabar_runtime::random::generator;
 use proptest::prelude::*;
 
 use super::*;
-use crate::fleet::preview::{RoundTrips, live_sets, preview};
+use crate::fleet::preview::{RoundTrips, live_sets, preview, regions};
 
 const NOW: u64 = 1_800_000_000_000;
 const SCHEMA: &str = "[labels.standard]\nmembers = [\"pci\"]\n";
@@ -306,7 +306,7 @@ fn check_policy(fixture: &Fixture, keys: &BTreeMap<MachineId, AttributeKey>, tex
     let secret = PolicySecretKey::generate(random);
     let ciphertext = secret.encrypt(&system().0, random, &compiled.policy, bytes, version).unwrap();
     let previewed = |sets: &[(Arc<Attributes>, BTreeSet<DataCenterId>)]| {
-        preview(&compiled.policy, sets, &fixture.inventory, &RoundTrips::new()).holders.data_centers
+        preview(&compiled.policy, sets, &regions(sets), &fixture.inventory, &RoundTrips::new()).holders.data_centers
     };
     let mut holders = BTreeSet::new();
     for (machine, info) in fixture.record_index.live() {
@@ -535,7 +535,7 @@ proptest! {
         let count = |fixture: &Fixture, id: &PolicyId| {
             let policy = fixture.record_index.active_policy(id).unwrap().record.policy().unwrap();
             let sets = live_sets(&fixture.record_index, Generation::FIRST);
-            preview(&policy, &sets, &fixture.inventory, &RoundTrips::new()).holders.count
+            preview(&policy, &sets, &regions(&sets), &fixture.inventory, &RoundTrips::new()).holders.count
         };
         let before: BTreeMap<PolicyId, usize> = ids.iter().map(|id| (*id, count(&fixture, id))).collect();
         let reported: BTreeMap<String, Effect> =

@@ -539,11 +539,6 @@ impl RecordIndex {
         self.systems.values().rev().find(|system| system.state == State::Active)
     }
 
-    /// Generations that can decrypt, oldest first.
-    pub fn live_generations(&self) -> impl Iterator<Item = &System> {
-        self.systems.values().filter(|system| system.state.decrypts())
-    }
-
     /// The mode of the system.
     pub fn mode(&self) -> Option<Mode> {
         self.systems.values().next().map(|system| system.mode)

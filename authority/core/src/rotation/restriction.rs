@@ -1,7 +1,7 @@
 //! The restriction: an additional condition of the operators for all policies, for days when access must be cut
 //! quickly.
 //!
-//! Flow: [`Restrictions::preview`] returns the effects of a restriction; [`Restrictions::set`] writes its record. From
+//! Flow: [`Restrictions::set`] computes the effects of a restriction and, except in a dry run, writes it. From
 //! that entry on, uploads are encrypted under the policy and the restriction
 //! ([`crate::customers::policies::effective`]), and [`crate::rotation::wrapping`] wraps the existing keys again.
 //! Machines that do not satisfy the restriction lose the keys, keep the certificates, and request signatures from
@@ -49,14 +49,6 @@ impl Restrictions {
         record_index.rotations().restriction().map(Into::into)
     }
 
-    /// Effects of a restriction, without setting it. Takes up to a millisecond for each policy in use.
-    ///
-    /// # Errors
-    /// The codes of policies; `no-data-center` for a restriction that no live machine satisfies; `unavailable`.
-    pub fn preview(&self, text: &str) -> Result<Restricted, Problem> {
-        self.wanted(text).and_then(|restriction| self.change(Some(&restriction)))
-    }
-
     fn wanted(&self, text: &str) -> Result<Restriction, Problem> {
         self.uploads.policies.restriction(text, self.uploads.env.clock.unix_ms())
     }
@@ -64,8 +56,8 @@ impl Restrictions {
     /// Restricts every policy; replaces the restriction in force, if any.
     ///
     /// # Errors
-    /// As [`Restrictions::preview`]; `last-holders` when a key in use would have no holder and the operator did not
-    /// acknowledge that.
+    /// The codes of policies; `no-data-center` for a restriction that no live machine satisfies; `unavailable`;
+    /// `last-holders` when a key in use would have no holder and the operator did not acknowledge that.
     pub async fn set(
         self: &Arc<Self>,
         actor: &str,

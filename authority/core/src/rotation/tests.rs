@@ -468,7 +468,7 @@ impl Sim {
                 self.put(Revoked { id: machine(n), at_ms: NOW_MS, reason: "lost".to_owned() });
             }
             Event::Start
-                if self.record_index.live_generations().count() == 1
+                if self.record_index.systems().values().filter(|one| one.state.decrypts()).count() == 1
                     && self.record_index.rotations().current().is_none() =>
             {
                 self.start(Because::Routine);

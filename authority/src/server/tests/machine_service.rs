@@ -74,7 +74,7 @@ async fn a_machine_calls_for_itself_and_others_call_nothing() {
     }
     let is_limited = |answer: &_| matches!(answer, Err(ClientError::Refused { code, .. }) if code == "rate-limited");
     assert!(answers.iter().any(is_limited));
-    let view = machines.status(&id).unwrap();
+    let view = machines.list(None, usize::MAX).into_iter().find(|view| view.id == id).unwrap();
     assert_eq!((view.report.unwrap().applied_index, view.state.as_str(), view.issued), (9, "live", vec![1]));
 
     for (name, identity) in [

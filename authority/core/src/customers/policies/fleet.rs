@@ -17,7 +17,7 @@ use cinnabar_runtime::ClusterId;
 use super::Decision;
 use super::effective::{Effective, OwnPolicy};
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{RoundTrips, live_sets, preview_in, regions};
+use crate::fleet::preview::{RoundTrips, live_sets, preview, regions};
 use crate::problem::{Code, Problem};
 use crate::records::holders::Regions;
 use crate::records::record_index::RecordIndex;
@@ -123,7 +123,7 @@ impl Fleet {
 
     /// The holders of keys under a policy, and the consequences for redundancy and latency.
     pub fn preview(&self, policy: &Policy, inventory: &Inventory, measured: &RoundTrips) -> Preview {
-        preview_in(policy, &self.sets, &self.regions, inventory, measured)
+        preview(policy, &self.sets, &self.regions, inventory, measured)
     }
 
     /// The data centers of each region.
