@@ -20,6 +20,7 @@ use cinnabar_authority_api::{DataCenterId, RecordKey, ZoneId};
 use crate::audit::actions::record_action;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::{FEW_HOLDERS, Uploads};
+use crate::fleet::preview::Quantiles;
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::Plan;
 use crate::records::record_index::RecordIndex;
@@ -242,34 +243,16 @@ impl ExtraWaits {
     }
 
     fn regions(self) -> Vec<SlowerRegion> {
-        let mut regions: Vec<SlowerRegion> = self
-            .0
-            .into_iter()
-            .map(|(region, mut waits)| {
-                waits.sort_by(|a, b| a.0.total_cmp(&b.0));
-                let keys: usize = waits.iter().map(|(_, keys)| keys).sum();
-                SlowerRegion {
-                    region,
-                    keys,
-                    extra_ms: Wait { p50: quantile(&waits, keys, 50), p95: quantile(&waits, keys, 95) },
-                }
-            })
-            .collect();
+        let slower = |(region, waits): (String, Vec<(f64, usize)>)| {
+            let keys: usize = waits.iter().map(|(_, keys)| keys).sum();
+            let waits = Quantiles::new(waits.into_iter().map(|(ms, keys)| (ms, keys as u64)));
+            let at = |hundredths| waits.at(hundredths).unwrap_or(0.0);
+            SlowerRegion { region, keys, extra_ms: Wait { p50: at(50), p95: at(95) } }
+        };
+        let mut regions: Vec<SlowerRegion> = self.0.into_iter().map(slower).collect();
         regions.sort_by(|a, b| b.extra_ms.p95.total_cmp(&a.extra_ms.p95));
         regions
     }
-}
-
-/// The shortest wait that this many hundredths of the keys do not exceed; `waits` must be in ascending order.
-fn quantile(waits: &[(f64, usize)], keys: usize, hundredths: usize) -> f64 {
-    let mut left = (keys * hundredths).div_ceil(100);
-    for (ms, keys) in waits {
-        if left <= *keys {
-            return (ms * 10.0).round() / 10.0;
-        }
-        left -= keys;
-    }
-    0.0
 }
 
 #[cfg(test)]
@@ -278,8 +261,9 @@ mod tests {
 
     #[test]
     fn a_region_is_as_slow_as_most_of_its_keys() {
-        let waits = [(1.04, 90), (20.0, 5), (300.0, 5)];
-        assert_eq!([50, 95, 96, 100].map(|hundredths| quantile(&waits, 100, hundredths)), [1.0, 20.0, 300.0, 300.0]);
-        assert_eq!(quantile(&[], 0, 95).to_bits(), 0.0_f64.to_bits());
+        let waits = Quantiles::new([(1.04, 90), (20.0, 5), (300.0, 5)].into_iter());
+        assert_eq!([50, 95, 96, 100].map(|hundredths| waits.at(hundredths).unwrap()), [1.0, 20.0, 300.0, 300.0]);
+        let slower = ExtraWaits([("EU".to_owned(), Vec::new())].into()).regions();
+        assert_eq!(slower[0].extra_ms.p95.to_bits(), 0.0_f64.to_bits());
     }
 }
