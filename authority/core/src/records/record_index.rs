@@ -38,6 +38,7 @@ pub use self::policies::PolicyInfo;
 pub use self::requests::{RequestInfo, Requests};
 pub use self::rotations::{Replaced, Rotations};
 pub use self::uses::Uses;
+use self::uses::release;
 use crate::digest::sha256;
 use crate::input::certificate::IssuedBy;
 use crate::metrics;
@@ -149,7 +150,7 @@ pub struct RecordIndex {
     minted: HashMap<ZoneId, Minted>,
     accepted: HashMap<ZoneId, HashMap<PolicyId, Accepted>>,
     /// Number of a zone's certificates with the same leaf.
-    leaves: HashMap<(ZoneId, [u8; 32]), u32>,
+    leaves: HashMap<(ZoneId, [u8; 32]), usize>,
     /// Increases with each change that can affect decisions about policies.
     changes: u64,
     /// Notified of each change after which keys may have to be wrapped again.
@@ -421,29 +422,10 @@ impl RecordIndex {
         match self.certs.insert((zone.clone(), id), info) {
             Some(before) => {
                 self.names.remove(&before.hostnames, &before.candidate);
-                self.forget_leaf(&zone, before.leaf_sha256);
+                release(&mut self.leaves, &(zone.clone(), before.leaf_sha256));
                 self.uses.remove(&zone, before.policy);
             }
             None => *self.keys.entry(zone).or_default() += 1,
-        }
-    }
-
-    fn forget_leaf(&mut self, zone: &ZoneId, leaf_sha256: [u8; 32]) {
-        let key = (zone.clone(), leaf_sha256);
-        if let Some(count) = self.leaves.get_mut(&key) {
-            *count -= 1;
-            if *count == 0 {
-                self.leaves.remove(&key);
-            }
-        }
-    }
-
-    fn forget_key(&mut self, zone: &ZoneId) {
-        if let Some(count) = self.keys.get_mut(zone) {
-            *count -= 1;
-            if *count == 0 {
-                self.keys.remove(zone);
-            }
         }
     }
 
@@ -469,15 +451,15 @@ impl RecordIndex {
             RecordKey::Cert(zone, id) => {
                 if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
                     self.names.remove(&info.hostnames, &info.candidate);
-                    self.forget_leaf(zone, info.leaf_sha256);
-                    self.forget_key(zone);
+                    release(&mut self.leaves, &(zone.clone(), info.leaf_sha256));
+                    release(&mut self.keys, zone);
                     self.uses.remove(zone, info.policy);
                 }
             }
             RecordKey::Secret(zone, name) => {
                 if let Some(policy) = self.secrets.remove(&(zone.clone(), name.clone())) {
                     self.rotations.put_earlier((zone.clone(), name.clone()), Vec::new());
-                    self.forget_key(zone);
+                    release(&mut self.keys, zone);
                     self.uses.remove(zone, policy);
                 }
             }

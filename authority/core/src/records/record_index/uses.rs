@@ -1,6 +1,7 @@
 //! Use of policy keys: a count for each zone and policy key, so that nobody has to search all certificates.
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::Hash;
 
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{CertId, ZoneId};
@@ -26,9 +27,9 @@ impl Uses {
 
     pub(super) fn remove(&mut self, zone: &ZoneId, policy: PolicyRef) {
         *self.changes.entry(zone.clone()).or_default() += 1;
-        release(&mut self.all, policy);
+        release(&mut self.all, &policy);
         if let Some(policies) = self.zones.get_mut(zone) {
-            release(policies, policy);
+            release(policies, &policy);
             if policies.is_empty() {
                 self.zones.remove(zone);
             }
@@ -66,11 +67,12 @@ impl Uses {
     }
 }
 
-fn release(counts: &mut HashMap<PolicyRef, usize>, policy: PolicyRef) {
-    if let Some(count) = counts.get_mut(&policy) {
+/// Lowers a count by one, and removes it at zero.
+pub(super) fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
+    if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {
-            counts.remove(&policy);
+            counts.remove(key);
         }
     }
 }
