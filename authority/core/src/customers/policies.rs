@@ -10,16 +10,15 @@ pub mod effective;
 pub mod exposure;
 pub mod fleet;
 pub mod key;
-mod map;
 pub mod retirement;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cinnabar_abe::{Attributes, Policy, PolicyId};
 use cinnabar_authority_api::compile::{Compiled, EVERYWHERE};
-use cinnabar_authority_api::http::{Preview, Warning};
+use cinnabar_authority_api::http::{Details, Preview, Warning};
 use cinnabar_authority_api::records::{CompiledPolicy, Restriction};
 use cinnabar_authority_api::schema::{DATA_CENTER, Schema};
 use cinnabar_authority_api::{DataCenterId, SchemaVersion};
@@ -31,6 +30,7 @@ use self::effective::{Effective, OwnPolicy, check_restriction};
 use self::fleet::Fleet;
 pub use self::key::{PolicyKey, has_room};
 use crate::fleet::inventory::Inventory;
+use crate::fleet::losses::details;
 use crate::fleet::preview::RoundTrips;
 use crate::problem::{Code, Problem};
 use crate::records::record_index::RecordIndex;
@@ -204,6 +204,35 @@ impl Policies {
             .trusted()
             .filter(|(_, machine)| machine.issued.iter().any(|(_, attributes)| compiled.is_satisfied_by(attributes)));
         opens.map(|(_, machine)| machine.data_center.clone()).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The round trips that machines reported.
+    pub fn measured(&self) -> Arc<RoundTrips> {
+        self.measured.load_full()
+    }
+
+    /// Every data center with a live machine, and its regions.
+    ///
+    /// # Errors
+    /// `unavailable` without schema or generation.
+    pub fn regions_of_all(&self) -> Result<BTreeMap<DataCenterId, Vec<String>>, Problem> {
+        let fleet = self.fleet()?;
+        let regions = |id: &DataCenterId| {
+            let within = fleet.regions().iter().filter(|(_, centers)| centers.contains(id));
+            (id.clone(), within.map(|(region, _)| region.clone()).collect())
+        };
+        Ok(fleet.sets.iter().flat_map(|(_, centers)| centers).map(regions).collect())
+    }
+
+    /// Routes and losses under a decided policy. Takes some milliseconds.
+    ///
+    /// # Errors
+    /// `unavailable` without schema or generation.
+    pub fn details(&self, decision: &Decision) -> Result<Details, Problem> {
+        let fleet = self.fleet()?;
+        let all = fleet.sets.iter().flat_map(|(_, centers)| centers).collect();
+        let holders = decision.preview.holders.data_centers.iter().collect();
+        Ok(details(&all, &holders, &self.inventory.load(), &self.measured.load()))
     }
 }
 
