@@ -9,7 +9,6 @@ pub mod key_servers;
 pub mod prewrapped;
 pub mod requests;
 mod standing;
-mod tls;
 pub mod undo;
 
 use std::sync::Arc;
@@ -98,7 +97,7 @@ impl Uploads {
         let now_s = self.env.clock.unix_ms() / 1_000;
         let mut checked = certificate::check(certificate, key, now_s).map_err(|error| error.problem())?;
         self.check_names(zone, &checked.hostnames)?;
-        let tls = tls::changed(TlsOptions::default(), upload);
+        let tls = changed_tls(TlsOptions::default(), upload);
         let key_server = key_servers::check(upload, &zone.id, id, &mut checked, now_s)?;
         let decision = self.decide(zone, upload, policy)?;
         let prewrapped = self.check_prewrapped(upload, &zone.id, id, &checked, &decision)?;
@@ -172,7 +171,7 @@ impl Uploads {
         let ready = self.blocking(move |this| {
             let mut ready = this.ready(&owner, &kept.id, &upload, &policy)?;
             ready.is_new_chain = is_new_chain;
-            ready.tls = tls::changed(kept.tls, &upload);
+            ready.tls = changed_tls(kept.tls, &upload);
             let may_return = this.may_return(&upload, &kept, &ready)?;
             if upload.served_by.is_none() {
                 ready.served_by = kept.served_by;
@@ -533,4 +532,12 @@ fn to_pem(chain: &[Bytes]) -> String {
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
     };
     chain.iter().map(block).collect()
+}
+
+/// The TLS settings after an upload: absent fields keep their values.
+fn changed_tls(before: TlsOptions, upload: &Upload) -> TlsOptions {
+    TlsOptions {
+        http2: upload.http2.unwrap_or(before.http2),
+        min_tls_version: upload.min_tls_version.unwrap_or(before.min_tls_version),
+    }
 }

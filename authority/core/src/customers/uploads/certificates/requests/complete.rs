@@ -18,7 +18,9 @@ use crate::audit::actions::record_action;
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::certificates::standing::{fresh, same};
-use crate::customers::uploads::certificates::{CheckedUpload, StoredCert, check_room, key_servers, tls, undo, view_of};
+use crate::customers::uploads::certificates::{
+    CheckedUpload, StoredCert, changed_tls, check_room, key_servers, undo, view_of,
+};
 use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads, check_ended, check_quota};
 use crate::input::certificate;
 use crate::problem::{Code, Problem, not_found};
@@ -263,6 +265,6 @@ fn certificate_of(
         uploaded_ms: 0,
         sent: old.map(|old| old.sent).unwrap_or_default(),
         earlier: request.earlier.clone(),
-        tls: tls::changed(old.map(|old| old.tls).unwrap_or_default(), upload),
+        tls: changed_tls(old.map(|old| old.tls).unwrap_or_default(), upload),
     }
 }
