@@ -14,7 +14,6 @@
 //! hello, which is never an address, so an address never decides what is served or owned.
 
 mod chain;
-mod client;
 mod error;
 mod key;
 mod pem;
@@ -22,12 +21,13 @@ mod pem;
 mod tests;
 
 use crate::digest::sha256;
+use crate::problem::{Code, Problem};
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::records::KeyType;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 pub use self::chain::{IssuedBy, validity};
-pub use self::client::of_client;
 pub use self::error::{CertificateError, Field, OrderFault};
 
 /// A certificate that passed all checks, and its key.
@@ -98,7 +98,7 @@ pub fn check_client(certificate: &str, private_key: &str, now_s: u64) -> Result<
     let chain = chain::parse(&blocks)?;
     chain::check_order(&chain)?;
     chain::check_validity(&chain, now_s)?;
-    if chain[0].version() != x509_parser::x509::X509Version::V3 {
+    if chain[0].version() != X509Version::V3 {
         return Err(CertificateError::Malformed { block: 1, problem: "it is not of version 3; add an extension" });
     }
     let key_pkcs8 = key::matching(private_key, &chain[0], key::of_certificate(&chain[0])?)?;
@@ -135,4 +135,27 @@ pub struct LeafSummary {
 pub fn describe(leaf: &[u8]) -> Result<LeafSummary, CertificateError> {
     let blocks = [leaf.to_vec()];
     chain::describe(&chain::parse(&blocks)?[0])
+}
+
+/// The SHA-256 fingerprint of the first certificate of a PEM text, and its last valid second.
+///
+/// For a Keyless client. Edge nodes know it by its fingerprint, so its issuer and names do not matter.
+///
+/// # Errors
+/// The problems of a PEM text; `invalid-field` for a certificate that no edge node would accept at `now_s`.
+pub fn of_client(text: &str, now_s: u64) -> Result<([u8; 32], u64), Problem> {
+    let refused = |detail: &str| Problem::new(Code::InvalidField, detail).at("/certificate");
+    let chain = pem::certificates(text).map_err(|error| error.problem())?;
+    let der = chain.first().map_or(&[][..], Vec::as_slice);
+    let Ok(([], certificate)) = X509Certificate::from_der(der) else {
+        return Err(refused("`certificate` is not an X.509 certificate."));
+    };
+    if certificate.version() != X509Version::V3 {
+        return Err(refused("`certificate` is not of X.509 version 3.").hint("Issue it again, with any extension."));
+    }
+    let not_after_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+    if not_after_s < now_s {
+        return Err(refused("`certificate` has expired."));
+    }
+    Ok((sha256(der), not_after_s))
 }
