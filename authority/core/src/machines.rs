@@ -9,7 +9,6 @@
 //! audit log has a line about it and the store has the `machine/` record.
 
 pub mod arrivals;
-pub mod caller;
 pub mod changes;
 pub mod drain;
 pub mod heal;
@@ -51,7 +50,6 @@ use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
 use crate::limits::ISSUED_AT_ONCE;
-use crate::machines::caller::MachineCaller;
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::{Plan, Publisher};
 use crate::records::record_index::RecordIndex;
@@ -94,6 +92,19 @@ pub struct Machines {
     issuing: Semaphore,
     /// Result of the last pass over all machines.
     arrivals: Mutex<Option<Arc<Arrivals>>>,
+}
+
+/// The machine that calls, as proved by its connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MachineCaller {
+    /// Its id.
+    pub id: MachineId,
+    /// SHA-256 of the SubjectPublicKeyInfo of its certificate.
+    pub key_sha256: [u8; 32],
+    /// End of its certificate's validity, in seconds since 1970.
+    pub not_after_s: i64,
+    /// Source address of its connection.
+    pub address: Option<IpAddr>,
 }
 
 /// An enrolment token for an operator to carry to its machine.

@@ -13,7 +13,7 @@ use tower::{Layer, Service};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::digest::sha256;
-use crate::machines::caller::MachineCaller;
+use crate::machines::MachineCaller;
 use crate::metrics;
 
 const MACHINES: &[Role] = &[Role::Edge];

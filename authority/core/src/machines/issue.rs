@@ -14,7 +14,7 @@ use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::id::ClusterId;
 
 use crate::fleet::inventory::Inventory;
-use crate::machines::caller::MachineCaller;
+use crate::machines::MachineCaller;
 use crate::problem::{Code, Problem, internal};
 use crate::records::record_index::{MachineInfo, RecordIndex};
 

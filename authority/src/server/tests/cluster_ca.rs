@@ -20,7 +20,7 @@ use crate::digest::sha256;
 use crate::fleet::reports::Reports;
 use crate::issuer::certifier::Certifier;
 use crate::limits::TRUST_REPORT_LIVE;
-use crate::machines::caller::MachineCaller;
+use crate::machines::MachineCaller;
 use crate::problem::Code;
 use crate::records::publisher::{Plan, PublishError};
 use crate::rotation::cluster_ca::{ClusterCa, Dependencies};
