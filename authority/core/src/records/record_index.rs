@@ -5,7 +5,6 @@
 //! Invariant: the record index contains only records that the verifier accepted. Chains and ciphertexts stay in the
 //! store: the record index keeps only what decisions need.
 
-mod canaries;
 mod machines;
 mod missing;
 pub mod names;
@@ -664,6 +663,30 @@ impl RecordIndex {
     /// The history that the newest restore started; none before the first restore.
     pub fn history(&self) -> Option<&History> {
         self.history.as_ref()
+    }
+
+    /// All canaries.
+    ///
+    /// Invariant: a canary is not among the certificates of zones, and counts as no use of its policy. So no list,
+    /// limit, alarm or report about customers' keys contains it. It only keeps its policy key from being destroyed.
+    pub fn canaries(&self) -> &BTreeMap<CertId, CertInfo> {
+        &self.uses.canaries
+    }
+
+    fn put_cert_or_canary(&mut self, cert: Cert) {
+        if !canary::is_zone(&cert.zone) {
+            return self.put_cert(cert);
+        }
+        let info = CertInfo::from(&cert);
+        self.end_canary(&cert.id);
+        self.names.add(&info.hostnames, &info.candidate);
+        self.uses.canaries.insert(cert.id, info);
+    }
+
+    fn end_canary(&mut self, id: &CertId) {
+        if let Some(info) = self.uses.canaries.remove(id) {
+            self.names.remove(&info.hostnames, &info.candidate);
+        }
     }
 }
 
