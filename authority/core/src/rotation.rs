@@ -14,7 +14,6 @@ mod progress;
 pub mod restriction;
 #[cfg(test)]
 mod tests;
-mod view;
 mod work;
 pub mod wrapping;
 

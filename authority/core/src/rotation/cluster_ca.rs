@@ -9,7 +9,6 @@
 //! that it waits for.
 
 mod hearing;
-mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use cinnabar_authority_api::http::{CaView, CaWait};
+use cinnabar_authority_api::http::{CaChangeView, CaView, CaWait, Share};
 use cinnabar_authority_api::records::{CaChange, CaStep, End};
 use cinnabar_authority_api::trust::{CHANGE_AHEAD_MS_MAX, CaFollower, pem};
 use cinnabar_authority_api::{MachineId, RecordKey};
@@ -29,6 +28,7 @@ use cinnabar_runtime::mtls::IsKnown;
 use cinnabar_runtime::pki::is_issued_by;
 use cinnabar_runtime::proto::TrustResponse;
 use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::timestamp::rfc3339;
 use cinnabar_runtime::{Env, Identity, Role, Tls};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -621,6 +621,54 @@ impl ClusterCa {
         }
         let request = GetRequest { at_least, ..Client::get_request(key.to_bytes()) };
         Ok(self.deps.publisher.client().get(request).await?.value)
+    }
+
+    /// The CA that issues, and the progress of a change.
+    pub fn view(&self) -> CaView {
+        let issuing = der(&self.deps.certifier.ca_pem()).unwrap_or_default();
+        CaView { sha256: hex::encode(sha256(&issuing)), change: self.change().map(|change| self.view_of(&change)) }
+    }
+
+    fn view_of(&self, change: &CaChange) -> CaChangeView {
+        let (all, mut waits_for) = match change.step().is_under_way() {
+            true => (self.processes(change), self.waits(change)),
+            false if change.stolen && change.step() == CaStep::Ended => (BTreeMap::new(), self.still_open(change)),
+            false => Default::default(),
+        };
+        if let Some(problem) = self.fault.lock().as_ref() {
+            let reason = [problem.detail(), problem.advice().unwrap_or_default()].join(" ").trim_end().to_owned();
+            waits_for.insert(0, CaWait { process: None, reason });
+        }
+        let time = |ms: u64| (ms > 0).then(|| rfc3339(ms / 1_000));
+        CaChangeView {
+            step: match change.step() {
+                CaStep::Trust => "trust",
+                CaStep::Cancelled => "cancelled",
+                CaStep::Issue => "issue",
+                CaStep::Ended => "ended",
+            }
+            .to_owned(),
+            sha256: hex::encode(sha256(&change.next)),
+            certificate: pem(&change.next),
+            started_on: rfc3339(change.started_ms / 1_000),
+            issues_since: time(change.issues_since_ms),
+            ended_on: time(change.ended_ms),
+            hurried: change.hurried,
+            stolen: change.stolen,
+            processes: Share { done: all.values().filter(|missing| missing.is_none()).count(), of: all.len() },
+            waits_for,
+        }
+    }
+
+    /// After a theft: processes that still accept certificates of the old CA, because they have one themselves.
+    fn still_open(&self, change: &CaChange) -> Vec<CaWait> {
+        let left = self.processes(change).into_iter().filter(|(process, missing)| {
+            // Edge machines renew their certificates immediately.
+            missing.is_some() && !process.starts_with(Role::Edge.as_str())
+        });
+        let reason =
+            "still trusts the stolen CA: stop it until it has a new certificate, or for good if you do not know it";
+        left.map(|(process, _)| CaWait { process: Some(process), reason: reason.to_owned() }).collect()
     }
 }
 
