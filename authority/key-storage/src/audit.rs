@@ -17,7 +17,6 @@
 
 pub mod actions;
 mod ends;
-mod newest;
 mod read;
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -30,12 +29,13 @@ use std::sync::Arc;
 use cinnabar_runtime::file::PRIVATE;
 use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use self::ends::{read_ends, set_aside};
-pub use self::newest::AuditLine;
 pub use self::read::{Action, Verified, read_actions, verify};
+use crate::limits::{AUDIT_LINES_MAX, AUDIT_READ_BYTES_MAX};
 
 /// Name of the audit log in the data directory.
 pub const AUDIT_FILE: &str = "audit.log";
@@ -544,6 +544,54 @@ impl Audit {
         let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
         File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
     }
+
+    /// The newest lines on disk, the newest first: [`AUDIT_LINES_MAX`] at most, and fewer if they are long.
+    ///
+    /// Invariant: the work does not depend on the size of the log. Every returned line is on the chain that ends with
+    /// the head in memory, so a change to the file is found.
+    ///
+    /// # Errors
+    /// [`AuditError::File`], [`AuditError::Damaged`].
+    pub fn newest(&self) -> Result<Vec<AuditLine>, AuditError> {
+        let (file, end) = {
+            let inner = self.inner.lock();
+            (inner.file.clone(), inner.synced)
+        };
+        let start = end.length.saturating_sub(AUDIT_READ_BYTES_MAX);
+        let mut bytes = vec![0; usize::try_from(end.length - start).expect("256 KiB at most")];
+        file.read_exact_at(&mut bytes, start).map_err(|source| AuditError::File { path: self.path.clone(), source })?;
+        let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').skip(usize::from(start > 0)).collect();
+        // Nothing follows the last line end.
+        lines.pop();
+        let (mut newest, mut expected) = (Vec::new(), hex::encode(end.head.hash));
+        for (line, number) in lines.iter().rev().take(AUDIT_LINES_MAX).zip((1..=end.head.seq).rev()) {
+            let damaged = |problem| AuditError::Damaged { path: self.path.clone(), line: number, problem };
+            let (Line { seq, time_ms, actor, action, subject, details, previous, .. }, head) =
+                Line::read(line).map_err(damaged)?;
+            if hex::encode(head.hash) != std::mem::replace(&mut expected, previous) {
+                return Err(damaged("it is not the line that was written"));
+            }
+            newest.push(AuditLine { seq, time_ms, actor, action, subject, details });
+        }
+        Ok(newest)
+    }
+}
+
+/// A line of the audit log.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct AuditLine {
+    /// Its number, from 1.
+    pub seq: u64,
+    /// Time in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The actor.
+    pub actor: String,
+    /// The action.
+    pub action: String,
+    /// The object of the action.
+    pub subject: String,
+    /// Further information, as texts. A long entry has several lines, which `part` numbers.
+    pub details: Map<String, Value>,
 }
 
 #[cfg(test)]
