@@ -3,7 +3,6 @@
 //! Order of a start: memory protection, configuration, identity, secrets, ports, the store, missing records of the
 //! store, servers. Order of an end: report not ready, accept nothing new, finish what is in progress, wipe the secrets.
 
-mod control;
 pub mod gauges;
 
 use std::sync::Arc;
@@ -14,8 +13,9 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
-use cinnabar_key_storage::control::Control;
-use cinnabar_key_storage::directory::{Opener, Secret};
+use cinnabar_key_storage::control::{Answer, Control, Handler, IssuedPem, Request};
+use cinnabar_key_storage::directory::{KeyDirectory, Opener, Secret};
+use cinnabar_key_storage::recipients::{self, KeySelection};
 use cinnabar_key_storage::remote::Remote;
 use cinnabar_key_storage::start::{cores, finish, open_directory, until_shutdown};
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES};
@@ -32,7 +32,6 @@ use tonic::service::Routes;
 use tower::ServiceBuilder;
 use tower::util::MapRequest;
 
-use self::control::Local;
 use crate::acme::{self, Acme};
 use crate::app::reload::{Files, catch_up, reload_and_log};
 use crate::app::restore::Restore;
@@ -543,4 +542,38 @@ fn check_health(app: &Arc<App>, health: &Health, progress: watch::Receiver<Optio
         let active = record_index.active_system().ok_or("no generation of the system is active")?;
         Ok(format!("generation {}", active.generation))
     });
+}
+
+/// The parts of the process that work without the store.
+#[derive(Clone)]
+struct Local {
+    key_storage: Arc<KeyDirectory>,
+    audit: Arc<Audit>,
+    issuer: Arc<Remote>,
+    env: Env,
+}
+
+/// The control socket of `serve`: it reports the status, and seals the record-signing key to other recipients.
+impl Handler for Local {
+    fn execute(&self, request: Request, actor: &str) -> Result<Option<IssuedPem>, String> {
+        match request {
+            Request::Status => Ok(None),
+            Request::Recipients { with, wanted } if wanted.which == KeySelection::Records => {
+                let changed =
+                    recipients::change(&self.key_storage, &self.audit, actor, &with, &wanted, |_, opener, to| {
+                        self.key_storage.change_record_recipients(opener, to, &*self.env.rng)
+                    });
+                changed.map(|()| None)
+            }
+            _ => {
+                Err("the keys are in the issuer's directory: name that one, or the one above both, with --dir"
+                    .to_owned())
+            }
+        }
+    }
+
+    async fn status(&self) -> Answer {
+        self.issuer.refresh().await;
+        Answer::status(&self.key_storage, &self.audit, self.issuer.state().ok())
+    }
 }
