@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::seal::OperatorSecretKey;
-use cinnabar_abe::{Ciphertext, PublicKey, SecretBytes, SystemSecretKey};
+use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, PublicKey, SecretBytes, SystemSecretKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_key_storage::calls::State;
@@ -14,7 +14,6 @@ use cinnabar_runtime::Env;
 use cinnabar_runtime::random::generator;
 use tokio::sync::Semaphore;
 
-use crate::attributes::make_key;
 use crate::digest::sha256;
 use crate::key_storage::{KeyStorage, KeyStorageError, Opener, Status};
 use crate::problem::{Problem, internal};
@@ -117,4 +116,21 @@ impl LocalKeys {
             Err(error) => Err(of_key_storage(&error)),
         }
     }
+}
+
+/// Makes the key of one generation through `keygen`, and checks that it has the requested attributes.
+///
+/// # Errors
+/// Errors of `keygen`; `internal` for a key with a wildcard or with other attributes.
+pub fn make_key(
+    pairs: &[(String, String)],
+    keygen: impl FnOnce(&Attributes) -> Result<AttributeKey, Problem>,
+) -> Result<AttributeKey, Problem> {
+    let attributes = Attributes::new(pairs.iter().map(|(label, value)| (label, value)))
+        .map_err(|error| internal("a machine's attributes", &error))?;
+    let key = keygen(&attributes)?;
+    if *key.attributes() != attributes || key.attributes().wildcard_labels().next().is_some() {
+        return Err(internal("a machine's key", &"its attributes differ from those requested"));
+    }
+    Ok(key)
 }

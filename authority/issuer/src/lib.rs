@@ -8,7 +8,6 @@
 #![forbid(unsafe_code)]
 
 pub mod approvals;
-pub mod attributes;
 pub mod certifier;
 pub mod config;
 pub mod control;

@@ -15,7 +15,7 @@ use cinnabar_authority_api::records::{
     Secret, Signer, State, System, Zone, ZoneLimits,
 };
 use cinnabar_authority_api::{Generation, PolicyKeyVersion, Schema, SchemaVersion, Verifier, ZoneId};
-use cinnabar_issuer::attributes::make_key;
+use cinnabar_issuer::keys::make_key;
 use cinnabar_runtime::env::SystemRng;
 use cinnabar_runtime::random::generator;
 use proptest::prelude::*;
