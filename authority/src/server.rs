@@ -19,7 +19,6 @@ pub mod cloudflare_types;
 mod cluster_ca;
 pub mod connections;
 mod console;
-mod exposed;
 pub mod https;
 pub mod machine_service;
 mod machines;

@@ -19,7 +19,7 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, clients, cloudflare, cluster_ca, console, exposed, machines, policies, requests, restore,
+    Request, certificates, clients, cloudflare, cluster_ca, console, machines, policies, requests, restore,
     restriction, rotation, secrets, watch, zones,
 };
 use crate::problem::Problem;
@@ -347,7 +347,7 @@ fn machine_rows() -> Vec<Route> {
         route("DELETE", RESTRICTION, CERTIFIED, restriction::lift)
             .doc("liftRestriction", "Lifts the restriction")
             .query(DRY_RUN),
-        route("GET", "/v1/exposed_keys", OPERATORS, exposed::list)
+        route("GET", "/v1/exposed_keys", OPERATORS, rotation::exposed_keys)
             .doc("listExposedKeys", "Lists keys that may be known to who has a machine or the system")
             .query(&["machines", "all", "after"]),
         route("POST", "/v1/history", CERTIFIED, restore::take)
