@@ -44,7 +44,7 @@ pub struct Failure {
     /// The exit code.
     pub exit_code: u8,
     /// Further fields of the JSON form.
-    pub details: Map<String, Value>,
+    pub details: Box<Map<String, Value>>,
     /// Lines that replace `error[CODE]: MESSAGE` in the text form.
     pub text: Option<String>,
 }
@@ -52,7 +52,7 @@ pub struct Failure {
 impl Failure {
     /// A failure without details.
     pub fn new(code: &str, message: String, exit_code: u8) -> Self {
-        Self { code: code.to_owned(), message, exit_code, details: Map::new(), text: None }
+        Self { code: code.to_owned(), message, exit_code, details: Box::default(), text: None }
     }
 
     fn render(self, format: Format) -> String {
@@ -61,7 +61,7 @@ impl Failure {
             return text.unwrap_or_else(|| format!("error[{code}]: {message}\n"));
         }
         let fields = [("code".to_owned(), code.into()), ("message".to_owned(), message.into())];
-        format!("{}\n", json!({ "error": fields.into_iter().chain(details).collect::<Map<_, _>>() }))
+        format!("{}\n", json!({ "error": fields.into_iter().chain(*details).collect::<Map<_, _>>() }))
     }
 }
 

@@ -1,9 +1,10 @@
 //! The HTTP/1.1 client: one origin for each client, one connection for each request, dialed through [`Net`].
 //!
-//! Flow: HTTPS goes through a CONNECT tunnel if `HTTPS_PROXY` names a proxy and `NO_PROXY` does not name the host. Plain
-//! HTTP and loopback addresses never use a proxy.
-//! Invariant: only the client's origin is requested, whatever a request or a redirect names. The server's certificate is
-//! verified, also through a proxy. Time and size of a response are bounded. No error contains the proxy's credentials.
+//! Flow: HTTPS goes through a CONNECT tunnel if `HTTPS_PROXY` names a proxy and `NO_PROXY` does not name the host.
+//! Plain HTTP and loopback addresses never use a proxy.
+//! Invariant: only the client's origin is requested, whatever a request or a redirect names. The server's certificate
+//! is verified, also through a proxy. Time and size of a response are bounded. No error contains the proxy's
+//! credentials.
 
 #[cfg(test)]
 mod tests;

@@ -88,7 +88,7 @@ impl Session {
     /// # Errors
     /// [`Error`] if the bytes do not follow the format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        Ok(codec::decode::<Self, SESSION_BYTES_MAX>("session", FORMAT, bytes)?)
+        codec::decode::<Self, SESSION_BYTES_MAX>("session", FORMAT, bytes)
     }
 }
 

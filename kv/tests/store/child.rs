@@ -1,4 +1,4 @@
-//! Runs a test again in a process of its own: for tests that measure a whole process.
+//! Runs a test again in its own process: for tests that measure a whole process.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! `make bench-rotate`: measures the time to replace all keys of a network, while visitors come to every data center.
 //!
-//! One run starts a network (`tests/harness/src/network.rs`) and replaces its keys twice: as a routine, and because of a
-//! machine that could open all keys. The report compares the rates with the cost of a single operation of each kind on
-//! this machine.
+//! One run starts a network (`tests/harness/src/network.rs`) and replaces its keys twice: as a routine, and because of
+//! a machine that could open all keys. The report compares the rates with the cost of a single operation of each kind
+//! on this machine.
 #![forbid(unsafe_code)]
 
 use std::num::NonZeroU32;

@@ -143,7 +143,8 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
 }
 
 fn services_use_files_and_threads_through_their_modules(found: &mut Vec<String>) {
-    const SIMULATED: [&str; 5] = ["authority/src", "authority/key-storage/src", "authority/core/src", "authority/issuer/src", "edge/src"];
+    const SIMULATED: [&str; 5] =
+        ["authority/src", "authority/key-storage/src", "authority/core/src", "authority/issuer/src", "edge/src"];
     const THREADS: [&str; 3] = ["std::thread", "spawn_blocking", "process::exit"];
     let files = [&THREADS[..], &["std::fs::"][..]].concat();
     for (path, text) in sources() {

@@ -1,5 +1,6 @@
 //! A watcher gets every change under its prefix once, in order, and no change that was not made, over all its
-//! connections. Source: docs/adr/0007. The check is that of the tests with real processes (`tests/harness/src/streams.rs`).
+//! connections. Source: docs/adr/0007. The check is that of the tests with real processes
+//! (`tests/harness/src/streams.rs`).
 
 use cinnabar_harness::streams::Ledger;
 
