@@ -29,7 +29,7 @@ struct Source {
 unsafe extern "C" {
     // The name contains the version of aws-lc-sys. After an upgrade the simulator does not link: compare `Source` with
     // the new header, then change the name.
-    #[link_name = "aws_lc_0_47_0_override_entropy_source_method_FOR_TESTING"]
+    #[link_name = "aws_lc_0_48_0_override_entropy_source_method_FOR_TESTING"]
     fn override_entropy_source(source: &'static Source);
 }
 
