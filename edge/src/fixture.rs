@@ -381,7 +381,7 @@ impl World {
 
     /// A certificate's record for a name, under a policy; its id is the number.
     pub fn cert(&self, hostname: &str, number: u8, policy: &MadePolicy) -> Cert {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         self.cert_with(hostname, number, policy, &key, &key)
     }
 

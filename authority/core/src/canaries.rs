@@ -205,6 +205,6 @@ fn self_signed(hostname: &Hostname, now_s: u64) -> Result<(String, Zeroizing<Str
     let mut params = CertificateParams::new([hostname.to_string()])?;
     params.distinguished_name.push(DnType::CommonName, hostname.as_str());
     (params.not_before, params.not_after) = (at(now_s), at(now_s + CANARY_VALID_S));
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     Ok((params.self_signed(&key)?.pem(), Zeroizing::new(key.serialize_pem())))
 }

@@ -50,14 +50,14 @@ impl WebCertificate {
         let mut authority = params(Vec::new(), format!("CA of {name}"))?;
         authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let authority_key = KeyPair::generate()?;
+        let authority_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let ca_pem = authority.self_signed(&authority_key)?.pem();
         let mut server = params(vec![name.to_owned()], name.to_owned())?;
         server.is_ca = IsCa::ExplicitNoCa;
         server.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         server.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let issued = server.signed_by(&key, &Issuer::new(authority, authority_key))?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         Ok(Self { chain_pem: issued.pem(), key_pem, ca_pem: Some(ca_pem) })
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn a_ca_certificate_is_refused_with_the_option_for_openssl() {
-        let (directory, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let (directory, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let [cert, key] = ["web.pem", "web.key"].map(|name| directory.path().join(name));
         let mut params = CertificateParams::new(["keys.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

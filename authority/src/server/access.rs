@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_caller_is_identified_only_by_its_certificate() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
         let with = |identity: Option<&str>| {
             let mut request = tonic::Request::new(());

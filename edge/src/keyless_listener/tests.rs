@@ -229,7 +229,7 @@ async fn a_record_that_the_authority_did_not_sign_makes_no_client() {
 
 #[tokio::test]
 async fn a_removed_client_loses_its_open_connection_and_an_old_record_does_not_bring_it_back() {
-    let (mut fixture, key) = (Fixture::new(), KeyPair::generate().unwrap());
+    let (mut fixture, key) = (Fixture::new(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     fixture.store("shop", &key);
     let mut connection = fixture.connect().await;
     assert!(connection.signs(&ski(&key), &key).await);
@@ -246,7 +246,7 @@ async fn a_removed_client_loses_its_open_connection_and_an_old_record_does_not_b
 
 #[tokio::test]
 async fn no_selector_leads_into_another_zone_even_with_the_same_key() {
-    let (mut fixture, shared) = (Fixture::new(), KeyPair::generate().unwrap());
+    let (mut fixture, shared) = (Fixture::new(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let bank = fixture.store("bank", &shared);
     let (mut connection, teller) = (fixture.connect().await, fixture.add_client("bank", "fra"));
     let mut teller = fixture.connect_as(&teller).await.unwrap();
@@ -264,7 +264,7 @@ async fn no_selector_leads_into_another_zone_even_with_the_same_key() {
 
 #[tokio::test]
 async fn the_index_follows_uploads_replacements_and_deletions() {
-    let (mut fixture, [old, new]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate().unwrap()));
+    let (mut fixture, [old, new]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     let (first, second) = (fixture.store("shop", &old), fixture.store("shop", &old));
     let mut connection = fixture.connect().await;
     assert!(connection.signs(&ski(&old), &old).await);
@@ -279,7 +279,7 @@ async fn the_index_follows_uploads_replacements_and_deletions() {
 
 #[tokio::test]
 async fn the_data_center_served_by_and_the_age_of_the_copy_limit_a_client() {
-    let (mut fixture, [key, restricted]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate().unwrap()));
+    let (mut fixture, [key, restricted]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     fixture.store("shop", &key);
     let elsewhere = fixture.add_client("shop", "iad");
     assert_eq!(fixture.connect_as(&elsewhere).await.unwrap().ecdsa(&ski(&key)).await, NOT_FOUND);
@@ -296,7 +296,7 @@ async fn the_data_center_served_by_and_the_age_of_the_copy_limit_a_client() {
 
 #[tokio::test]
 async fn a_key_on_its_owners_key_server_is_not_for_clients() {
-    let (mut fixture, key) = (Fixture::new(), KeyPair::generate().unwrap());
+    let (mut fixture, key) = (Fixture::new(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let Cert { zone, id, chain, spki_sha256, .. } = fixture.store("shop", &key);
     let (addresses, certificate) = (vec!["keys.shop.example:2407".to_owned()], id.to_string());
     let server = KeyServer { zone, id, addresses, ca: chain.clone(), client_chain: chain };

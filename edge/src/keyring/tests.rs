@@ -145,7 +145,7 @@ async fn the_first_pass_completes_once_the_initial_keys_are_opened() {
 async fn another_key_than_the_certificate_shows_is_never_used() {
     let mut world = World::new(Mode::Production);
     let policy = world.policy("country: DE");
-    let [shown, other] = [(), ()].map(|()| rcgen::KeyPair::generate().unwrap());
+    let [shown, other] = [(), ()].map(|()| rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let cert = world.cert_with("a.example", 1, &policy, &shown, &other);
     world.serve(&cert);
     // The key of one certificate under the name of another.

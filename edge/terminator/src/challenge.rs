@@ -37,7 +37,7 @@ pub async fn answer(edge: &EdgeClient, name: &str) -> Result<Option<ServerConfig
     if digest.len() != 32 {
         return Ok(None);
     }
-    let made = KeyPair::generate().and_then(|key| {
+    let made = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).and_then(|key| {
         let mut params = CertificateParams::new([name.to_owned()])?;
         params.custom_extensions.push(CustomExtension::new_acme_identifier(&digest));
         Ok((params.self_signed(&key)?, key))

@@ -26,7 +26,7 @@ impl Machine {
         let grant = fixture.operate(&["machine", "token", id]).unwrap();
         let token = EnrolmentToken::parse(grant["token"].as_str().unwrap()).unwrap();
         assert_eq!(token.machine.as_str(), id);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         // The authority ignores the names in a certificate request.
         let mut params = CertificateParams::new(vec!["evil.example".to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "voter1");

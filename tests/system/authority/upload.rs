@@ -37,7 +37,7 @@ pub fn customer(fixture: &Fixture) -> Customer {
 
 /// A certificate for some names, signed by its own key: paths of both, and the key.
 pub fn certificate(fixture: &Fixture, names: &[&str], file: &str) -> (String, String, Vec<u8>) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
     params.not_before = rcgen::date_time_ymd(2026, 1, 1);

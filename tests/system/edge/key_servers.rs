@@ -30,7 +30,7 @@ impl Home {
     fn new() -> Self {
         let home = Self(Directory::new());
         for (file, name) in [("server", "127.0.0.1"), ("client", "edge.example")] {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let certificate = CertificateParams::new([name.to_owned()]).unwrap().self_signed(&key).unwrap();
             home.write(&format!("{file}.pem"), &certificate.pem());
             home.write(&format!("{file}.key"), &key.serialize_pem());

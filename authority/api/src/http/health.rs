@@ -108,7 +108,7 @@ impl WeakPolicy {
         match holders {
             0 => format!("No data center holds `{canonical}`: {keys} of zone {zone} cannot be used."),
             _ => {
-                let holding = count(*holders, "data center", "data centers");
+                let holding = count(*holders, "data center holds", "data centers hold");
                 format!("Only {holding} `{canonical}`, with {keys} of zone {zone}; the zone wants {least} holders.")
             }
         }

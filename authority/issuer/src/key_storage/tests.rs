@@ -407,7 +407,7 @@ fn a_passphrase_opens_the_files_sealed_to_it() {
         system: &to(&[&keys[1]]),
     };
     let fresh = KeyStorage::init(&outer.path().join("key-storage"), &new, &SystemRng, clock()).unwrap();
-    let serve = serve(&outer.path().join("key_storage/issuer"));
+    let serve = serve(&outer.path().join("key-storage/issuer"));
     assert_eq!(serve.records(Opener::Passphrase(&right)).unwrap(), fresh.records);
     let refused = serve.records(Opener::Passphrase(&wrong));
     assert!(matches!(refused, Err(KeyStorageError::Rejected { .. })));

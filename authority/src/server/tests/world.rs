@@ -313,12 +313,12 @@ impl World {
 
     /// The directory with the record-signing key.
     pub fn serve_directory(&self) -> PathBuf {
-        self.directory.path().join("key_storage/serve")
+        self.directory.path().join("key-storage/serve")
     }
 
     /// The directory with the issuer's sealed keys.
     pub fn key_storage_directory(&self) -> PathBuf {
-        self.directory.path().join("key_storage/issuer")
+        self.directory.path().join("key-storage/issuer")
     }
 
     pub fn audit_file(&self) -> PathBuf {

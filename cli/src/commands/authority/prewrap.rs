@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     fn key_and_offer() -> (Key, Offer) {
-        let key = Key::read(&rcgen::KeyPair::generate().unwrap().serialize_pem(), false).unwrap();
+        let key = Key::read(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem(), false).unwrap();
         let offer = json!({
             "cluster": "acme", "zone": "shop", "id": "0".repeat(32), "key_fingerprint": key.fingerprint,
             "policy_id": "1".repeat(64), "policy_key_version": 1, "policy_key": "2".repeat(64), "ticket": "t",
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_key_in_the_file_of_the_certificate_is_not_sent() {
-        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let (certificate, private_key) = (Some(pem.clone()), Some(SecretText::new(pem)));
         let mut body = UploadRequest { certificate, private_key, ..UploadRequest::default() };
         let at = AuthorityArgs::openly("https://127.0.0.1:1".to_owned(), None);
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_dry_run_prewraps_no_key() {
-        let pair = rcgen::KeyPair::generate().unwrap();
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let prewrapped = |dry_run| Key::read(&pair.serialize_pem(), dry_run).unwrap().pkcs8.to_vec();
         assert_eq!(prewrapped(false), pair.serialized_der());
         assert_eq!(prewrapped(true), vec![0; pair.serialized_der().len()]);

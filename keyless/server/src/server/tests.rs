@@ -27,7 +27,7 @@ struct Credential {
 impl Credential {
     fn new(names: &[&str]) -> Self {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         Self { certificate: CertificateParams::new(names).unwrap().self_signed(&key).unwrap(), key }
     }
 }

@@ -80,7 +80,7 @@ impl Material {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "measured");
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)?;
         std::fs::write(directory.join("root.der"), issuer.der())?;
         for (_, hostname, rsa, _) in CUSTOMERS {
             let key = match rsa {

@@ -54,12 +54,12 @@ impl Issuer {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "measured");
-        Ok(Self(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
+        Ok(Self(CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?))
     }
 
     /// A request that uploads a new certificate of a name under a policy.
     pub fn body(&self, name: &str, policy: &str) -> Fallible<Bytes> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let leaf = CertificateParams::new(vec![name.to_owned()])?.signed_by(&key, &self.0)?;
         let body = json!({ "certificate": leaf.pem() + &self.0.pem(), "private_key": key.serialize_pem(),
             "policy": policy, "acknowledge": ["few-holders"] });
