@@ -228,7 +228,8 @@ mod tests {
         let directory = directory.display();
         toml::from_str(&format!(
             "cluster = \"acme\"\ndata_dir = \"{directory}\"\nvoters = []\nlisten = \"127.0.0.1:1\"\n\
-             inventory = \"{directory}/inventory.toml\"\n[tls]\nca = \"a\"\ncert = \"b\"\nkey = \"c\"\n"
+             inventory = \"{directory}/inventory.toml\"\n[tls]\nca = \"a\"\ncert = \"b\"\nkey = \"c\"\n\
+             [issuer]\nsocket = \"d\"\n"
         ))
         .unwrap()
     }

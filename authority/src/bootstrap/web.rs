@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn a_ca_certificate_is_refused_with_the_option_for_openssl() {
-        let (directory, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
+        let (directory, pair) =
+            (tempfile::tempdir().unwrap(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let [cert, key] = ["web.pem", "web.key"].map(|name| directory.path().join(name));
         let mut params = CertificateParams::new(["keys.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

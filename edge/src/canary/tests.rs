@@ -34,7 +34,8 @@ fn signer(key: Arc<SigningKey>, always: Option<Input>) -> Sign {
 
 impl Probed {
     async fn new() -> Self {
-        let (mut world, pair) = (World::new(Mode::Production), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
+        let (mut world, pair) =
+            (World::new(Mode::Production), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let policy = world.policy("country: US");
         let cert = world.cert_with(profile().hostname().as_str(), 1, &policy, &pair, &pair);
         let cert = Cert { zone: canary::zone(), ..cert };
@@ -61,7 +62,8 @@ impl Probed {
 async fn only_a_valid_signature_of_a_new_transcript_counts_as_success() {
     let mut probed = Probed::new().await;
     assert_eq!(probed.step().await, (1, 1));
-    probed.prober.sign = signer(signing_key(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()), None);
+    probed.prober.sign =
+        signer(signing_key(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()), None);
     assert_eq!(probed.step().await, (2, 1), "another key");
     probed.prober.sign = signer(probed.key.clone(), Some(Input::certificate_verify(&[0; 32])));
     assert_eq!(probed.step().await, (3, 1), "a stored signature");

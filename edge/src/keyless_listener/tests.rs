@@ -264,7 +264,8 @@ async fn no_selector_leads_into_another_zone_even_with_the_same_key() {
 
 #[tokio::test]
 async fn the_index_follows_uploads_replacements_and_deletions() {
-    let (mut fixture, [old, new]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
+    let (mut fixture, [old, new]) =
+        (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     let (first, second) = (fixture.store("shop", &old), fixture.store("shop", &old));
     let mut connection = fixture.connect().await;
     assert!(connection.signs(&ski(&old), &old).await);
@@ -279,7 +280,8 @@ async fn the_index_follows_uploads_replacements_and_deletions() {
 
 #[tokio::test]
 async fn the_data_center_served_by_and_the_age_of_the_copy_limit_a_client() {
-    let (mut fixture, [key, restricted]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
+    let (mut fixture, [key, restricted]) =
+        (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     fixture.store("shop", &key);
     let elsewhere = fixture.add_client("shop", "iad");
     assert_eq!(fixture.connect_as(&elsewhere).await.unwrap().ecdsa(&ski(&key)).await, NOT_FOUND);

@@ -121,7 +121,8 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let mut world = World::new(Mode::Production);
-        let (policy, site) = (world.policy("country: DE"), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
+        let (policy, site) =
+            (world.policy("country: DE"), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         Self { world, policy, home: Home::new(&site), site }
     }
 
@@ -211,7 +212,9 @@ fn only_public_addresses_and_the_operators_networks_are_permitted() {
 #[tokio::test]
 async fn a_wrong_signature_or_silence_leads_to_the_next_address() {
     let mut fixture = Fixture::new();
-    let other = rcgen::SigningKey::sign(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), b"a handshake").unwrap();
+    let other =
+        rcgen::SigningKey::sign(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), b"a handshake")
+            .unwrap();
     let (liar, silent, good) = (fixture.faulty(Some(other)), fixture.faulty(None), by_name(fixture.home.start()));
     let (all, _) = fixture.register("all", &[liar.clone(), silent.clone(), good.clone()], None);
     let [(lies, _), (waits, _)] =

@@ -311,7 +311,12 @@ impl EdgeFixture {
 
     /// Creates a certificate for these names; returns the paths of certificate and key.
     pub fn certificate(&self, file: &str, names: &[&str], rsa: bool) -> (String, String) {
-        let key = if rsa { KeyPair::generate_for(&PKCS_RSA_SHA256) } else { KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256) }.unwrap();
+        let key = if rsa {
+            KeyPair::generate_for(&PKCS_RSA_SHA256)
+        } else {
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        }
+        .unwrap();
         self.certificate_for(file, names, &key)
     }
 
@@ -349,7 +354,8 @@ impl EdgeFixture {
 
     /// The same for a certificate that is valid for this time from now on.
     pub fn upload_for(&self, valid: Duration, file: &str, names: &[&str], policy: &str) -> String {
-        let (certificate, key) = self.certificate_valid(valid, file, names, &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
+        let (certificate, key) =
+            self.certificate_valid(valid, file, names, &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         self.store(&certificate, &key, policy)
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cinnabar_authority_api::canary::Profile;
-use cinnabar_authority_api::records::State;
+use cinnabar_authority_api::records::{KeyType, State};
 use cinnabar_authority_api::{CertId, proto};
 use serde_json::{Value, json};
 
@@ -46,6 +46,7 @@ async fn looked(canaries: &Canaries) -> BTreeMap<&'static str, CertInfo> {
     });
     let served: BTreeMap<_, _> = served.collect();
     assert_eq!(served.len(), record_index.canaries().len());
+    assert!(served.values().all(|canary| canary.key_type == KeyType::P256), "machines probe with P-256");
     served
 }
 

@@ -170,7 +170,9 @@ mod tests {
     use super::*;
 
     fn key_and_offer() -> (Key, Offer) {
-        let key = Key::read(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem(), false).unwrap();
+        let key =
+            Key::read(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem(), false)
+                .unwrap();
         let offer = json!({
             "cluster": "acme", "zone": "shop", "id": "0".repeat(32), "key_fingerprint": key.fingerprint,
             "policy_id": "1".repeat(64), "policy_key_version": 1, "policy_key": "2".repeat(64), "ticket": "t",

@@ -172,7 +172,8 @@ async fn a_ping_of_any_length_comes_back_padded() {
 
 #[tokio::test]
 async fn a_key_is_found_by_ski_certificate_id_or_server_name() {
-    let (mut fixture, [key, other]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
+    let (mut fixture, [key, other]) =
+        (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     let rsa = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
     let certs = [(&key, KeyType::P256), (&rsa, KeyType::Rsa(2048))];
     let [ecdsa, rsa] = certs.map(|(key, key_type)| fixture.cert("shop", "*.shop.example", key, key_type));
@@ -259,7 +260,8 @@ async fn a_malformed_message_is_answered_and_the_connection_stays() {
 
 #[tokio::test]
 async fn later_requests_overtake_one_whose_holder_is_silent() {
-    let (mut fixture, [near, far]) = (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
+    let (mut fixture, [near, far]) =
+        (Fixture::new(), [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()));
     fixture.store("shop", &near);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let holder =
