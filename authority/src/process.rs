@@ -191,7 +191,9 @@ fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> 
         )));
     }
     if key_storage.has(Secret::Ca) || !key_storage.generations().map_err(config)?.is_empty() {
-        return Err(config("data_dir: the issuer's keys are here: name the directory `serve` that `init` made"));
+        let problem =
+            "data_dir: the issuer's keys are here: name the directory `serve` that `cinnabar-issuer init` made";
+        return Err(config(problem));
     }
     Ok(Local { key_storage, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone() })
 }

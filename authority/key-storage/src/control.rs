@@ -291,7 +291,7 @@ pub fn ask_blocking(directory: &Path, request: &Request) -> io::Result<Answer> {
 pub fn report(directory: &Path, request: &Request) -> Result<serde_json::Value, ProcessError> {
     let answer = ask_blocking(directory, request).map_err(|error| ProcessError {
         message: format!(
-            "no authority answers in {}: {error}; --dir must be the directory that `init` made, \
+            "no authority answers in {}: {error}; --dir must be the directory that `cinnabar-issuer init` made, \
              and its processes must run",
             directory.display()
         ),
