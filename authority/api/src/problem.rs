@@ -68,7 +68,7 @@ macro_rules! codes {
 codes! {
     // The form of the request.
     MalformedJson "malformed-json" 400 80_001 "The body is not one JSON object",
-    UnknownField "unknown-field" 400 80_002 "The body has a field that this call does not know",
+    UnknownField "unknown-field" 400 80_002 "The body has a field that this request does not know",
     MissingField "missing-field" 400 80_003 "A field is missing",
     InvalidField "invalid-field" 400 80_004 "A field or parameter has an invalid value",
     ExclusiveFields "exclusive-fields" 400 80_005 "Fields that exclude each other were sent together",

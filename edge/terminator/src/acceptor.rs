@@ -19,10 +19,11 @@ use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_runtime::Env;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
-use rustls::server::{Acceptor, NoServerSessionStorage, ResolvesServerCertUsingSni};
+use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCertUsingSni};
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    HandshakeKind, ProtocolVersion, ServerConfig, ServerConnection, SupportedCipherSuite, SupportedProtocolVersion,
+    HandshakeKind, NamedGroup, ProtocolVersion, ServerConfig, ServerConnection, SupportedCipherSuite,
+    SupportedProtocolVersion,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -70,8 +71,8 @@ pub struct TlsServer {
     metrics: Metrics,
     resolver: Arc<Resolver>,
     ticket_keys: Arc<TicketKeys>,
-    both_versions: ServerConfig,
-    only_tls13: ServerConfig,
+    /// By whether the site needs TLS 1.3, then by [`Hello::prefers_p384`].
+    configs: [[ServerConfig; 2]; 2],
     has_http2_upstream: bool,
     tracer: Tracer,
     trace_one_in: NonZeroU32,
@@ -96,21 +97,11 @@ impl TlsServer {
         resolver: Arc<Resolver>,
         ticket_keys: Arc<TicketKeys>,
     ) -> Self {
-        let (both_versions, only_tls13) = (base(conf, &[&TLS13, &TLS12]), base(conf, &[&TLS13]));
+        let configs =
+            [&[&TLS13, &TLS12][..], &[&TLS13]].map(|versions| [false, true].map(|p384| base(conf, versions, p384)));
         let tracer = Tracer::start(conf.trace_collector, Service { name: "cinnabar-terminator", machine: None }, &env);
         let (has_http2_upstream, trace_one_in) = (conf.upstream_http2.is_some(), conf.trace_one_in);
-        Self {
-            edge,
-            env,
-            metrics,
-            resolver,
-            ticket_keys,
-            both_versions,
-            only_tls13,
-            has_http2_upstream,
-            tracer,
-            trace_one_in,
-        }
+        Self { edge, env, metrics, resolver, ticket_keys, configs, has_http2_upstream, tracer, trace_one_in }
     }
 
     /// Performs the handshake. `hello` contains the bytes that were already read. The caller enforces the deadline.
@@ -154,7 +145,7 @@ impl TlsServer {
     }
 
     async fn first_flight(&self, wire: &mut Wire, deadline: Instant) -> Result<Flight, HandshakeError> {
-        let (name, is_validation) = wire.server_name()?;
+        let Hello { name, is_validation, prefers_p384 } = wire.hello()?;
         if is_validation && let Some(config) = challenge::answer(&self.edge, &name).await? {
             let config = Arc::new(config);
             let mut connection = ServerConnection::new(config.clone())?;
@@ -163,18 +154,24 @@ impl TlsServer {
             return Ok(Flight { connection, config, tickets: None, signed: None });
         }
         if let Some(site) = self.resolver.cached(&name) {
-            match self.attempt(wire, site, deadline).await {
+            match self.attempt(wire, site, prefers_p384, deadline).await {
                 // The notice of a change is still on its way.
                 Err(HandshakeError::Signature(rejection)) if rejection.code == RejectionCode::UnknownCertificate => {}
                 flight => return flight,
             }
         }
         let site = self.resolver.request(&name, deadline).await?;
-        self.attempt(wire, site, deadline).await
+        self.attempt(wire, site, prefers_p384, deadline).await
     }
 
-    async fn attempt(&self, wire: &mut Wire, site: Arc<Site>, deadline: Instant) -> Result<Flight, HandshakeError> {
-        let mut config = if site.needs_tls13 { &self.only_tls13 } else { &self.both_versions }.clone();
+    async fn attempt(
+        &self,
+        wire: &mut Wire,
+        site: Arc<Site>,
+        p384: bool,
+        deadline: Instant,
+    ) -> Result<Flight, HandshakeError> {
+        let mut config = self.configs[usize::from(site.needs_tls13)][usize::from(p384)].clone();
         let tickets = self.ticket_keys.for_connection(site.id, site.shares_tickets);
         (config.cert_resolver, config.ticketer) = (site.clone(), tickets.clone());
         if site.wants_http2 && self.has_http2_upstream {
@@ -236,10 +233,34 @@ impl TlsServer {
     }
 }
 
+/// The parts of a ClientHello that select the settings of its connection.
+struct Hello {
+    /// In lower case and without a dot at its end.
+    name: String,
+    /// Does an ACME CA ask?
+    is_validation: bool,
+    /// Does the client list P-384 before X25519 and P-256? Only then it is offered: rustls 0.23.49 ranks P-384 above
+    /// both, and would cost every client without post-quantum groups a HelloRetryRequest.
+    prefers_p384: bool,
+}
+
+impl Hello {
+    fn of(hello: &ClientHello<'_>) -> Result<Self, HandshakeError> {
+        let curves = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
+        let first = hello.named_groups().unwrap_or_default().iter().find(|group| curves.contains(group));
+        Ok(Self {
+            name: hello.server_name().ok_or(HandshakeError::NoName)?.trim_end_matches('.').to_owned(),
+            is_validation: challenge::is_validation(hello),
+            prefers_p384: first == Some(&NamedGroup::secp384r1),
+        })
+    }
+}
+
 /// The settings that all connections share.
-fn base(conf: &TerminatorConfig, versions: &[&'static SupportedProtocolVersion]) -> ServerConfig {
-    let provider =
+fn base(conf: &TerminatorConfig, versions: &[&'static SupportedProtocolVersion], p384: bool) -> ServerConfig {
+    let mut provider =
         CryptoProvider { cipher_suites: SUITES.iter().map(|(suite, _)| *suite).collect(), ..replay::provider() };
+    provider.kx_groups.retain(|group| p384 || group.name() != NamedGroup::secp384r1);
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(versions)
         .expect("there are suites and groups for both versions")
@@ -272,19 +293,13 @@ struct Wire {
 }
 
 impl Wire {
-    /// The name in the ClientHello, in lower case and without a dot at its end; and whether an ACME CA asks.
-    fn server_name(&self) -> Result<(String, bool), HandshakeError> {
+    /// Parses the first ClientHello.
+    fn hello(&self) -> Result<Hello, HandshakeError> {
         let (mut acceptor, mut bytes) = (Acceptor::default(), self.received.as_slice());
         while acceptor.read_tls(&mut bytes)? > 0 {
             match acceptor.accept() {
                 Ok(None) => {}
-                Ok(Some(accepted)) => {
-                    let name = accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_owned());
-                    return Ok((
-                        name.ok_or(HandshakeError::NoName)?,
-                        challenge::is_validation(&accepted.client_hello()),
-                    ));
-                }
+                Ok(Some(accepted)) => return Hello::of(&accepted.client_hello()),
                 Err((error, mut alert)) => {
                     let mut record = Vec::new();
                     alert.write_all(&mut record)?;

@@ -46,12 +46,16 @@ fn a_full_disk_refuses_changes_until_space_is_freed() {
     let filler = disk.fill();
     let refused = (1..ACTIONS_MAX).find_map(|n| add(n).err()).expect("the disk is full");
     assert!(refused.stderr.contains("The audit log cannot be written, so nothing was changed"), "{refused:?}");
+    // The log's last page may still have room for the short line with which it resumes, but not for an action.
+    let failing = || http::metric(&fixture.ask("/metrics").body, "cinnabar_authority_audit_log_failing");
+    eventually(NOTICED_MAX, "the metric says so", || {
+        add(ACTIONS_MAX).unwrap_err();
+        (failing() == Some(1.0)).then_some(())
+    });
     let ready = fixture.ask("/readyz?verbose");
     assert!(ready.status == 503 && ready.body.contains("[-]audit_log No space left on device"), "{}", ready.body);
     let status = fixture.command(&["status"]).unwrap();
     assert!(status["audit_log"].as_str().unwrap().contains("No space left"), "{status}");
-    let failing = || http::metric(&fixture.ask("/metrics").body, "cinnabar_authority_audit_log_failing");
-    eventually(NOTICED_MAX, "the metric says so", || (failing() == Some(1.0)).then_some(()));
 
     let before = fixture.pid();
     fs::remove_file(filler).unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::client::{ClientSessionMemoryCache, ClientSessionStore};
+use rustls::client::{ClientSessionMemoryCache, ClientSessionStore, KeyShareSelection, KeyShareSelector};
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
 use rustls::pki_types::ServerName;
@@ -41,6 +41,16 @@ impl ActiveKeyExchange for Unknown {
     }
 }
 
+/// Sends one key share, for the first group.
+#[derive(Debug)]
+struct FirstGroup;
+
+impl KeyShareSelector for FirstGroup {
+    fn select_key_shares(&self, _: Option<usize>, _: &[&'static dyn SupportedKxGroup]) -> KeyShareSelection {
+        KeyShareSelection::new().with(0)
+    }
+}
+
 /// A client whose first key share is useless.
 fn client(world: &World, group: &'static dyn SupportedKxGroup) -> Arc<ClientConfig> {
     let mut provider = default_provider();
@@ -59,6 +69,7 @@ async fn a_second_hello_is_signed_once_and_can_resume() {
     let terminator = served(&world).await;
     for (n, group) in (1..).zip([kx_group::X25519, kx_group::SECP384R1, kx_group::X25519MLKEM768]) {
         let (mut client, sessions) = ((*client(&world, group)).clone(), Arc::new(ClientSessionMemoryCache::new(256)));
+        client.kx_selector = &FirstGroup;
         client.resumption = rustls::client::Resumption::store(sessions.clone());
         let client = Arc::new(client);
         let mut stream = terminator.connect(&client, "a.example").await.unwrap();
@@ -69,6 +80,20 @@ async fn a_second_hello_is_signed_once_and_can_resume() {
         sessions.set_kx_hint(ServerName::try_from("a.example").unwrap(), Unknown.name());
         assert_eq!(terminator.visit(&client, "a.example").await, HandshakeKind::Resumed);
         assert_eq!(world.edge.signed(), n);
+    }
+}
+
+/// These are the groups of OpenSSL 3.0, and of other clients without post-quantum groups.
+#[tokio::test]
+async fn a_usable_key_share_costs_no_second_round_trip() {
+    let world = World::new();
+    let terminator = served(&world).await;
+    let (x25519, p256, p384) = (kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1);
+    for groups in [[x25519, p256, p384], [p256, p384, x25519], [p384, x25519, p256]] {
+        let mut provider = default_provider();
+        provider.kx_groups = groups.to_vec();
+        let stream = terminator.connect(&world.client_of(TLS13, provider), "a.example").await.unwrap();
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(HandshakeKind::Full), "{groups:?}");
     }
 }
 
