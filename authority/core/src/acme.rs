@@ -48,7 +48,7 @@ pub struct Acme {
 impl Acme {
     /// Orders from this CA. The reports show which machines have a challenge.
     pub fn new(uploads: Arc<Uploads>, reports: Arc<Reports>, ca: Ca) -> Arc<Self> {
-        let budget = Mutex::new(Budget::new(&LimiterClock::wall(uploads.env.clock.clone())));
+        let budget = Mutex::new(Budget::new(uploads.env.clock.clone(), &LimiterClock::wall(uploads.env.clock.clone())));
         Arc::new(Self { uploads, reports, ca, running: Admission::new(ACME_ATTEMPTS_MAX, 1), budget })
     }
 

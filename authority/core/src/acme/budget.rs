@@ -3,10 +3,13 @@
 //! Invariant: owners' requests cannot use up the attempts that other zones' renewals need.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::ZoneId;
+use cinnabar_runtime::env::Clock;
 use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate};
+use tokio::time::Instant;
 
 use crate::limits::{
     ACME_FAILURE_WEIGHT, ACME_REQUESTED_BURST, ACME_REQUESTED_INTERVAL_MS, ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS,
@@ -14,34 +17,41 @@ use crate::limits::{
 
 /// Zones with their own count.
 const ZONES_MAX: usize = 65_536;
+/// Time after which a zone has its whole burst again, also after a failure.
+const OWED_MAX: Duration =
+    Duration::from_millis(ACME_ZONE_INTERVAL_MS * (ACME_ZONE_BURST + ACME_FAILURE_WEIGHT) as u64);
 
 /// The limits of each zone, and that of all owners' requests together.
 pub struct Budget {
     zones: Limiter<ZoneId>,
     requested: Limiter<()>,
     /// The attempts that must still be counted for a zone before it starts one, where that is not 1: more after a
-    /// failure, none while it only waits for `requested`.
-    owed: HashMap<ZoneId, u32>,
+    /// failure, none while it only waits for `requested`. Each with the time of its last change.
+    owed: HashMap<ZoneId, (u32, Instant)>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Budget {
     /// Starts with whole bursts.
-    pub fn new(clock: &LimiterClock) -> Self {
+    pub fn new(clock: Arc<dyn Clock>, limiters: &LimiterClock) -> Self {
         let rate = |burst, interval_ms| Rate { burst, period: Duration::from_millis(interval_ms) * burst };
         Self {
-            zones: Limiter::new(rate(ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS), ZONES_MAX, clock),
-            requested: Limiter::new(rate(ACME_REQUESTED_BURST, ACME_REQUESTED_INTERVAL_MS), usize::MAX, clock),
+            zones: Limiter::new(rate(ACME_ZONE_BURST, ACME_ZONE_INTERVAL_MS), ZONES_MAX, limiters),
+            requested: Limiter::new(rate(ACME_REQUESTED_BURST, ACME_REQUESTED_INTERVAL_MS), usize::MAX, limiters),
             owed: HashMap::new(),
+            clock,
         }
     }
 
     /// Counts an attempt, if it may start.
     pub fn take(&mut self, zone: &ZoneId, is_requested: bool) -> bool {
-        let owed = self.owed.remove(zone).unwrap_or(1);
+        let now = self.clock.now();
+        self.owed.retain(|_, (_, since)| now - *since < OWED_MAX);
+        let owed = self.owed.remove(zone).map_or(1, |(owed, _)| owed);
         let owed = self.pay(zone, owed);
         let may_start = owed == 0 && (!is_requested || self.requested.take(&()).is_ok());
         if !may_start && owed != 1 {
-            self.owed.insert(zone.clone(), owed);
+            self.owed.insert(zone.clone(), (owed, now));
         }
         may_start
     }
@@ -50,7 +60,8 @@ impl Budget {
     pub fn fail(&mut self, zone: &ZoneId) {
         let owed = self.pay(zone, ACME_FAILURE_WEIGHT - 1);
         if owed > 0 {
-            *self.owed.entry(zone.clone()).or_insert(1) += owed;
+            let before = self.owed.get(zone).map_or(1, |(owed, _)| *owed);
+            self.owed.insert(zone.clone(), (before + owed, self.clock.now()));
         }
     }
 
@@ -76,7 +87,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn greedy_zones_leave_room_for_renewals() {
-        let budget = &mut Budget::new(&LimiterClock::new(Env::system().clock));
+        let budget = &mut Budget::new(Env::system().clock, &LimiterClock::new(Env::system().clock));
         let greedy = ["one", "two", "three", "four"].map(|zone| taken(budget, zone, true));
         assert_eq!(greedy, [ACME_ZONE_BURST, ACME_REQUESTED_BURST - ACME_ZONE_BURST, 0, 0]);
         assert_eq!(taken(budget, "four", false), ACME_ZONE_BURST, "its refused requests cost it nothing");
@@ -85,8 +96,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn an_old_failure_is_forgotten() {
+        let budget = &mut Budget::new(Env::system().clock, &LimiterClock::new(Env::system().clock));
+        assert_eq!(taken(budget, "one", false), ACME_ZONE_BURST);
+        budget.fail(&"one".parse().unwrap());
+        advance(Duration::from_millis(ACME_ZONE_INTERVAL_MS) * (ACME_ZONE_BURST + ACME_FAILURE_WEIGHT)).await;
+        assert_eq!(taken(budget, "one", false), ACME_ZONE_BURST);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_failure_has_its_whole_weight_also_after_the_burst() {
-        let budget = &mut Budget::new(&LimiterClock::new(Env::system().clock));
+        let budget = &mut Budget::new(Env::system().clock, &LimiterClock::new(Env::system().clock));
         assert_eq!(taken(budget, "one", false), ACME_ZONE_BURST);
         budget.fail(&"one".parse().unwrap());
         for n in 1..=ACME_FAILURE_WEIGHT {
