@@ -12,7 +12,7 @@ from pathlib import Path
 
 from shell import Failure
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 
 # Lines that are not run: a pattern for the start of "PAGE PROMPT COMMAND", and the reason.
 NOT_RUN = [
