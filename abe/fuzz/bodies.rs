@@ -1,5 +1,5 @@
 //! Bodies of the fuzz targets: they decode the bytes and check the invariants of every decoded value. The fuzz
-//! targets and the regression test (`tests/properties.rs`) share these functions.
+//! targets and the regression test (`src/tests/properties.rs`) share these functions.
 
 use std::convert::Infallible;
 use std::num::NonZeroU32;

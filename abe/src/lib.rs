@@ -18,7 +18,13 @@ mod policy;
 pub mod seal;
 mod secret;
 pub mod signature;
+#[cfg(test)]
+mod tests;
 mod tkn20;
+
+// The tests share code with the fuzz targets, which are another crate.
+#[cfg(test)]
+extern crate self as cinnabar_abe;
 
 pub use attributes::Attributes;
 pub use audit::Verdict;

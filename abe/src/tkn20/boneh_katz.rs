@@ -52,7 +52,7 @@ impl PublicKey {
         Ciphertext::from_bytes(&bytes)
     }
 
-    /// In either framing. For [`crate::danger`].
+    /// In either framing. Only tests write the old one.
     pub(crate) fn encrypt_bytes(
         &self,
         rng: &mut impl CryptoRng,

@@ -1,6 +1,6 @@
 //! Sealed files: they open for their recipients, as what they were sealed as, and not otherwise.
 
-use crate::fixtures::Shake;
+use crate::tests::fixtures::Shake;
 use cinnabar_abe::limits::{
     ARGON2_MEMORY_KIB_MAX, ARGON2_MEMORY_KIB_MIN, ARGON2_PASSES_MAX, ARGON2_PASSES_MIN, PASSPHRASE_BYTES_MAX,
     PASSPHRASE_BYTES_MIN, SEALED_RECIPIENTS_MAX, SEALED_SECRET_BYTES_MAX,
@@ -264,7 +264,7 @@ fn a_file_of_format_1_still_opens() {
     let rng = &mut Shake::new("format 1");
     let [key] = operators(rng);
     let bytes = sealed_to(rng, std::slice::from_ref(&key));
-    let golden = crate::fixtures::hex(include_str!("../../testdata/sealed-file-1.hex").trim());
+    let golden = crate::tests::fixtures::hex(include_str!("../../testdata/sealed-file-1.hex").trim());
     assert_eq!(bytes, golden, "the same draws give the same bytes");
     assert_eq!(open(&golden, &key).unwrap().expose(), b"a secret");
 }
@@ -303,8 +303,9 @@ fn an_operators_key_has_one_spelling() {
 #[test]
 fn weak_operator_keys_are_refused() {
     let mut order_eight = [0; 32];
-    order_eight
-        .copy_from_slice(&crate::fixtures::hex("e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800"));
+    order_eight.copy_from_slice(&crate::tests::fixtures::hex(
+        "e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800",
+    ));
     for bytes in [[0; 32], order_eight, [0xff; 32]] {
         assert!(matches!(OperatorPublicKey::from_bytes(bytes), Err(Error::Malformed { .. })));
     }

@@ -5,7 +5,7 @@ mod bodies;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::fixtures::Shake;
+use crate::tests::fixtures::Shake;
 use cinnabar_abe::envelope::WrappedSecret;
 use cinnabar_abe::limits::{self, Limits};
 use cinnabar_abe::{

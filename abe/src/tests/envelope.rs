@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU32;
 
-use crate::fixtures::{Fixed, Shake, hex};
-use cinnabar_abe::danger::primitives;
+use crate::tests::fixtures::{Fixed, Shake, hex};
+use crate::tests::internals::primitives;
 use cinnabar_abe::envelope::{
     Context, Kind, PolicyPublicKey, PolicySecretKey, WRAP_OVERHEAD_BYTES, WrappedSecret, wrap,
 };

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::fixtures::{Shake, below};
-use cinnabar_abe::danger::{self, Circuit};
+use crate::tests::fixtures::{Shake, below};
+use crate::tests::internals::{self, Circuit};
+use cinnabar_abe::danger;
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, Error, Policy, PublicKey, SystemSecretKey, Verdict, setup};
 
 const SECRET: &[u8] = b"the plaintext that no attack may see";
@@ -137,7 +138,7 @@ fn only_exactly_satisfying_wire_sets_open() {
     let (mut opened, mut refused) = (0, 0);
     for policy in POLICIES {
         let ciphertext = authority.encrypt(policy);
-        let circuit = danger::circuit(ciphertext.policy()).unwrap();
+        let circuit = internals::circuit(ciphertext.policy()).unwrap();
         for (key, pairs) in keys.iter().zip(pairs) {
             // Wires without a key part drop out of a set, so sets that name them repeat others.
             let held = |wire: &usize| {
@@ -235,14 +236,14 @@ fn colluding_keys_open_nothing_that_no_single_key_opens() {
             for boneh_katz in &keys {
                 let mut wires: Vec<(usize, &AttributeKey)> = keys.iter().enumerate().collect();
                 wires.push((colluders, boneh_katz));
-                must_not_open(danger::open_mixed(base, &ciphertext, &wires), &format!("{colluders} colluders"));
+                must_not_open(internals::open_mixed(base, &ciphertext, &wires), &format!("{colluders} colluders"));
             }
         }
         // The same attack with one key that satisfies opens: the attack itself works.
         let pairs: Vec<_> = labels.iter().map(|label| (*label, "1")).collect();
         let whole = authority.key(&pairs);
         let wires: Vec<_> = (0..=colluders).map(|wire| (wire, &whole)).collect();
-        assert_eq!(danger::open_mixed(&whole, &ciphertext, &wires).unwrap().expose(), SECRET);
+        assert_eq!(internals::open_mixed(&whole, &ciphertext, &wires).unwrap().expose(), SECRET);
     }
 }
 
@@ -251,10 +252,16 @@ fn two_keys_of_one_machine_do_not_mix() {
     let mut authority = Authority::new("two keys");
     let (first, second) = (authority.key(&[("a", "1"), ("b", "1")]), authority.key(&[("a", "1"), ("b", "1")]));
     let ciphertext = authority.encrypt("a: 1 and b: 1");
-    must_not_open(danger::open_mixed(&first, &ciphertext, &[(0, &first), (1, &second), (2, &first)]), "b of another");
-    must_not_open(danger::open_mixed(&first, &ciphertext, &[(0, &first), (1, &first), (2, &second)]), "bk of another");
     must_not_open(
-        danger::open_mixed(&second, &ciphertext, &[(0, &first), (1, &first), (2, &first)]),
+        internals::open_mixed(&first, &ciphertext, &[(0, &first), (1, &second), (2, &first)]),
+        "b of another",
+    );
+    must_not_open(
+        internals::open_mixed(&first, &ciphertext, &[(0, &first), (1, &first), (2, &second)]),
+        "bk of another",
+    );
+    must_not_open(
+        internals::open_mixed(&second, &ciphertext, &[(0, &first), (1, &first), (2, &first)]),
         "base of another",
     );
 }
@@ -266,7 +273,7 @@ fn and_shares_are_never_the_parent_or_zero() {
     let mut rng = Shake::new("shares");
     let zero = [[0; 32]; 2];
     for policy in POLICIES.into_iter().chain(["a: 1", "not a: 1"]) {
-        let gates = danger::and_shares(&Policy::parse(policy).unwrap(), &mut rng).unwrap();
+        let gates = internals::and_shares(&Policy::parse(policy).unwrap(), &mut rng).unwrap();
         assert!(!gates.is_empty(), "{policy}: the transform's gate is an AND");
         for gate in gates {
             assert_ne!(gate.first, gate.second, "{policy}");
@@ -346,7 +353,7 @@ fn a_policy_that_was_changed_in_the_header_opens_nothing() {
     let key = authority.key(&[("a", "1")]);
     for (policy, weaker) in [("a: 1 and b: 1", "a: 1 or b: 1"), ("a: 2 and a: 3", "a: 1 and a: 1")] {
         let ciphertext = authority.encrypt(policy);
-        let encoded = |policy: &str| danger::circuit(&Policy::parse(policy).unwrap()).unwrap().encoded;
+        let encoded = |policy: &str| internals::circuit(&Policy::parse(policy).unwrap()).unwrap().encoded;
         let (from, to) = (encoded(policy), encoded(weaker));
         assert_eq!(from.len(), to.len());
         let mut bytes = ciphertext.as_bytes().to_vec();
@@ -418,7 +425,7 @@ fn the_audit_distinguishes_defective_from_sound_ciphertexts() {
     let file: serde_json::Value =
         serde_json::from_slice(&std::fs::read(format!("{}/testdata/legacy.json", env!("CARGO_MANIFEST_DIR"))).unwrap())
             .unwrap();
-    let field = |value: &serde_json::Value, name: &str| crate::fixtures::hex(value[name].as_str().unwrap());
+    let field = |value: &serde_json::Value, name: &str| crate::tests::fixtures::hex(value[name].as_str().unwrap());
     let mut verdicts = BTreeMap::new();
     for case in file["cases"].as_array().unwrap() {
         let ciphertext = Ciphertext::from_bytes(&field(case, "ciphertext")).unwrap();

@@ -4,7 +4,7 @@
 use cinnabar_abe::{AttributeKey, Ciphertext, Error, PointChecks, PublicKey, SystemSecretKey};
 use serde_json::Value;
 
-use crate::fixtures::hex;
+use crate::tests::fixtures::hex;
 
 /// A change to a key's bytes.
 type Change = Box<dyn Fn(&mut Vec<u8>)>;

@@ -8,8 +8,9 @@ mod malformed_keys;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::fixtures::{Shake, hex};
-use cinnabar_abe::danger::{self, primitives};
+use crate::tests::fixtures::{Shake, hex};
+use crate::tests::internals::{self, primitives};
+use cinnabar_abe::danger;
 use cinnabar_abe::limits::{Limits, POLICY_DEPTH_MAX};
 use cinnabar_abe::{AttributeKey, Ciphertext, Error, Framing, PointChecks, Policy, PublicKey, SystemSecretKey, setup};
 use serde::Deserialize;
@@ -140,8 +141,8 @@ fn check_ciphertext(keys: &Keys, case: &CiphertextCase) {
     let framing = if case.ciphertext_format == "v1.3.8" { Framing::V138 } else { Framing::Legacy };
     assert_eq!(ciphertext.framing(), framing, "case {id}: framing");
     // A ciphertext of a defective encryptor can be read; it must not be possible to make one.
-    let made =
-        danger::encrypt(&keys.public, &mut Shake::new(&case.encrypt_prng_seed), &policy, &plaintext, framing).unwrap();
+    let made = internals::encrypt(&keys.public, &mut Shake::new(&case.encrypt_prng_seed), &policy, &plaintext, framing)
+        .unwrap();
     assert_eq!(made == bytes, !case.pre_v1_6_4_and_share_bug, "case {id}: encrypt");
     let short = if framing == Framing::Legacy { 12 } else { 0 };
     assert_eq!(policy.ciphertext_bytes(plaintext.len()), Some(bytes.len() + short), "case {id}: size");
@@ -262,7 +263,7 @@ fn policy_texts_compile_to_the_same_circuits() {
             let limits = Limits { policy_depth: POLICY_DEPTH_MAX, ..Limits::FORMAT };
             let policy = Policy::parse_with(input, &limits).unwrap_or_else(|error| panic!("{input}\n{error}"));
             assert_eq!(policy.to_string(), case.canonical, "{input}");
-            let circuit = danger::circuit(&policy).unwrap();
+            let circuit = internals::circuit(&policy).unwrap();
             let wires: Vec<_> = case
                 .wires
                 .iter()

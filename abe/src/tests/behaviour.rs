@@ -1,6 +1,7 @@
 //! Behaviour that users of the API rely on: transparent caches, accurate errors, limits of the format, shared keys.
 
-use crate::fixtures::{Fixed, Shake};
+use crate::tests::fixtures::{Fixed, Shake};
+use crate::tests::internals;
 use cinnabar_abe::limits::{CACHED_LABELS_BYTES_MAX, Limits};
 use cinnabar_abe::{
     AttributeKey, Attributes, Ciphertext, Error, Framing, Policy, PublicKey, SecretBytes, SystemSecretKey, danger,
@@ -128,7 +129,8 @@ fn the_old_framing_is_read_and_ends_at_its_lengths() {
     let (public, secret) = authority();
     let key = secret.keygen(&mut Shake::new("key"), &attributes(&[("a", "1")])).unwrap();
     let policy = Policy::parse("a: 1").unwrap();
-    let legacy = |length| danger::encrypt(&public, &mut Shake::new("ct"), &policy, &vec![7; length], Framing::Legacy);
+    let legacy =
+        |length| internals::encrypt(&public, &mut Shake::new("ct"), &policy, &vec![7; length], Framing::Legacy);
     let bytes = legacy(100).unwrap();
     let ciphertext = Ciphertext::from_bytes(&bytes).unwrap();
     assert_eq!((ciphertext.framing(), bytes.len() + 12), (Framing::Legacy, policy.ciphertext_bytes(100).unwrap()));
@@ -218,7 +220,7 @@ fn wire_numbers_beyond_the_policy_are_an_error() {
     let key = secret.keygen(&mut Shake::new("key"), &attributes(&[("a", "1")])).unwrap();
     let ciphertext = public.encrypt(&mut Shake::new("ct"), &Policy::parse("a: 1").unwrap(), b"x").unwrap();
     assert!(matches!(danger::open_with_wires(&key, &ciphertext, &[2]), Err(Error::Malformed { .. })));
-    assert!(matches!(danger::open_mixed(&key, &ciphertext, &[(9, &key)]), Err(Error::Malformed { .. })));
+    assert!(matches!(internals::open_mixed(&key, &ciphertext, &[(9, &key)]), Err(Error::Malformed { .. })));
 }
 
 #[test]
