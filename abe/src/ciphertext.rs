@@ -14,7 +14,7 @@ use std::ops::Range;
 use crate::attributes::Attributes;
 use crate::codec::{Reader, Writer};
 use crate::curve::{G1_BYTES, G2_BYTES};
-use crate::error::Error;
+use crate::error::{Error, check_length};
 use crate::hash::{HASH_BYTES, SEED_BYTES};
 use crate::limits::FORMAT_CIPHERTEXT_BYTES_MAX;
 use crate::policy::Policy;
@@ -72,10 +72,7 @@ impl Ciphertext {
     /// [`Error::Malformed`] with the offset of the fault; [`Error::TooLong`] past
     /// [`FORMAT_CIPHERTEXT_BYTES_MAX`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
-        if bytes.len() > FORMAT_CIPHERTEXT_BYTES_MAX {
-            let max = FORMAT_CIPHERTEXT_BYTES_MAX;
-            return Err(Error::TooLong { what: "ciphertext", actual: bytes.len(), max });
-        }
+        check_length("ciphertext", bytes.len(), FORMAT_CIPHERTEXT_BYTES_MAX)?;
         let mut reader = Reader::new(bytes, "ciphertext");
         let framing = if bytes.starts_with(MAGIC) { Framing::V138 } else { Framing::Legacy };
         if framing == Framing::V138 {

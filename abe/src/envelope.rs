@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 
 use crate::ciphertext::Ciphertext;
 use crate::codec::Reader;
-use crate::error::Error;
+use crate::error::{Error, check_length};
 use crate::limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX};
 use crate::policy::{Policy, PolicyId};
 use crate::secret::{SecretBytes, constant_time_eq, redacted_debug};
@@ -80,13 +80,9 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     fn encode(&self, domain: &[u8]) -> Result<Vec<u8>, Error> {
-        for (what, name) in
-            [("cluster id", self.cluster), ("zone", self.zone.as_bytes()), ("name", self.name.as_bytes())]
-        {
-            if name.len() > NAME_BYTES_MAX {
-                return Err(Error::TooLong { what, actual: name.len(), max: NAME_BYTES_MAX });
-            }
-        }
+        check_length("cluster id", self.cluster.len(), NAME_BYTES_MAX)?;
+        check_length("zone", self.zone.len(), NAME_BYTES_MAX)?;
+        check_length("name", self.name.len(), NAME_BYTES_MAX)?;
         let spki: &[u8] = self.spki_sha256.as_ref().map_or(&[], |hash| hash);
         Ok(length_prefixed(&[
             domain,
@@ -307,10 +303,7 @@ impl WrappedSecret {
             return Err(at.malformed("the format byte is not 1"));
         }
         reader.take(X25519_BYTES + TAG_BYTES)?;
-        let secret_bytes = reader.rest().len();
-        if secret_bytes > SECRET_BYTES_MAX {
-            return Err(Error::TooLong { what: "wrapped secret", actual: secret_bytes, max: SECRET_BYTES_MAX });
-        }
+        check_length("wrapped secret", reader.rest().len(), SECRET_BYTES_MAX)?;
         Ok(Self(bytes.to_vec()))
     }
 
@@ -346,9 +339,7 @@ pub fn wrap(
     context: &Context<'_>,
     secret: &[u8],
 ) -> Result<WrappedSecret, Error> {
-    if secret.len() > SECRET_BYTES_MAX {
-        return Err(Error::TooLong { what: "secret", actual: secret.len(), max: SECRET_BYTES_MAX });
-    }
+    check_length("secret", secret.len(), SECRET_BYTES_MAX)?;
     let info = context.encode(INFO_DOMAIN)?;
     let aad = context.encode(AAD_DOMAIN)?;
     let (encapsulated, sealed) = hpke_seal(rng, &policy_key.0, &info, &aad, secret)?;

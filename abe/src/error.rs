@@ -83,3 +83,8 @@ pub enum Error {
         attempts: usize,
     },
 }
+
+/// Refuses a length in bytes above `max` with [`Error::TooLong`].
+pub(crate) fn check_length(what: &'static str, actual: usize, max: usize) -> Result<(), Error> {
+    if actual > max { Err(Error::TooLong { what, actual, max }) } else { Ok(()) }
+}

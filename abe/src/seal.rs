@@ -31,11 +31,11 @@ pub use self::passphrase::{PassphraseCost, PassphraseKey, check_passphrase};
 pub use self::shares::SHARES_MAX;
 use crate::codec::{Reader, Writer};
 use crate::envelope::{X25519_BYTES, hpke_open, hpke_seal, length_prefixed};
-use crate::error::Error;
+use crate::error::{Error, check_length};
 use crate::limits::{
     ARGON2_WORK_MAX, NAME_BYTES_MAX, SEALED_PURPOSE_BYTES_MAX, SEALED_RECIPIENTS_MAX, SEALED_SECRET_BYTES_MAX,
 };
-use crate::secret::SecretBytes;
+use crate::secret::{SecretBytes, redacted_debug};
 
 const MAGIC: &[u8; 8] = b"CINNASEL";
 const FORMAT: u8 = 1;
@@ -132,13 +132,8 @@ pub fn seal_and_keep(
 ) -> Result<(Vec<u8>, FileKey), Error> {
     let refused = |what| move |problem| Error::Sealing { what, problem };
     check_purpose(purpose.as_bytes()).map_err(refused("purpose"))?;
-    for (what, actual, max) in
-        [("cluster id", cluster.len(), NAME_BYTES_MAX), ("secret", secret.len(), SEALED_SECRET_BYTES_MAX)]
-    {
-        if actual > max {
-            return Err(Error::TooLong { what, actual, max });
-        }
-    }
+    check_length("cluster id", cluster.len(), NAME_BYTES_MAX)?;
+    check_length("secret", secret.len(), SEALED_SECRET_BYTES_MAX)?;
     let infos: Vec<_> = recipients.iter().map(Recipient::info).collect();
     check_recipients(&infos).map_err(refused("recipients"))?;
 
@@ -251,22 +246,8 @@ impl SealedFile {
         cluster: &[u8],
         passphrase: &SecretBytes,
     ) -> Result<SecretBytes, Error> {
-        self.unlock_with_passphrase(purpose, cluster, passphrase)?.open(self)
-    }
-
-    /// Opens the file as [`SealedFile::open_with_passphrase`], and returns its key, with which its secret can be
-    /// replaced.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn unlock_with_passphrase(
-        &self,
-        purpose: &str,
-        cluster: &[u8],
-        passphrase: &SecretBytes,
-    ) -> Result<FileKey, Error> {
         let key = self.passphrase_key(purpose, cluster, passphrase)?;
-        self.unlock_with_passphrase_key(purpose, cluster, &key)
+        self.unlock_with_passphrase_key(purpose, cluster, &key)?.open(self)
     }
 
     /// The key that opens the file in place of a passphrase, and seals other files to the same passphrase.
@@ -374,10 +355,7 @@ impl FileKey {
     /// # Errors
     /// [`Error::TooLong`] for a secret past [`SEALED_SECRET_BYTES_MAX`].
     pub fn seal(&self, rng: &mut impl CryptoRng, secret: &SecretBytes) -> Result<Vec<u8>, Error> {
-        let (actual, max) = (secret.len(), SEALED_SECRET_BYTES_MAX);
-        if actual > max {
-            return Err(Error::TooLong { what: "secret", actual, max });
-        }
+        check_length("secret", secret.len(), SEALED_SECRET_BYTES_MAX)?;
         let mut nonce = [0; NONCE_BYTES];
         rng.fill_bytes(&mut nonce);
         let mut out = Writer::default();
@@ -389,11 +367,7 @@ impl FileKey {
     }
 }
 
-impl fmt::Debug for FileKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FileKey(redacted)")
-    }
-}
+redacted_debug!(FileKey);
 
 // === Stanza ===
 
@@ -498,7 +472,7 @@ impl Stanza {
         let stanza = match reader.u8()? {
             PASSPHRASE_KIND => {
                 let at = reader.clone();
-                let cost = PassphraseCost::read(reader.u32()?, reader.u32()?).map_err(|p| at.malformed(p))?;
+                let cost = PassphraseCost::new(reader.u32()?, reader.u32()?).map_err(|p| at.malformed(p))?;
                 Self::Passphrase { cost, salt: *reader.array()?, nonce: *reader.array()?, file_key: *reader.array()? }
             }
             OPERATOR_KIND => {
@@ -556,9 +530,7 @@ fn check_recipients(recipients: &[RecipientInfo]) -> Result<(), &'static str> {
 }
 
 fn bounded(bytes: &[u8], what: &'static str, max: usize) -> Result<Vec<u8>, Error> {
-    if bytes.len() > max {
-        return Err(Error::TooLong { what, actual: bytes.len(), max });
-    }
+    check_length(what, bytes.len(), max)?;
     Ok(bytes.to_vec())
 }
 

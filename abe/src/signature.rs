@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use crate::codec::Reader;
 use crate::envelope::{is_canonical_25519, length_prefixed};
-use crate::error::Error;
+use crate::error::{Error, check_length};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::secret::{SecretBytes, constant_time_eq, redacted_debug};
 
@@ -124,8 +124,6 @@ impl fmt::Debug for RecordVerifyingKey {
 }
 
 fn signed_bytes(domain: &str, record: &[u8]) -> Result<Vec<u8>, Error> {
-    if record.len() > RECORD_BYTES_MAX {
-        return Err(Error::TooLong { what: "record", actual: record.len(), max: RECORD_BYTES_MAX });
-    }
+    check_length("record", record.len(), RECORD_BYTES_MAX)?;
     Ok(length_prefixed(&[DOMAIN, &[FORMAT], domain.as_bytes(), record]))
 }

@@ -3,8 +3,6 @@
 //! Invariant: an error points into the text as it was written and never changes what the text means; a caller that
 //! prints it shows the line, a caret under the fault and what to write instead.
 
-use std::fmt;
-
 /// Bytes `start..end` of the policy text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
@@ -101,7 +99,8 @@ impl PolicyErrorKind {
 }
 
 /// A refused policy. `Display` prints several lines: the code, the message, the line of the text and a caret.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("error[{}]: {}\n{}", kind.code(), kind.message(), caret(text, *span, hint))]
 pub struct PolicyError {
     kind: PolicyErrorKind,
     span: Span,
@@ -140,13 +139,6 @@ impl PolicyError {
     }
 }
 
-impl fmt::Display for PolicyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "error[{}]: {}", self.kind.code(), self.message())?;
-        f.write_str(&caret(&self.text, self.span, &self.hint))
-    }
-}
-
 /// The line of `text` with a caret under `span`, and the hint next to it: two lines, indented by two.
 pub fn caret(text: &str, span: Span, hint: &str) -> String {
     let start = text.floor_char_boundary(span.start);
@@ -178,5 +170,3 @@ fn window(text: &str, line_start: usize, line_end: usize, at: usize) -> (usize, 
     let end = text.floor_char_boundary((at + AFTER).min(line_end)).max(at);
     (start, end)
 }
-
-impl std::error::Error for PolicyError {}

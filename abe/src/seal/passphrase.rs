@@ -6,7 +6,7 @@
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use zeroize::Zeroizing;
 
-use crate::error::Error;
+use crate::error::{Error, check_length};
 use crate::limits::{
     ARGON2_MEMORY_KIB_MAX, ARGON2_MEMORY_KIB_MIN, ARGON2_PASSES_MAX, ARGON2_PASSES_MIN, PASSPHRASE_BYTES_MAX,
     PASSPHRASE_BYTES_MIN,
@@ -34,27 +34,14 @@ impl PassphraseCost {
     /// A cost of `memory_kib` KiB and `passes` passes.
     ///
     /// # Errors
-    /// [`Error::Sealing`] outside the bounds of [`crate::limits`].
-    pub fn new(memory_kib: u32, passes: u32) -> Result<Self, Error> {
-        let cost = Self { memory_kib, passes };
-        cost.check().map_err(|problem| Error::Sealing { what: "cost of a passphrase", problem })?;
-        Ok(cost)
-    }
-
-    /// Checks a cost that was read from a file; the error describes the problem.
-    pub(super) fn read(memory_kib: u32, passes: u32) -> Result<Self, &'static str> {
-        let cost = Self { memory_kib, passes };
-        cost.check()?;
-        Ok(cost)
-    }
-
-    fn check(self) -> Result<(), &'static str> {
-        match (self.memory_kib, self.passes) {
+    /// The bound of [`crate::limits`] that it is outside of.
+    pub fn new(memory_kib: u32, passes: u32) -> Result<Self, &'static str> {
+        match (memory_kib, passes) {
             (..ARGON2_MEMORY_KIB_MIN, _) => Err("Argon2 with too little memory"),
             (_, ..ARGON2_PASSES_MIN) => Err("Argon2 with too few passes"),
             (memory_kib, _) if memory_kib > ARGON2_MEMORY_KIB_MAX => Err("Argon2 with too much memory"),
             (_, passes) if passes > ARGON2_PASSES_MAX => Err("Argon2 with too many passes"),
-            _ => Ok(()),
+            _ => Ok(Self { memory_kib, passes }),
         }
     }
 
@@ -136,10 +123,7 @@ pub fn check_passphrase(passphrase: &SecretBytes) -> Result<(), Error> {
     if actual < PASSPHRASE_BYTES_MIN {
         return Err(Error::TooShort { what, actual, min: PASSPHRASE_BYTES_MIN });
     }
-    if actual > PASSPHRASE_BYTES_MAX {
-        return Err(Error::TooLong { what, actual, max: PASSPHRASE_BYTES_MAX });
-    }
-    Ok(())
+    check_length(what, actual, PASSPHRASE_BYTES_MAX)
 }
 
 #[cfg(test)]
