@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use cinnabar_abe::{AttributeKey, Ciphertext};
-use cinnabar_runtime::{Allocator, allocator};
+use cinnabar_harness::allocator::{self, CountingAllocator};
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// It counts the memory of a decryption.
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// A separate directory in which commands run.
 struct WorkDir(TempDir);

@@ -13,6 +13,7 @@
 //!   run.
 //! - [`proxy`], [`socket_owner`], [`netns`]: cutting, slowing and narrowing the links between processes.
 //! - [`closed_loop`], [`machine`], [`report`], [`helper`], [`https`]: measuring, and printing the results.
+//! - [`allocator`]: the most memory that a function holds at once.
 //! - [`disk`]: small disks that can be filled.
 //! - [`history`], [`streams`]: recording questions and answers, and checking whether a correct store could have given
 //!   these answers.
@@ -22,6 +23,7 @@
 #![allow(missing_docs, reason = "a variant's documentation describes its fields as well")]
 #![allow(rustdoc::private_intra_doc_links, reason = "the tests' authors read its source")]
 
+pub mod allocator;
 pub mod authority;
 pub mod client;
 pub mod closed_loop;

@@ -10,8 +10,8 @@ use std::hint::black_box;
 use cinnabar_abe::danger::units::Units;
 use cinnabar_abe::limits::Limits;
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, Policy, PublicKey, SystemSecretKey, setup};
+use cinnabar_harness::allocator::{self, CountingAllocator};
 use cinnabar_harness::{Fallible, machine};
-use cinnabar_runtime::{Allocator, allocator};
 use clap::Parser;
 use getrandom::SysRng;
 use rand_core::UnwrapErr;
@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 
 /// It counts the memory of a decryption.
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Least runs of a figure.
 const RUNS_MIN: u16 = 20;

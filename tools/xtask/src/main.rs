@@ -125,6 +125,7 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
         "abe/src/curve/ffi.rs",
         "runtime/src/allocator.rs",
         "abe/examples/constant_time.rs",
+        "tests/harness/src/allocator.rs",
         "sim/src/faults/entropy.rs",
     ]
     .map(Path::new);
