@@ -5,8 +5,8 @@
 //! configuration) do not.
 
 use std::ffi::OsString;
-use std::fs::TryLockError;
 use std::io::{self, Read, Write};
+use std::ops::Deref;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -21,7 +21,7 @@ fn on_disk<T>(action: impl FnOnce(&dyn Disk) -> T) -> T {
     }
 }
 
-/// An open file. Reading and writing through [`Read`] and [`Write`] share one position, which starts at 0.
+/// An open [`DiskFile`] with a position, which starts at 0. [`Read`] and [`Write`] share it.
 #[derive(derive_more::Debug)]
 #[debug("File {{ place: {place:?}, .. }}")]
 pub struct File {
@@ -45,11 +45,6 @@ impl File {
     /// Creates a file, or empties the one that is there.
     pub fn create(path: impl AsRef<Path>) -> io::Result<Self> {
         Self::open_as(path, Mode::Replace)
-    }
-
-    /// Reads at an offset; 0 bytes at the end.
-    pub fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.file.read_at(bytes, offset)
     }
 
     /// Reads exactly so many bytes at an offset.
@@ -82,35 +77,18 @@ impl File {
         Ok(())
     }
 
-    /// Size of the file in bytes.
-    pub fn length(&self) -> io::Result<u64> {
-        self.file.length()
-    }
-
-    /// Truncates the file, or extends it with zeros.
-    pub fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.file.set_len(bytes)
-    }
-
-    /// Returns once the file's content and metadata are on disk, but not its name: [`sync_dir`] syncs that.
-    pub fn sync_all(&self) -> io::Result<()> {
-        self.file.sync_all()
-    }
-
-    /// Returns once the file's bytes and length are on disk.
-    pub fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-
-    /// Locks the file for this process only, until it is closed.
-    pub fn try_lock(&self) -> Result<(), TryLockError> {
-        self.file.try_lock()
-    }
-
     /// Moves the position to the end of the file.
     pub fn go_to_end(&mut self) -> io::Result<()> {
         self.place = self.file.length()?;
         Ok(())
+    }
+}
+
+impl Deref for File {
+    type Target = dyn DiskFile;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.file
     }
 }
 

@@ -7,11 +7,12 @@
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 use metrics::counter;
+use parking_lot::{Condvar, Mutex};
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -58,22 +59,17 @@ struct Queue {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Writes queued lines until the process ends.
     fn write(&self, mut to: impl Write) {
         let mut lines = Vec::new();
         loop {
-            let queue = self.lock();
-            let mut queue =
-                self.more.wait_while(queue, |queue| queue.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
+            let mut queue = self.queue.lock();
+            self.more.wait_while(&mut queue, |queue| queue.waiting.is_empty());
             std::mem::swap(&mut queue.waiting, &mut lines);
             drop(queue);
             // There is nowhere to report that the log cannot be written.
             let _ = to.write_all(&lines).and_then(|()| to.flush());
-            self.lock().written += lines.len() as u64;
+            self.queue.lock().written += lines.len() as u64;
             self.less.notify_all();
             lines.clear();
             lines.shrink_to(BUFFER_BYTES);
@@ -96,20 +92,19 @@ impl Writer {
     /// The process is about to end: from now on each line is written before its caller goes on.
     pub fn end(&self) {
         self.0.ending.store(true, Ordering::Release);
-        self.0.lock().stuck_at = None;
+        self.0.queue.lock().stuck_at = None;
         self.flush();
     }
 
     /// Waits until all lines queued so far are written, for at most [`FLUSH_MAX`].
     fn flush(&self) {
-        let queue = self.0.lock();
+        let mut queue = self.0.queue.lock();
         if queue.stuck_at == Some(queue.written) {
             return;
         }
         let queued = queue.queued;
-        let waited = self.0.less.wait_timeout_while(queue, FLUSH_MAX, |queue| queue.written < queued);
-        let (mut queue, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
+        self.0.less.wait_while_for(&mut queue, |queue| queue.written < queued, FLUSH_MAX);
+        if queue.written < queued {
             queue.stuck_at = Some(queue.written);
         }
     }
@@ -135,7 +130,7 @@ pub struct Line<'a> {
 
 impl Write for Line<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut queue = self.writer.0.lock();
+        let mut queue = self.writer.0.queue.lock();
         if queue.waiting.len() + line.len() > QUEUE_BYTES_MAX {
             drop(queue);
             counter!(DROPPED).increment(1);
@@ -172,7 +167,7 @@ mod tests {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             // An error: the test has let everything go on.
             let _ = self.go_on.recv();
-            self.written.lock().unwrap().extend_from_slice(bytes);
+            self.written.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -204,13 +199,13 @@ mod tests {
         drop(let_go);
         writer.flush();
         let is_behind = || {
-            let queue = writer.0.lock();
+            let queue = writer.0.queue.lock();
             queue.written < queue.queued
         };
         while is_behind() {
             thread::yield_now();
         }
-        let kept = written.lock().unwrap().iter().filter(|byte| **byte == b'\n').count();
+        let kept = written.lock().iter().filter(|byte| **byte == b'\n').count();
         let page = page.render();
         let dropped = page.lines().find_map(|line| line.strip_prefix(&format!("{DROPPED} ")));
         assert_eq!(kept + dropped.unwrap().parse::<usize>().unwrap(), LINES, "every line is written or counted");
@@ -239,6 +234,6 @@ mod tests {
         let writer = Writer::start(Stalling { go_on, written: written.clone() }).unwrap();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(writer).finish();
         tracing::subscriber::with_default(subscriber, || tracing::error!("the last words"));
-        assert!(String::from_utf8_lossy(&written.lock().unwrap()).contains("the last words"));
+        assert!(String::from_utf8_lossy(&written.lock()).contains("the last words"));
     }
 }

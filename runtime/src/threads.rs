@@ -4,9 +4,11 @@
 //! process, it is a [`Worker`]. Invariant: in a simulation nothing here starts a thread, waits, or ends the process.
 
 use std::io;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::simulation;
 
@@ -119,11 +121,7 @@ impl Drop for Worker {
 /// Works until nothing waits. A worker that is at work already, further up the stack, goes on by itself.
 fn work_off(work: &Mutex<Option<Box<Work>>>) -> Turn {
     loop {
-        let mut working = match work.try_lock() {
-            Ok(working) => working,
-            Err(TryLockError::Poisoned(exited)) => exited.into_inner(),
-            Err(TryLockError::WouldBlock) => return Turn::Idle,
-        };
+        let Some(mut working) = work.try_lock() else { return Turn::Idle };
         let Some(turn) = working.as_mut() else { return Turn::Ended };
         match turn(false) {
             Turn::Done => {}
@@ -168,7 +166,7 @@ mod tests {
         let turn = move |wait| {
             let next = if wait { numbers.recv().map_err(|_| TryRecvError::Disconnected) } else { numbers.try_recv() };
             match next {
-                Ok(number) => *sum.lock().unwrap() += number,
+                Ok(number) => *sum.lock() += number,
                 Err(TryRecvError::Empty) => return Turn::Idle,
                 Err(TryRecvError::Disconnected) => return Turn::Ended,
             }
@@ -188,7 +186,7 @@ mod tests {
             (1..=10).for_each(|number| send.send(number).unwrap());
             drop(send);
             drop(worker);
-            assert_eq!(*sum.lock().unwrap(), 55, "what was sent before the end is done");
+            assert_eq!(*sum.lock(), 55, "what was sent before the end is done");
         }
     }
 
@@ -200,16 +198,16 @@ mod tests {
         let sum = Arc::<Mutex<u64>>::default();
         let worker = adder(numbers, sum.clone());
         send.send(1).unwrap();
-        assert_eq!(*sum.lock().unwrap(), 0, "whoever sends goes on at once");
+        assert_eq!(*sum.lock(), 0, "whoever sends goes on at once");
         tokio::time::sleep(Duration::from_millis(5)).await;
-        assert_eq!(*sum.lock().unwrap(), 1);
+        assert_eq!(*sum.lock(), 1);
         send.send(2).unwrap();
         worker.help();
-        assert_eq!(*sum.lock().unwrap(), 3, "whoever would wait does it");
+        assert_eq!(*sum.lock(), 3, "whoever would wait does it");
         send.send(4).unwrap();
         machine.crashing.set(true);
         drop(worker);
-        assert_eq!(*sum.lock().unwrap(), 3, "a crashed host finishes nothing");
+        assert_eq!(*sum.lock(), 3, "a crashed host finishes nothing");
     }
 
     #[tokio::test]
