@@ -43,8 +43,6 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::Notify;
 
-#[cfg(test)]
-use self::acceptor::PREFACE;
 pub use self::acceptor::{Acceptor, AcceptorLimits, handshake_result};
 pub use self::channel::{ClientIo, uds_channel};
 pub use self::error::TlsError;
@@ -123,7 +121,6 @@ pub enum Reload {
 #[debug("Tls {{ identity: {identity:?}, files: {files:?}, .. }}")]
 pub struct Tls {
     files: TlsFiles,
-    cluster: ClusterId,
     identity: Identity,
     clock: Arc<dyn Clock>,
     check: Option<Box<AuthoritiesCheck>>,
@@ -193,7 +190,6 @@ impl Tls {
         loaded.publish();
         Ok(Arc::new(Self {
             files: files.clone(),
-            cluster: cluster.clone(),
             identity: loaded.identity.clone(),
             clock,
             check,
@@ -289,7 +285,7 @@ impl Tls {
     fn reload_locked(&self) -> Result<Reload, TlsError> {
         let check = self.check.as_deref();
         let shared = (&self.revocations, &self.returning);
-        let loaded = Loaded::read(&self.files, &self.cluster, &self.clock, check, &self.provider, shared)?;
+        let loaded = Loaded::read(&self.files, &self.identity.cluster, &self.clock, check, &self.provider, shared)?;
         if loaded.identity != self.identity {
             return Err(TlsError::IdentityChanged { expected: self.identity.clone(), actual: loaded.identity });
         }
@@ -470,7 +466,7 @@ impl Loaded {
         };
         // An expired or future certificate is checked as of a time within its validity: the caller decides whether to
         // use it.
-        let (not_before_s, not_after_s) = verify::read_validity(leaf).map_err(own)?;
+        let (not_before_s, not_after_s) = certificate_validity_s(leaf).map_err(own)?;
         let at = verify::seconds((clock.unix_ms() / 1000).max(not_before_s).min(not_after_s));
         roots.verify(leaf, intermediates, Purpose::Server, at).map_err(own)?;
         let identity = roots.verify(leaf, intermediates, Purpose::Client, at).map_err(own)?;
@@ -494,12 +490,7 @@ impl Loaded {
     }
 
     fn untimely(&self, files: &TlsFiles, clock: &dyn Clock) -> Option<TlsError> {
-        let (at_s, not_before_s, not_after_s) = (clock.unix_ms() / 1000, self.not_before_s, self.not_after_s);
-        let source = match at_s {
-            _ if at_s < not_before_s => VerifyError::NotYetValid { not_before_s, at_s },
-            _ if at_s > not_after_s => VerifyError::Expired { not_after_s, at_s },
-            _ => return None,
-        };
+        let source = verify::check_time(self.not_before_s, self.not_after_s, clock.unix_ms() / 1000).err()?;
         let path = files.cert.clone();
         let mend = match self.identity.role {
             Role::Edge => format!(
@@ -524,7 +515,7 @@ impl Loaded {
     #[expect(clippy::cast_precision_loss, reason = "seconds since 1970 fit a double's 53 bits for ever")]
     fn publish(&self) {
         gauge!(metrics::CERTIFICATE_END).set(self.not_after_s as f64);
-        let ends = self.authorities.iter().filter_map(|authority| verify::read_validity(authority).ok());
+        let ends = self.authorities.iter().filter_map(|authority| certificate_validity_s(authority).ok());
         gauge!(metrics::CA_END).set(ends.map(|(_, end_s)| end_s).max().unwrap_or(0) as f64);
     }
 }

@@ -43,12 +43,11 @@ impl Tls {
         let more = super::certificates(path, pem, AUTHORITIES_MAX, "one to eight CERTIFICATE blocks")?;
         let authorities: Vec<_> = now.authorities.iter().cloned().chain(more).collect();
         let algorithms = self.provider.signature_verification_algorithms;
-        let roots = Roots::new(&authorities, self.cluster.clone(), algorithms)
+        let roots = Roots::new(&authorities, self.identity.cluster.clone(), algorithms)
             .map_err(|(number, source)| TlsError::Authority { path: path.to_owned(), number, source })?;
         let loaded = Loaded { authorities, roots, verified: Arc::default(), ..Loaded::clone(&now) };
         Ok(Arc::new(Self {
             files: self.files.clone(),
-            cluster: self.cluster.clone(),
             identity: self.identity.clone(),
             clock: self.clock.clone(),
             check: None,
@@ -102,7 +101,7 @@ impl Tls {
     pub fn let_return(&self, authority: Option<(&[u8], Arc<IsKnown>)>) -> Result<(), AuthorityError> {
         let returning = authority.map(|(der, is_known)| {
             let algorithms = self.provider.signature_verification_algorithms;
-            let roots = Roots::new(&[CertificateDer::from(der.to_vec())], self.cluster.clone(), algorithms);
+            let roots = Roots::new(&[CertificateDer::from(der.to_vec())], self.identity.cluster.clone(), algorithms);
             roots.map(|roots| Arc::new((roots, is_known))).map_err(|(_, error)| error)
         });
         self.returning.0.store(returning.transpose()?);

@@ -33,7 +33,7 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () = assert!(CONNECT_TIMEOUT.as_millis() >= DIAL_TIMEOUT.as_millis() + HANDSHAKE_TIMEOUT.as_millis());
 
 /// rustls requires a name for the server; it is neither sent nor compared, because we compare identities.
-const SERVER_NAME: &str = "node.invalid";
+pub(super) const SERVER_NAME: &str = "node.invalid";
 /// The `:authority` of our requests. Nothing routes by it, so it does not contain the address.
 const ORIGIN: &str = "http://cinnabar.invalid";
 
@@ -83,7 +83,7 @@ impl Tls {
         }
     }
 
-    fn revocable(&self, address: &str, stream: TlsStream<BoxIo>, trusted: &Loaded) -> io::Result<ClientIo> {
+    pub(super) fn revocable(&self, address: &str, stream: TlsStream<BoxIo>, trusted: &Loaded) -> io::Result<ClientIo> {
         let opened = peer_of(stream.get_ref().1).and_then(|(identity, leaf)| {
             let opened = self.revocations.open(&identity, leaf)?;
             self.check_again(trusted, leaf).map(|()| opened)
@@ -98,23 +98,6 @@ impl ClientIo {
     #[must_use]
     pub fn certificate(&self) -> Option<&[u8]> {
         self.stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(AsRef::as_ref)
-    }
-}
-
-#[cfg(test)]
-impl Tls {
-    /// A connection as a scraper makes it: it speaks HTTP/1.1.
-    pub(crate) async fn connect_as_scraper(
-        &self,
-        address: &str,
-        accept_roles: &'static [Role],
-        net: &dyn Net,
-    ) -> io::Result<ClientIo> {
-        let mut config = (*self.client_config(accept_roles, None).map_err(io::Error::other)?).clone();
-        config.alpn_protocols = vec![super::SCRAPERS_ALPN.to_vec()];
-        let server = ServerName::try_from(SERVER_NAME).expect("the constant is a DNS name");
-        let connected = TlsConnector::from(Arc::new(config)).connect(server, net.dial(address).await?).await?;
-        self.revocable(address, connected, &self.current.load())
     }
 }
 

@@ -12,7 +12,7 @@ use rustls::SignatureScheme;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::EndEntityCert;
 
-use super::verify::{Purpose, Roots, VerifyError, read_validity};
+use super::verify::{Purpose, Roots, VerifyError, certificate_validity_s, check_time};
 use crate::id::Identity;
 
 /// Prefix of every signed message.
@@ -42,36 +42,17 @@ pub struct Signature {
 /// Belongs to one set of authorities: a reload starts an empty one, so that trust that was withdrawn is not remembered.
 #[derive(Debug, Default)]
 pub struct VerifiedCertificates {
-    entries: Mutex<HashMap<Vec<u8>, Verified>>,
+    pub(super) entries: Mutex<HashMap<Vec<u8>, Verified>>,
 }
 
 #[derive(Debug, Clone)]
-struct Verified {
+pub(super) struct Verified {
     identity: Identity,
     not_before_s: u64,
     not_after_s: u64,
 }
 
-impl Verified {
-    /// The same comparison as webpki's: both ends belong to the validity.
-    fn holds_at(&self, now_s: u64) -> Result<Identity, VerifyError> {
-        if now_s < self.not_before_s {
-            Err(VerifyError::NotYetValid { not_before_s: self.not_before_s, at_s: now_s })
-        } else if now_s > self.not_after_s {
-            Err(VerifyError::Expired { not_after_s: self.not_after_s, at_s: now_s })
-        } else {
-            Ok(self.identity.clone())
-        }
-    }
-}
-
 impl VerifiedCertificates {
-    /// Number of certificates in memory.
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.entries.lock().len()
-    }
-
     /// The identity of a certificate that is valid at `now`, from memory or by walking its chain.
     pub(super) fn identify(
         &self,
@@ -80,11 +61,12 @@ impl VerifiedCertificates {
         now: UnixTime,
     ) -> Result<Identity, VerifyError> {
         if let Some(verified) = self.entries.lock().get(certificate.as_ref()) {
-            return verified.holds_at(now.as_secs());
+            check_time(verified.not_before_s, verified.not_after_s, now.as_secs())?;
+            return Ok(verified.identity.clone());
         }
         // Every certificate we issue may authenticate a client; one that may not does not speak for a node.
         let identity = roots.verify(certificate, &[], Purpose::Client, now)?;
-        let (not_before_s, not_after_s) = read_validity(certificate)?;
+        let (not_before_s, not_after_s) = certificate_validity_s(certificate)?;
         let mut entries = self.entries.lock();
         if entries.len() >= VERIFIED_CERTIFICATES_MAX {
             // Only members can fill this, so which one goes hardly matters: it costs one chain walk.

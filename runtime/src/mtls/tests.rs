@@ -6,6 +6,7 @@ mod dos;
 mod reload;
 mod renewed;
 mod revoked;
+mod scraper;
 mod signed;
 mod successor;
 
@@ -25,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::acceptor::PREFACE;
 use super::*;
 use crate::env::{SystemClock, SystemNet, SystemRng};
 use crate::members::PeerInfo;

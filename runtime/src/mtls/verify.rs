@@ -268,7 +268,7 @@ impl Roots {
         // A certificate expires with its authority at the latest. Certificates of the next authority may last longer,
         // since they rely on the link between the two, which expires with the old one.
         let link = path.intermediate_certificates().next_back().map(|link| link.der());
-        let (_, end_s) = read_validity(link.as_ref().unwrap_or(leaf))?;
+        let (_, end_s) = certificate_validity_s(link.as_ref().unwrap_or(leaf))?;
         let anchor = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
         if anchor.is_none_or(|anchor| self.ends_s[anchor] < end_s) {
             return Err(VerifyError::UnknownIssuer);
@@ -292,7 +292,7 @@ fn anchor(der: &CertificateDer<'_>, cluster: &ClusterId) -> Result<(TrustAnchor<
     if actual != *cluster {
         return Err(AuthorityError::Cluster { expected: cluster.clone(), actual });
     }
-    let (_, end_s) = read_validity(der).map_err(|_| unreadable())?;
+    let (_, end_s) = certificate_validity_s(der).map_err(|_| unreadable())?;
     let anchor = webpki::anchor_from_trusted_cert(der).map_err(|_| unreadable())?;
     Ok((anchor.to_owned(), end_s))
 }
@@ -337,26 +337,30 @@ pub(super) fn peer_of(connection: &CommonState) -> Result<(Identity, &[u8]), Ver
 /// # Errors
 /// [`VerifyError::Malformed`] for bytes that are no certificate.
 pub fn issued_ms(leaf: &[u8]) -> Result<u64, VerifyError> {
-    let (not_before_s, _) = read_validity(&CertificateDer::from(leaf))?;
+    let (not_before_s, _) = certificate_validity_s(leaf)?;
     Ok(not_before_s.saturating_add(BACKDATE_S).saturating_mul(1000))
 }
 
-/// First and last second in which a leaf, DER, is valid, since 1970.
+/// First and last second in which a certificate, DER, is valid, since 1970; a time before 1970 reads as 0.
 ///
 /// # Errors
 /// As [`issued_ms`].
 pub fn certificate_validity_s(leaf: &[u8]) -> Result<(u64, u64), VerifyError> {
-    read_validity(&CertificateDer::from(leaf))
-}
-
-/// First and last second in which a certificate is valid, in seconds since 1970; a time before 1970 reads as 0.
-pub(super) fn read_validity(leaf: &CertificateDer<'_>) -> Result<(u64, u64), VerifyError> {
     let certificate = parse(leaf)?;
     let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
     Ok((seconds(certificate.validity().not_before), seconds(certificate.validity().not_after)))
 }
 
-fn parse<'a>(leaf: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, VerifyError> {
+/// Checks a time against a validity, all in seconds since 1970. As in webpki, both ends belong to the validity.
+pub(super) fn check_time(not_before_s: u64, not_after_s: u64, at_s: u64) -> Result<(), VerifyError> {
+    match at_s {
+        _ if at_s < not_before_s => Err(VerifyError::NotYetValid { not_before_s, at_s }),
+        _ if at_s > not_after_s => Err(VerifyError::Expired { not_after_s, at_s }),
+        _ => Ok(()),
+    }
+}
+
+fn parse(leaf: &[u8]) -> Result<X509Certificate<'_>, VerifyError> {
     match X509Certificate::from_der(leaf) {
         Ok(([], certificate)) => Ok(certificate),
         Ok(_) => Err(VerifyError::Malformed("bytes after the certificate")),

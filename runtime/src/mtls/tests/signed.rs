@@ -25,7 +25,7 @@ impl Signed {
     }
 
     fn remembered(&self) -> usize {
-        self.verifier.current.load().verified.len()
+        self.verifier.current.load().verified.entries.lock().len()
     }
 }
 
