@@ -120,7 +120,7 @@ fn files_and_functions_stay_readable(found: &mut Vec<String>) {
 }
 
 fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<String>) {
-    // The last two are in no production program: one communicates with valgrind, the other seeds aws-lc.
+    // The last three are in no production program: they talk to valgrind, count allocations and seed aws-lc.
     let homes = [
         "abe/src/curve/ffi.rs",
         "runtime/src/allocator.rs",
