@@ -1,16 +1,16 @@
-//! The ordered engine under the state: `trait Engine`, with sled behind it, an engine in memory for many replicas in
-//! one process, and a journal for simulated disks.
+//! The ordered engine under the state: `trait Engine`, with sled behind it, or an engine in memory for many replicas
+//! in one process. A simulator brings its own ([`simulate_with`]).
 //!
 //! Invariant: after a crash, an engine holds a prefix of the committed batches, each whole, and at least those that
 //! were committed before the last [`Engine::make_durable`] returned.
 
-mod journal;
 mod memory;
 mod sled;
 
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_runtime::simulation;
 
-use self::journal::JournalEngine;
 pub use self::memory::MemoryEngine;
 pub use self::sled::SledEngine;
 use crate::limits::ENGINE_PAGE_KEYS;
@@ -59,16 +58,27 @@ impl StoreError {
     }
 }
 
-/// Opens the engine in a directory, or creates one: sled or, on a simulated disk, the journal.
+/// Opens or creates a simulator's engine in a directory.
+pub type OpenEngine = fn(&Path) -> Result<Arc<dyn Engine>, StoreError>;
+
+thread_local! {
+    static SIMULATED: Cell<Option<OpenEngine>> = const { Cell::new(None) };
+}
+
+/// Replaces sled, which has its own threads and files, in the simulations of this thread.
+pub fn simulate_with(open: OpenEngine) {
+    SIMULATED.set(Some(open));
+}
+
+/// Opens the engine in a directory, or creates one: sled or, in a simulation, the simulator's.
 ///
 /// # Errors
 /// Errors of the engine.
 pub fn open(dir: &Path, cache_bytes: u64) -> Result<Arc<dyn Engine>, StoreError> {
-    Ok(if simulation::is_on() {
-        Arc::new(JournalEngine::open(dir)?)
-    } else {
-        Arc::new(SledEngine::open(dir, cache_bytes)?)
-    })
+    if simulation::is_on() {
+        return SIMULATED.get().expect("a simulator has called `simulate_with`")(dir);
+    }
+    Ok(Arc::new(SledEngine::open(dir, cache_bytes)?))
 }
 
 /// Calls `each` with every key that starts with `prefix`, and its value, in order.

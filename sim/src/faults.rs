@@ -14,6 +14,7 @@ mod entropy;
 mod host;
 mod input;
 mod invariants;
+mod journal;
 mod liar;
 mod liveness;
 mod log;

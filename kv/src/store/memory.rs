@@ -14,19 +14,6 @@ pub struct MemoryEngine {
     map: RwLock<BTreeMap<Vec<u8>, Bytes>>,
 }
 
-impl MemoryEngine {
-    /// Commits a batch, which cannot fail here.
-    pub(super) fn apply(&self, batch: Batch) {
-        let mut map = self.map.write();
-        for (key, value) in batch {
-            match value {
-                Some(value) => map.insert(key, value.into()),
-                None => map.remove(&key),
-            };
-        }
-    }
-}
-
 impl Engine for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(self.map.read().get(key).cloned())
@@ -40,7 +27,13 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&self, batch: Batch) -> Result<(), StoreError> {
-        self.apply(batch);
+        let mut map = self.map.write();
+        for (key, value) in batch {
+            match value {
+                Some(value) => map.insert(key, value.into()),
+                None => map.remove(&key),
+            };
+        }
         Ok(())
     }
 

@@ -37,10 +37,8 @@ proptest! {
         batches in batches(),
         asked in proptest::collection::vec((key(), key(), 0..9usize), 8),
     ) {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let journal = || JournalEngine::open(other.path()).unwrap();
-        let engines: [Box<dyn Engine>; 3] =
-            [Box::new(MemoryEngine::default()), Box::new(sled(dir.path())), Box::new(journal())];
+        let dir = tempfile::tempdir().unwrap();
+        let engines: [Box<dyn Engine>; 2] = [Box::new(MemoryEngine::default()), Box::new(sled(dir.path()))];
         let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         for batch in batches {
             for (key, value) in &batch {
@@ -65,32 +63,7 @@ proptest! {
         }
         let before = all(&*engines[1]);
         drop(engines);
-        prop_assert_eq!(&all(&sled(dir.path())), &before);
-        prop_assert_eq!(all(&journal()), before);
-    }
-}
-
-#[test]
-fn a_journal_is_a_prefix_of_its_batches_wherever_a_crash_cuts_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("journal");
-    let engine = JournalEngine::open(dir.path()).unwrap();
-    let mut states = vec![(0, Vec::new())];
-    // No zeros at the end of a batch: otherwise a crash that leaves zeros there would lose nothing of it.
-    for n in 1..=5u8 {
-        engine.commit(vec![(vec![n], Some(vec![n; 9])), (vec![n.div_ceil(2)], None)]).unwrap();
-        states.push((std::fs::metadata(&file).unwrap().len(), all(&engine)));
-    }
-    drop(engine);
-    let whole = std::fs::read(&file).unwrap();
-    for cut in 0..=whole.len() {
-        // A crash may also leave zeros at the end.
-        for rest in [0, 40] {
-            std::fs::write(&file, [&whole[..cut], &vec![0; rest]].concat()).unwrap();
-            let kept = states.iter().rev().find(|(length, _)| *length <= cut as u64).unwrap();
-            assert_eq!(all(&JournalEngine::open(dir.path()).unwrap()), kept.1, "cut at {cut}");
-            assert_eq!(std::fs::metadata(&file).unwrap().len(), kept.0);
-        }
+        prop_assert_eq!(all(&sled(dir.path())), before);
     }
 }
 

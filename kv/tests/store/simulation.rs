@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cinnabar_kv::process::run_voter;
+use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv_api::proto::InitRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::{COPY_ROLES, Client, ClientConfig, Key, Op, Target};
@@ -95,6 +96,7 @@ async fn voters_elect_write_and_sync_on_one_thread() {
     };
     let before = threads();
     let _simulated = simulation::enter(Rc::new(Machine));
+    store::simulate_with(|_| Ok(Arc::new(MemoryEngine::default()) as Arc<dyn Engine>));
     let env = Env { clock: Arc::new(Time(Instant::now())), rng: Arc::new(SystemRng), net: Arc::new(Wires::default()) };
     let cluster = "prod".parse().unwrap();
     let place = |name: &str| directory.join(name);

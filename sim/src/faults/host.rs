@@ -153,6 +153,7 @@ impl Hosts {
         });
         current.disks.iter().for_each(|disk| disk.set_forgetful(planted.and_then(Defect::forgetful)));
         let entered = simulation::enter(current.clone());
+        cinnabar_kv::store::simulate_with(super::journal::open);
         let host = |(id, name): (HostId, &String)| {
             let clock = Arc::new(HostClock::default());
             let rng = Arc::new(HostRng(Mutex::new(Random::from_seed(random.bits()))));
