@@ -120,7 +120,7 @@ pub struct LogEntry {
 }
 
 /// Data that readers and the writer share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Index {
     purged: LogPoint,
     last: LogPoint,
@@ -189,7 +189,7 @@ struct Shared {
     order: Mutex<()>,
     holds: Arc<Holds>,
     /// Dropped before the worker, which then ends.
-    jobs: SyncSender<Job>,
+    jobs: SyncSender<(Job, Done)>,
     _worker: Worker,
     /// Prevents a second process from using the log.
     _lock: File,
@@ -288,17 +288,7 @@ impl Log {
             segment.file.sync_all().map_err(|error| LogError::io("sync", &segment.path, error))?;
         }
         sync_dir(dir).map_err(|error| LogError::io("sync", dir, error))?;
-        let index = Index {
-            purged,
-            last,
-            written: last.index,
-            cuts: VecDeque::new(),
-            truncations: 0,
-            segments,
-            cache: VecDeque::new(),
-            cache_bytes: 0,
-            cache_bytes_max,
-        };
+        let index = Index { purged, last, written: last.index, segments, cache_bytes_max, ..Index::default() };
         let index = Arc::new(RwLock::new(index));
         let mut writer = Writer {
             dir: dir.to_owned(),
@@ -320,10 +310,10 @@ impl Log {
         Ok(Self { shared: Arc::new(Shared { dir, index, order, holds, jobs, _worker: worker, _lock: lock }) })
     }
 
-    fn send(&self, job: Job) {
-        if let Err(SendError(job)) = self.shared.jobs.send(job) {
+    fn send(&self, job: Job, done: Done) {
+        if let Err(SendError((_, done))) = self.shared.jobs.send((job, done)) {
             // The thread panicked: otherwise it outlives every sender.
-            (job.into_done())(Err(io::Error::other("the log thread has exited")));
+            done(Err(io::Error::other("the log thread has exited")));
         }
     }
 
@@ -438,7 +428,7 @@ impl Log {
             }
             index.last = last;
         }
-        self.send(Job::Append(entries, done));
+        self.send(Job::Append(entries), done);
         Ok(())
     }
 
@@ -456,7 +446,7 @@ impl Log {
             index.truncations += 1;
             index.cut_cache(|at| at <= after);
         }
-        self.send(Job::Truncate(point, done));
+        self.send(Job::Truncate(point), done);
         Ok(())
     }
 
@@ -474,7 +464,7 @@ impl Log {
                 index.last = point;
             }
         }
-        self.send(Job::Purge(point, done));
+        self.send(Job::Purge(point), done);
     }
 
     /// Removes every entry and restarts after `point`, wherever that is: the log does not fit the state.
@@ -487,14 +477,14 @@ impl Log {
             index.truncations += 1;
             index.cut_cache(|_| false);
         }
-        self.send(Job::Restart(point, done));
+        self.send(Job::Restart(point), done);
     }
 
     /// Replaces the vote; `done` is called when it is on disk.
     pub fn save_vote(&self, vote: &[u8], done: Done) {
         assert!(vote.len() < VOTE_BYTES_MAX, "a vote is a few numbers");
         let (name, bytes) = vote_file(vote);
-        self.send(Job::Put(name, bytes, done));
+        self.send(Job::Put(name, bytes), done);
     }
 
     /// Reads the vote from disk.
@@ -512,7 +502,7 @@ impl Log {
 
     /// Syncs what has been written.
     pub fn sync(&self, done: Done) {
-        self.send(Job::Sync(done));
+        self.send(Job::Sync, done);
     }
 
     /// The point of one entry, or the purged point.
@@ -614,6 +604,14 @@ impl ReadBatch {
         }
         Ok(())
     }
+}
+
+/// A callback for a job of the log, and a future of its result.
+pub(crate) fn completion() -> (Done, impl Future<Output = io::Result<()>>) {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let done: Done = Box::new(move |result| drop(sender.send(result)));
+    let wait = async move { receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited"))) };
+    (done, wait)
 }
 
 /// Name and contents of the file with the purged point, for code that builds a log's directory without the log.

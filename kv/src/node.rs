@@ -27,7 +27,7 @@ use crate::files::{create_dir, read_if_there};
 use crate::formats::{Build, Formats};
 use crate::limits::{CALLER_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
-use crate::log::{Log, LogOptions};
+use crate::log::{Log, LogOptions, completion};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
 use crate::raft::{RaftProblem, Timing, Voter, VoterParams};
@@ -373,10 +373,9 @@ impl Node {
             return Ok(log);
         }
         tracing::warn!(log = log.last().index, state = applied.index, "log ends before the state: resetting the log");
-        let (done, purged) = tokio::sync::oneshot::channel();
-        log.purge(applied, Box::new(move |result| drop(done.send(result))));
-        let directory = |error| NodeError::Directory { path: dir.to_owned(), error };
-        purged.await.map_err(|_| directory(io::Error::other("the log thread has exited")))?.map_err(directory)?;
+        let (done, purged) = completion();
+        log.purge(applied, done);
+        purged.await.map_err(|error| NodeError::Directory { path: dir.to_owned(), error })?;
         Ok(log)
     }
 

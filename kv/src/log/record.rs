@@ -11,6 +11,8 @@ use cinnabar_kv_api::ChainHead;
 use cinnabar_kv_api::limits::PAYLOAD_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
+use crate::files::{with_checksum, without_checksum};
+
 /// Bytes of a record before its payload.
 pub const RECORD_HEADER_BYTES: usize = 64;
 /// Bytes of a segment's header.
@@ -107,15 +109,9 @@ pub fn claims(bytes: &[u8]) -> Option<(u64, u64)> {
 
 /// The header of the segment whose first record follows `before`.
 pub fn segment_header(before: &LogPoint) -> Vec<u8> {
-    let mut out = Vec::with_capacity(SEGMENT_HEADER_BYTES);
-    out.extend_from_slice(MAGIC);
-    out.push(FORMAT);
-    out.extend_from_slice(&(before.index + 1).to_le_bytes());
-    out.extend_from_slice(&before.term.to_le_bytes());
-    out.extend_from_slice(&before.head.0);
-    let crc = crc32c::crc32c(&out);
-    out.extend_from_slice(&crc.to_le_bytes());
-    out
+    let (first, term) = ((before.index + 1).to_le_bytes(), before.term.to_le_bytes());
+    let fields: [&[u8]; 5] = [MAGIC, &[FORMAT], &first, &term, &before.head.0];
+    with_checksum(&fields.concat())
 }
 
 /// The format of a segment that a newer version wrote. In every version, magic and format come first.
@@ -129,9 +125,8 @@ pub fn newer_format(bytes: &[u8]) -> Option<u8> {
 
 /// Reads a segment's header: the point before its first record.
 pub fn read_segment_header(bytes: &[u8]) -> Option<LogPoint> {
-    let bytes = bytes.get(..SEGMENT_HEADER_BYTES)?;
-    let (body, crc) = bytes.split_at(SEGMENT_HEADER_BYTES - 4);
-    if &body[..8] != MAGIC || body[8] != FORMAT || crc32c::crc32c(body) != u32_at(crc, 0) {
+    let body = without_checksum(bytes.get(..SEGMENT_HEADER_BYTES)?)?;
+    if &body[..8] != MAGIC || body[8] != FORMAT {
         return None;
     }
     Some(LogPoint { index: u64_at(body, 9).checked_sub(1)?, term: u64_at(body, 17), head: head_at(body, 25) })

@@ -32,30 +32,20 @@ pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// Runs each sync that it gets, once, to measure it.
 pub type OnSync = Box<dyn FnMut(&mut dyn FnMut() -> io::Result<()>) -> io::Result<()> + Send>;
 
-/// Jobs of the thread, done in order.
+/// Jobs of the thread, done in order. Each is sent with its [`Done`].
 pub enum Job {
     /// Write entries.
-    Append(Vec<LogEntry>, Done),
+    Append(Vec<LogEntry>),
     /// Remove every entry after this one.
-    Truncate(LogPoint, Done),
+    Truncate(LogPoint),
     /// Remove every entry up to this one; if it is after the last entry, restart after it.
-    Purge(LogPoint, Done),
+    Purge(LogPoint),
     /// Remove every entry and restart after this point.
-    Restart(LogPoint, Done),
+    Restart(LogPoint),
     /// Replace a small file in the directory.
-    Put(&'static str, Vec<u8>, Done),
+    Put(&'static str, Vec<u8>),
     /// Sync what was written; for a log that does not sync every append.
-    Sync(Done),
-}
-
-impl Job {
-    /// Takes the callback for the end of the job.
-    pub fn into_done(self) -> Done {
-        match self {
-            Self::Append(_, done) | Self::Truncate(_, done) | Self::Purge(_, done) => done,
-            Self::Restart(_, done) | Self::Put(_, _, done) | Self::Sync(done) => done,
-        }
-    }
+    Sync,
 }
 
 /// The log's writer, which runs on its thread.
@@ -86,7 +76,7 @@ pub struct Writer {
 
 impl Writer {
     /// Does the next jobs; if `wait` is set, waits for the first one. Ends when the log is dropped.
-    pub fn turn(&mut self, jobs: &Receiver<Job>, wait: bool) -> Turn {
+    pub fn turn(&mut self, jobs: &Receiver<(Job, Done)>, wait: bool) -> Turn {
         let first = if wait { jobs.recv().map_err(|_| TryRecvError::Disconnected) } else { jobs.try_recv() };
         match first {
             Ok(job) => self.work(job, jobs),
@@ -96,7 +86,7 @@ impl Writer {
         Turn::Done
     }
 
-    fn work(&mut self, first: Job, jobs: &Receiver<Job>) {
+    fn work(&mut self, first: (Job, Done), jobs: &Receiver<(Job, Done)>) {
         let mut group = Vec::new();
         let mut answers = Vec::new();
         let mut bytes = 0;
@@ -105,7 +95,7 @@ impl Writer {
         // Collect the appends that already wait: they share one sync.
         while let Some(current) = job.take() {
             match current {
-                Job::Append(entries, done) => {
+                (Job::Append(entries), done) => {
                     bytes += entries.iter().map(|e| e.payload.len() + RECORD_HEADER_BYTES).sum::<usize>();
                     group.extend(entries);
                     answers.push(done);
@@ -119,13 +109,11 @@ impl Writer {
                 job = jobs.try_recv().ok();
             }
         }
-        let result = match &self.dead {
-            Some((kind, message)) => Err(io::Error::new(*kind, message.clone())),
-            None => self.append(&group),
-        };
+        let result = self.check_alive().and_then(|()| self.append(&group));
         self.answer(result, answers);
-        if let Some(other) = other {
-            self.act(other);
+        if let Some((job, done)) = other {
+            let result = self.act(job);
+            self.answer(result, vec![done]);
         }
     }
 
@@ -144,17 +132,20 @@ impl Writer {
         }
     }
 
-    fn act(&mut self, job: Job) {
-        let (result, done) = match (job, &self.dead) {
-            (job, Some((kind, message))) => (Err(io::Error::new(*kind, message.clone())), job.into_done()),
-            (Job::Append(..), None) => unreachable!("appends are gathered"),
-            (Job::Truncate(point, done), None) => (self.truncate(&point), done),
-            (Job::Purge(point, done), None) => (self.purge(&point), done),
-            (Job::Restart(point, done), None) => (self.restart(&point), done),
-            (Job::Put(name, bytes, done), None) => (replace_file(&self.dir, name, &bytes), done),
-            (Job::Sync(done), None) => (self.sync(), done),
-        };
-        self.answer(result, vec![done]);
+    fn check_alive(&self) -> io::Result<()> {
+        self.dead.as_ref().map_or(Ok(()), |(kind, message)| Err(io::Error::new(*kind, message.clone())))
+    }
+
+    fn act(&mut self, job: Job) -> io::Result<()> {
+        self.check_alive()?;
+        match job {
+            Job::Append(_) => unreachable!("appends are gathered"),
+            Job::Truncate(point) => self.truncate(&point),
+            Job::Purge(point) => self.purge(&point),
+            Job::Restart(point) => self.restart(&point),
+            Job::Put(name, bytes) => replace_file(&self.dir, name, &bytes),
+            Job::Sync => self.sync(),
+        }
     }
 
     /// The segment for the next record, the last one or a new one: its file, and the offset for the record.

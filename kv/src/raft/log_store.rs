@@ -9,11 +9,10 @@ use cinnabar_kv_api::{Error, codec};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use super::types::{Entry, LogId, Types, Vote, from_log, to_index, to_log_id, to_wire};
 use crate::limits::APPEND_BYTES_MAX;
-use crate::log::{Done, Log, LogError, LogPoint};
+use crate::log::{Log, LogError, LogPoint, completion};
 use crate::milestones::Milestones;
 
 const VOTE_FORMAT: u8 = 1;
@@ -36,16 +35,6 @@ pub struct LogStore {
 /// the next election is in a later term.
 pub fn vote_file(term: u64, id: u64) -> (&'static str, Vec<u8>) {
     crate::log::vote_file(&codec::encode(VOTE_FORMAT, &Vote::new(term, id)))
-}
-
-/// A callback, and a future of its result.
-fn answer() -> (Done, impl Future<Output = io::Result<()>>) {
-    let (sender, receiver) = oneshot::channel();
-    let done: Done = Box::new(move |result| {
-        let _ = sender.send(result);
-    });
-    let wait = async move { receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited"))) };
-    (done, wait)
 }
 
 impl LogStore {
@@ -141,7 +130,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, saved) = answer();
+        let (done, saved) = completion();
         self.log.save_vote(&codec::encode(VOTE_FORMAT, vote), done);
         saved.await?;
         *self.vote.lock() = Some(*vote);
@@ -159,7 +148,7 @@ impl RaftLogStorage<Types> for LogStore {
             && let Some((index, _, _)) = entries.peek()
             && *index > 1
         {
-            let (done, purged) = answer();
+            let (done, purged) = completion();
             self.log.purge(LogPoint { index: index - 1, ..LogPoint::default() }, done);
             purged.await?;
         }
@@ -173,7 +162,7 @@ impl RaftLogStorage<Types> for LogStore {
             return Ok(());
         }
         self.milestones.truncate_after(after);
-        let (done, truncated) = answer();
+        let (done, truncated) = completion();
         self.log.truncate_after(after, done)?;
         truncated.await
     }
@@ -191,7 +180,7 @@ impl RaftLogStorage<Types> for LogStore {
         };
         *self.purged.lock() = Some(log_id);
         self.milestones.purge(index);
-        let (done, purged) = answer();
+        let (done, purged) = completion();
         self.log.purge(point, done);
         purged.await
     }
