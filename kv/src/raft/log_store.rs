@@ -27,8 +27,6 @@ pub struct LogStore {
     /// Log point of the newest installed snapshot: a log that ends before it restarts there.
     installed: Arc<Mutex<LogPoint>>,
     purged: Arc<Mutex<Option<LogId>>>,
-    /// openraft's own test suite begins logs in the middle; a voter's log never does.
-    holes: bool,
 }
 
 /// Name and contents of a restored voter's first vote file: a vote for itself, in the term of the last entry, so that
@@ -54,14 +52,7 @@ impl LogStore {
         };
         let purged = log.purged();
         let purged = Arc::new(Mutex::new(to_log_id(purged.index, purged.term)));
-        Ok(Self { log, milestones, vote: Arc::new(Mutex::new(vote)), installed, purged, holes: false })
-    }
-
-    /// Lets an empty log begin anywhere, as openraft's test suite does.
-    #[cfg(test)]
-    pub fn with_holes(mut self) -> Self {
-        self.holes = true;
-        self
+        Ok(Self { log, milestones, vote: Arc::new(Mutex::new(vote)), installed, purged })
     }
 
     fn read(&self, start: u64, end: u64, bytes: usize) -> io::Result<Vec<Entry>> {
@@ -142,17 +133,7 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut entries = entries.into_iter().map(|entry| to_wire(&entry)).peekable();
-        if self.holes
-            && self.log.last() == LogPoint::default()
-            && let Some((index, _, _)) = entries.peek()
-            && *index > 1
-        {
-            let (done, purged) = completion();
-            self.log.purge(LogPoint { index: index - 1, ..LogPoint::default() }, done);
-            purged.await?;
-        }
-        let entries: Vec<_> = entries.collect();
+        let entries: Vec<_> = entries.into_iter().map(|entry| to_wire(&entry)).collect();
         self.log.append(entries, Box::new(move |result| callback.io_completed(result)))
     }
 
@@ -174,7 +155,6 @@ impl RaftLogStorage<Types> for LogStore {
             Ok(point) => point,
             // After the last entry, or already purged: only a snapshot that was installed there has the chain head.
             Err(_) if installed.index == index => installed,
-            Err(_) if self.holes => LogPoint { index, term: log_id.leader_id.term, ..LogPoint::default() },
             Err(LogError::Purged { .. }) => return Ok(()),
             Err(error) => return Err(error.into()),
         };

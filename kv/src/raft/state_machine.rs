@@ -3,6 +3,9 @@
 //! The state is durable by itself, so openraft's snapshot is only a claim: everything up to here is on this node's
 //! disk. A snapshot file is made when another voter needs one (`raft/network.rs`), never to purge the log.
 
+#[cfg(test)]
+mod testing;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -131,13 +134,6 @@ impl StateMachine {
         })
     }
 
-    /// Accepts entries that are not in the log, as openraft's test suite sends them.
-    #[cfg(test)]
-    pub fn with_holes(mut self) -> Self {
-        self.holes = true;
-        self
-    }
-
     /// Adds the chain heads to log entries: committed entries are in the log, mostly in its cache.
     fn chained(&self, entries: &[openraft::alias::EntryOf<Types>]) -> io::Result<Vec<LogEntry>> {
         #[cfg(test)]
@@ -158,23 +154,6 @@ impl StateMachine {
             chained.extend(part);
         }
         Ok(chained)
-    }
-
-    /// Chains entries that are in no log.
-    #[cfg(test)]
-    fn rechained(&self, entries: &[openraft::alias::EntryOf<Types>]) -> Vec<LogEntry> {
-        let mut before = self.local.point().applied;
-        let mut chained = Vec::new();
-        for entry in entries {
-            let (index, term, payload) = super::types::to_wire(entry);
-            if index != before.index + 1 {
-                self.local.skip_to(index - 1);
-                before.index = index - 1;
-            }
-            before = LogPoint { index, term, head: before.head.next(index, term, &payload) };
-            chained.push(LogEntry { point: before, payload });
-        }
-        chained
     }
 }
 

@@ -1,30 +1,83 @@
 //! openraft's own test suite, on the real log and the real state.
 
+use std::io;
 use std::sync::Arc;
 
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{EntryPayload, StorageError};
+use openraft::{EntryPayload, OptionalSend, StorageError};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::proto::Body;
-use super::types::{Entry, Vote, membership};
+use super::types::{Entry, LogId, Vote, membership, to_index};
 use super::{LogStore, Node, Proposal, StateMachine, Types, encode, single_membership, to_log_id};
 use crate::local::{Local, LocalOptions};
-use crate::log::{Log, LogOptions, LogPoint};
+use crate::log::{Log, LogOptions, LogPoint, completion};
 use crate::milestones::Milestones;
 use crate::state::{Outcome, Rejection};
+
+/// A log that may begin, or be purged, anywhere. The suite needs that; a voter's log never does.
+struct WithHoles {
+    store: LogStore,
+    log: Log,
+    installed: Arc<Mutex<LogPoint>>,
+}
+
+impl RaftLogStorage<Types> for WithHoles {
+    type LogReader = LogStore;
+
+    async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
+        self.store.get_log_state().await
+    }
+
+    async fn get_log_reader(&mut self) -> LogStore {
+        self.store.get_log_reader().await
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.store.save_vote(vote).await
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        let before = entries.first().map_or(0, |entry| to_index(entry.log_id.index) - 1);
+        if before > 0 && self.log.last() == LogPoint::default() {
+            let (done, purged) = completion();
+            self.log.purge(LogPoint { index: before, ..LogPoint::default() }, done);
+            purged.await?;
+        }
+        self.store.append(entries, callback).await
+    }
+
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        self.store.truncate_after(last_log_id).await
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        // As if a snapshot had been installed there.
+        let (index, term) = (to_index(log_id.index), log_id.leader_id.term);
+        if self.installed.lock().index != index {
+            *self.installed.lock() = LogPoint { index, term, ..LogPoint::default() };
+        }
+        self.store.purge(log_id).await
+    }
+}
 
 struct Builder {
     on_disk: bool,
 }
 
-impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Types>> {
+impl StoreBuilder<Types, WithHoles, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, WithHoles, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let options = LogOptions {
             sync_appends: true,
@@ -37,7 +90,8 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for Builder {
         let installed = Arc::new(Mutex::new(LogPoint::default()));
         let state = self.on_disk.then(|| dir.path().join("state"));
         let local = Local::open(LocalOptions { dir: state, ..LocalOptions::default() }).unwrap();
-        let store = LogStore::new(log.clone(), milestones.clone(), installed.clone()).unwrap().with_holes();
+        let store = LogStore::new(log.clone(), milestones.clone(), installed.clone()).unwrap();
+        let store = WithHoles { store, log: log.clone(), installed: installed.clone() };
         let machine = StateMachine::new(local, log, milestones, installed).unwrap().with_holes();
         Ok((dir, store, machine))
     }
