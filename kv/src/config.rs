@@ -10,7 +10,6 @@ use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOG_KEEP_BYTES_DEFAULT, UPSTREAMS_MAX};
-use crate::raft::Timing;
 
 macro_rules! node_config {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
@@ -168,12 +167,7 @@ pub struct RaftConfig {
 
 impl Default for RaftConfig {
     fn default() -> Self {
-        let timing = Timing::default();
-        Self {
-            heartbeat: DurationMs(timing.heartbeat_ms),
-            election_min: DurationMs(timing.election_ms_min),
-            election_max: DurationMs(timing.election_ms_max),
-        }
+        Self { heartbeat: DurationMs(250), election_min: DurationMs(1000), election_max: DurationMs(2000) }
     }
 }
 
@@ -193,11 +187,11 @@ fn log_keep_bytes() -> Bytes {
 }
 
 impl VoterConfig {
-    /// Heartbeats and elections, in milliseconds.
+    /// Heartbeats and elections, checked.
     ///
     /// # Errors
     /// If the times do not fit together.
-    pub fn timing(&self) -> Result<Timing, Invalid> {
+    pub fn timing(&self) -> Result<RaftConfig, Invalid> {
         let RaftConfig { heartbeat, election_min, election_max } = self.raft;
         let invalid = |field, problem: &str| Err(Invalid { field, problem: problem.to_owned() });
         if heartbeat.0 == 0 || heartbeat.0.saturating_mul(3) > election_min.0 {
@@ -206,7 +200,7 @@ impl VoterConfig {
         if election_min.0 >= election_max.0 {
             return invalid("raft.election_max", "must be more than raft.election_min");
         }
-        Ok(Timing { heartbeat_ms: heartbeat.0, election_ms_min: election_min.0, election_ms_max: election_max.0 })
+        Ok(self.raft)
     }
 }
 

@@ -20,6 +20,7 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 
 use crate::budget::Budget;
+use crate::config::RaftConfig;
 use crate::directory::{self, ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, REPLACE};
 use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
@@ -30,7 +31,7 @@ use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, completion};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
-use crate::raft::{RaftProblem, Timing, Voter, VoterParams};
+use crate::raft::{RaftProblem, Voter, VoterParams};
 use crate::replica::Replica;
 use crate::snapshot_files::{IsRevoked, SnapshotFiles, Source};
 use crate::state::Point;
@@ -137,7 +138,7 @@ pub struct Node {
     /// Read from the file once: it never changes, and calls between voters need it each time.
     assigned: OnceLock<Assignment>,
     local_options: LocalOptions,
-    timing: Timing,
+    timing: RaftConfig,
     _lock: Option<File>,
 }
 
@@ -164,7 +165,7 @@ pub struct NodeParams {
     /// Bytes that the engine may keep in memory.
     pub engine_cache_bytes: u64,
     /// Heartbeats and elections; a replica has none.
-    pub timing: Timing,
+    pub timing: RaftConfig,
 }
 
 pub(crate) fn lock_directory(dir: &Path) -> Result<File, NodeError> {

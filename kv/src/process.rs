@@ -20,7 +20,7 @@ use cinnabar_runtime::{
 };
 use tokio::net::UnixListener;
 
-use crate::config::{NodeConfig, ReplicaConfig, VoterConfig};
+use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use crate::directory;
 use crate::formats::Build;
 use crate::limits::{FLUSH_INTERVAL_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
@@ -29,7 +29,6 @@ use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
 use crate::milestones::Milestones;
 use crate::node::{Core, EXIT_DISK, Node, NodeParams, log_options};
-use crate::raft::Timing;
 use crate::replica::{Replica, ReplicaParams, TailEnd};
 use crate::server;
 use crate::snapshot_files::{SnapshotFiles, Source};
@@ -77,7 +76,7 @@ async fn start(
     conf: &NodeConfig,
     build: Build,
     in_memory: bool,
-    timing: Timing,
+    timing: RaftConfig,
     more_checks: impl FnOnce(&Health),
 ) -> Result<Started, ProcessError> {
     telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
@@ -421,7 +420,7 @@ impl EmbeddedReplica {
         let follow = conf.follow().map_err(config)?;
         let common = conf.node();
         let expected = Expected { roles: &[Role::Replica, Role::Edge], authorities: believed };
-        let timing = Timing::default();
+        let timing = RaftConfig::default();
         let started = start(env, expected, &common, build.into(), conf.in_memory, timing, more_checks).await?;
         let node = started.node.clone();
         let log_dir = common.data_dir.join("log");

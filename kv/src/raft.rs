@@ -40,6 +40,7 @@ pub use network::{AcceptedAppends, Network, STORE_METADATA, TO_METADATA, address
 pub use state_machine::{Fetched, SnapshotData, StateMachine, stored_membership};
 pub use types::{Node, Proposal, SnapshotMeta, Types, single_membership, to_index, to_log_id};
 
+use crate::config::RaftConfig;
 use crate::disk::{Disk, DiskFull};
 use crate::limits::{LOG_HELD_BYTES_MAX, LOG_UNWRITTEN_BYTES_MAX, WRITE_WAIT_MS_MAX};
 use crate::local::Local;
@@ -57,24 +58,6 @@ const LEARNER_BEHIND_MAX: u64 = 1_000;
 
 /// openraft with our types.
 pub type Raft = openraft::Raft<Types, StateMachine>;
-
-/// Time between two heartbeats of the leader, and limits of the time without a heartbeat after which a voter requests
-/// votes, in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
-    /// Between heartbeats.
-    pub heartbeat_ms: u64,
-    /// Shortest election timeout.
-    pub election_ms_min: u64,
-    /// Longest election timeout.
-    pub election_ms_max: u64,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self { heartbeat_ms: 250, election_ms_min: 1000, election_ms_max: 2000 }
-    }
-}
 
 /// Reason why a write, a read or a change of membership was not done.
 #[derive(Debug, thiserror::Error)]
@@ -146,7 +129,7 @@ pub struct VoterParams {
     /// `host:port` at which others reach it.
     pub advertise: String,
     /// Heartbeats and elections.
-    pub timing: Timing,
+    pub timing: RaftConfig,
     /// Clocks and dialing.
     pub env: Env,
     /// Identity, certificate and key.
@@ -162,9 +145,9 @@ impl Voter {
         let fatal = |error: &dyn std::fmt::Display| RaftProblem::Fatal(error.to_string());
         let config = Config {
             cluster_name: params.store_id.to_string(),
-            heartbeat_interval: params.timing.heartbeat_ms,
-            election_timeout_min: params.timing.election_ms_min,
-            election_timeout_max: params.timing.election_ms_max,
+            heartbeat_interval: params.timing.heartbeat.0,
+            election_timeout_min: params.timing.election_min.0,
+            election_timeout_max: params.timing.election_max.0,
             max_payload_entries: 1024,
             enable_pre_vote: Some(true),
             snapshot_policy: SnapshotPolicy::Never,
@@ -182,7 +165,7 @@ impl Voter {
             .map_err(|error: LogError| fatal(&error))?;
         let machine = StateMachine::new(params.local.clone(), params.log.clone(), params.milestones.clone(), installed)
             .map_err(|error: io::Error| fatal(&error))?;
-        let silence_ms_max = OUT_OF_TOUCH_ELECTIONS * params.timing.election_ms_max;
+        let silence_ms_max = OUT_OF_TOUCH_ELECTIONS * params.timing.election_max.0;
         let VoterParams { id, env, local, log, disk, .. } = params;
         let (given_up, taken) = (watch::Sender::new(0), Arc::new(AcceptedAppends::default()));
         let network = Network {
@@ -529,14 +512,7 @@ impl Voter {
         header: &Header,
         file: Fetched,
     ) -> Result<openraft::raft::SnapshotResponse<Types>, RaftProblem> {
-        let membership = match &header.membership {
-            Some((at, body)) => {
-                let membership = types::membership(body).map_err(|error| RaftProblem::Membership(error.to_string()))?;
-                types::StoredMembership::new(to_log_id(at.index, at.term), membership)
-            }
-            None => types::StoredMembership::default(),
-        };
-        let meta = SnapshotMeta { last_log_id: to_log_id(header.index, header.term), last_membership: membership };
+        let meta = state_machine::meta(&header.state()).map_err(|error| RaftProblem::Membership(error.to_string()))?;
         let snapshot = SnapshotData::File(Arc::new(file));
         let snapshot = openraft::alias::SnapshotOf::<Types, SnapshotData> { meta, snapshot };
         self.raft.install_full_snapshot(vote, snapshot).await.map_err(|error| RaftProblem::Fatal(error.to_string()))

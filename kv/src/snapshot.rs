@@ -99,7 +99,7 @@ impl Header {
     }
 
     /// The state that the file claims to contain.
-    fn state(&self) -> Point {
+    pub(crate) fn state(&self) -> Point {
         Point {
             applied: self.point(),
             state_hash: self.state_hash,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_kv_api::{NodeId, StoreId, VOTER_ROLES, codec};
-use cinnabar_runtime::{Clock, Env, NodeName, Role, Tls};
+use cinnabar_runtime::{Env, NodeName, Role, Tls};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -162,30 +162,14 @@ impl Node {
     }
 }
 
-impl Network {
-    fn connect(&self, target: NodeId, node: &Node) -> Peer {
-        let client = RaftClient::new(node.channel(&self.tls, &self.env))
-            .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX);
-        Peer {
-            client,
-            target,
-            store_id: self.store_id,
-            advertise: self.advertise.clone(),
-            log: self.log.clone(),
-            given_up: self.given_up.clone(),
-            taken: self.taken.clone(),
-            clock: self.env.clock.clone(),
-            problem: String::new(),
-        }
-    }
-}
-
 impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &Node) -> Peer {
-        self.connect(target, node)
+        let client = RaftClient::new(node.channel(&self.tls, &self.env))
+            .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX);
+        Peer { client, target, network: self.clone(), problem: String::new() }
     }
 }
 
@@ -230,19 +214,14 @@ impl Answers {
 pub struct Peer {
     client: RaftClient<Channel>,
     target: NodeId,
-    store_id: StoreId,
-    advertise: String,
-    log: Log,
-    given_up: watch::Receiver<u64>,
-    taken: Arc<AcceptedAppends>,
-    clock: Arc<dyn Clock>,
+    network: Network,
     /// Reason why the peer did not take the last snapshot; logged once.
     problem: String,
 }
 
 impl Peer {
     fn request<T>(&self, message: T, option: Option<&RPCOption>) -> Request<T> {
-        let mut request = addressed(message, self.target, &self.store_id);
+        let mut request = addressed(message, self.target, &self.network.store_id);
         if let Some(option) = option {
             request.set_timeout(option.hard_ttl());
         }
@@ -290,7 +269,7 @@ impl RaftNetworkV2<Types> for Peer {
         Box::pin(async move {
             let confirmed = Arc::new(AtomicU64::new(u64::MAX));
             let unanswered = Arc::new(Mutex::new(VecDeque::new()));
-            let (first, sent, taken) = (confirmed.clone(), unanswered.clone(), self.taken.clone());
+            let (first, sent, taken) = (confirmed.clone(), unanswered.clone(), self.network.taken.clone());
             let input = input.map(move |rpc| {
                 sent.lock().push_back((rpc.vote.leader_id.term, taken.number()));
                 if !rpc.entries.is_empty() {
@@ -309,7 +288,7 @@ impl RaftNetworkV2<Types> for Peer {
                     return Err(failed(status));
                 }
             };
-            let (given_up, taken) = (self.given_up.clone(), self.taken.clone());
+            let (given_up, taken) = (self.network.given_up.clone(), self.network.taken.clone());
             let answers = Answers { bodies: answers, confirmed, given_up, unanswered, target: self.target, taken };
             let decoded = futures::stream::unfold(answers, async |mut answers| Some((answers.next().await?, answers)));
             Ok::<BoxStream<'s, _>, _>(Box::pin(decoded))
@@ -344,8 +323,8 @@ impl RaftNetworkV2<Types> for Peer {
         // Once this returns, openraft assumes that the other node has everything up to here, and continues with the log
         // after it.
         let (index, term) = snapshot.meta.last_log_id.map_or((0, 0), |at| (to_index(at.index), at.leader_id.term));
-        let _held = self.log.hold(index, self.clock.clone());
-        let (vote, from) = (encode(&vote).data, self.advertise.clone());
+        let _held = self.network.log.hold(index, self.network.env.clock.clone());
+        let (vote, from) = (encode(&vote).data, self.network.advertise.clone());
         let request = self.request(InstallSnapshotRequest { vote, from, index, term }, None);
         let installing = async {
             match self.client.install_snapshot(request).await {

@@ -91,7 +91,7 @@ pub fn stored_membership(point: &Point) -> io::Result<StoredMembership> {
     }
 }
 
-fn meta(point: &Point) -> io::Result<SnapshotMeta> {
+pub(super) fn meta(point: &Point) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta { last_log_id: log_id(&point.applied), last_membership: stored_membership(point)? })
 }
 

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_kv::config::RaftConfig;
 use cinnabar_kv::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};
 use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::milestones::Milestones;
 use cinnabar_kv::node::{Core, Node, NodeParams};
-use cinnabar_kv::raft::Timing;
 use cinnabar_kv::replica::{Replica, ReplicaParams, TailEnd};
 use cinnabar_kv::server;
 use cinnabar_kv::snapshot_files::{SnapshotFiles, Source};
@@ -28,6 +28,7 @@ use cinnabar_kv_api::proto::{InitRequest, TailRequest};
 use cinnabar_kv_api::{
     COPY_ROLES, Client, ClientConfig, Frame, Key, Op, SignedCheckpoint, StoreId, Target, WriteOutcome,
 };
+use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use cinnabar_runtime::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -41,7 +42,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 pub const CLUSTER: &str = "prod";
 /// Short, because everything is in one process, but long enough to keep the leader while the machine is busy for a
 /// moment.
-const TIMING: Timing = Timing { heartbeat_ms: 100, election_ms_min: 1000, election_ms_max: 2000 };
+const TIMING: RaftConfig =
+    RaftConfig { heartbeat: DurationMs(100), election_min: DurationMs(1000), election_max: DurationMs(2000) };
 
 /// Waits for a condition.
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
