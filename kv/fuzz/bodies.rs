@@ -13,7 +13,7 @@ use cinnabar_kv::formats::Formats;
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
-use cinnabar_kv::state::{Item, Outcome, State, StateOptions};
+use cinnabar_kv::state::{Item, Outcome, State};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
 use cinnabar_runtime::config::{ENV_PREFIX, load_with};
@@ -95,7 +95,7 @@ pub fn log_file(data: &[u8]) -> bool {
 
 fn memory() -> (Arc<State>, cinnabar_kv::state::StateWriter) {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-    State::open(engine, StateOptions { cache_bytes: 0 }).expect("an empty state opens")
+    State::open(engine, 0).expect("an empty state opens")
 }
 
 /// Payloads of log entries, each after its length: applied as one range and one by one, two states come out alike.
@@ -141,7 +141,7 @@ pub fn value_file(data: &[u8]) -> bool {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let engine = store::open(dir.path(), 1 << 20).expect("an empty engine");
-    let open = || State::open(engine.clone(), StateOptions { cache_bytes: 0 });
+    let open = || State::open(engine.clone(), 0);
     let (state, mut writer) = open().expect("an empty state opens");
     let ops = vec![Op::Put { key: Key::new(&b"k"[..]).expect("a key"), value: VALUE.to_vec().into() }];
     let commands = [
@@ -196,7 +196,7 @@ pub fn snapshot_file(data: &[u8]) -> bool {
     assert_eq!(checked.is_ok(), imported.is_ok(), "{checked:?}, {imported:?}");
     let Ok(header) = checked else { return false };
     assert_eq!(records, header.records);
-    let (state, _) = State::open(engine, StateOptions { cache_bytes: 0 }).expect("what was imported opens");
+    let (state, _) = State::open(engine, 0).expect("what was imported opens");
     assert_eq!((state.point().applied, state.point().state_hash), (header.point(), header.state_hash));
     true
 }

@@ -24,7 +24,7 @@ use crate::formats::Formats;
 use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES};
 use crate::log::LogEntry;
 use crate::snapshot::{self, Dump, Header, SnapshotError};
-use crate::state::{Outcome, Point, Read, State, StateOptions, StateWriter};
+use crate::state::{Outcome, Point, Read, State, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
 
 pub(crate) const CURRENT_FILE: &str = "CURRENT";
@@ -200,7 +200,7 @@ impl Local {
             wrong = named_in(dir, WRONG_FILE)?.as_ref() == Some(&name);
         }
         let engine = engine_in(&options, &name)?;
-        let (state, mut writer) = State::open(engine, StateOptions { cache_bytes: options.cache_bytes })?;
+        let (state, mut writer) = State::open(engine, options.cache_bytes)?;
         writer.formats = formats;
         // Only now is it certain that no newer version wrote this directory.
         if let Some(dir) = &options.dir {
@@ -353,7 +353,7 @@ impl Local {
         let index = snapshot::read_header(file)?.index;
         self.stale.store(true, Ordering::Release);
         let (name, engine, header) = filled(&self.options, index, |engine| snapshot::import(file, &engine))?;
-        let (state, mut fresh) = State::open(engine, StateOptions { cache_bytes: self.options.cache_bytes })?;
+        let (state, mut fresh) = State::open(engine, self.options.cache_bytes)?;
         if let Some(dir) = &self.options.dir {
             replace_file(dir, CURRENT_FILE, name.as_bytes())?;
         }

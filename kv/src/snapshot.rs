@@ -356,7 +356,7 @@ pub fn read_header(path: &Path) -> Result<Header, SnapshotError> {
 /// # Errors
 /// [`SnapshotError::Damaged`] with a description of what does not match.
 pub fn verify(path: &Path, each: impl FnMut(&Bytes, &Record) -> io::Result<()>) -> Result<Header, SnapshotError> {
-    read(path, Importer::dry(), each).map(|(header, _)| header)
+    read(path, Importer::default(), each).map(|(header, _)| header)
 }
 
 /// Fills an empty engine from a file; returns the header if everything matches and is on disk.

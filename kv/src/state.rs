@@ -175,13 +175,6 @@ impl quick_cache::Weighter<Key, Slot> for Weigher {
 
 type Key = Vec<u8>;
 
-/// Options of a state.
-#[derive(Debug, Clone, Copy)]
-pub struct StateOptions {
-    /// Bytes of the read cache; it always has room for a few of the largest records.
-    pub cache_bytes: u64,
-}
-
 /// Result of reading a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Read {
@@ -216,11 +209,12 @@ impl std::fmt::Debug for dyn Engine {
 }
 
 impl State {
-    /// Opens the state in an engine: reads its point and sessions. Records are checked as they are read.
+    /// Opens the state in an engine: reads its point and sessions. Records are checked as they are read. The
+    /// read cache has `cache_bytes`, but always room for a few of the largest records.
     ///
     /// # Errors
     /// Errors of the engine, or [`StoreError::Damaged`] if the point does not follow its format.
-    pub fn open(engine: Arc<dyn Engine>, options: StateOptions) -> Result<(Arc<Self>, StateWriter), StoreError> {
+    pub fn open(engine: Arc<dyn Engine>, cache_bytes: u64) -> Result<(Arc<Self>, StateWriter), StoreError> {
         let stored = RecordWriter::open(engine)?;
         let records = stored.records().clone();
         let tip = apply::Tip::load(&records, stored.meta().clone())?;
@@ -228,7 +222,7 @@ impl State {
         let pending = Arc::<RwLock<Pending>>::default();
         let flusher = Flusher::start(point.applied.index, stored, pending.clone())?;
         let state = Arc::new(Self {
-            cache: new_cache(options.cache_bytes),
+            cache: new_cache(cache_bytes),
             pending,
             scans: Mutex::default(),
             applied: AtomicU64::new(point.applied.index),

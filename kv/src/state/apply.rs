@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use cinnabar_kv_api::{ClientId, Command, Entry, Op, StateHash, StoreId, Write};
+use cinnabar_kv_api::{ClientId, Command, Entry, Op, StoreId, Write};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use super::flusher::{Range, Stored};
 use super::hash::{self, Digest, Space, Sum};
 use super::meta::{MEMBERSHIP_BYTES_MAX, Meta};
 use super::record::{Head, Record, Records};
-use super::sessions::{Session, SessionLookup, Sessions};
+use super::sessions::{Session, Sessions};
 use super::{Change, Changes, Outcome, Point, State, Waiting, scan};
 use crate::formats::Formats;
 use crate::log::{LogEntry, LogPoint};
@@ -76,28 +76,11 @@ impl Tip {
     pub(super) fn point(&self) -> Point {
         Point {
             applied: self.applied,
-            state_hash: self.state_hash(),
+            state_hash: self.sum.hash(self.records + self.sessions.len() as u64),
             records: self.records,
             record_bytes: self.record_bytes,
             store: self.store.clone(),
             membership: self.membership.clone(),
-        }
-    }
-
-    fn state_hash(&self) -> StateHash {
-        self.sum.hash(self.records + self.sessions.len() as u64)
-    }
-
-    fn meta(&self) -> Meta {
-        Meta {
-            applied: self.applied,
-            sum: Bytes::copy_from_slice(&self.sum.to_bytes()),
-            records: self.records,
-            record_bytes: self.record_bytes,
-            sessions: self.sessions.len() as u64,
-            store: self.store.clone(),
-            membership: self.membership.clone(),
-            ..Meta::default()
         }
     }
 }
@@ -248,10 +231,13 @@ impl StateWriter {
         touched: &mut BTreeMap<Bytes, KeyChange>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
-        match self.tip.sessions.get(&write.client).map_or(SessionLookup::New, |kept| kept.look_up(write.sequence)) {
-            SessionLookup::New => {}
-            SessionLookup::Answered(outcome) => return Ok(outcome),
-            SessionLookup::Forgotten => return Ok(Outcome::Refused { index, rejection: Rejection::AnsweredBefore }),
+        if let Some(session) = self.tip.sessions.get(&write.client) {
+            if let Some(outcome) = session.answers.get(&write.sequence) {
+                return Ok(outcome.clone());
+            }
+            if write.sequence < session.answered_below {
+                return Ok(Outcome::Refused { index, rejection: Rejection::AnsweredBefore });
+            }
         }
         let mut outcome = Outcome::Written { index };
         for (condition, expected) in (0..).zip(&write.conditions) {
@@ -304,7 +290,8 @@ impl StateWriter {
     pub fn commit(&mut self, staged: Staged) -> Result<CommittedRange, StoreError> {
         let state = &self.state;
         let index = staged.point.applied.index;
-        let mut range = Range { index, meta: self.tip.meta(), records: Vec::new() };
+        let meta = Meta::of(staged.point.clone(), &self.tip.sum, self.tip.sessions.len() as u64);
+        let mut range = Range { index, meta, records: Vec::new() };
         let mut cached = Vec::with_capacity(staged.touched.len());
         state.wait_for_dumps();
         let mut scans = state.scans.lock();

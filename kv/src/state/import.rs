@@ -26,44 +26,27 @@ pub enum ImportError {
     Store(#[from] StoreError),
 }
 
-/// Sums up records, and stores them unless it is a dry run.
+/// Sums up records and stores them. The default one only sums them up.
+#[derive(Default)]
 pub struct Importer {
     writer: Option<RecordWriter>,
     sum: Sum,
     records: u64,
     record_bytes: u64,
     sessions: u64,
-    last: (u8, Bytes),
+    /// The last item: is it a record and not a session, and its key.
+    last: (bool, Bytes),
     batch_bytes: usize,
     unsynced_bytes: usize,
 }
 
 impl Importer {
-    fn new(writer: Option<RecordWriter>) -> Self {
-        let last = (Space::Session as u8, Bytes::new());
-        Self {
-            writer,
-            sum: Sum::default(),
-            records: 0,
-            record_bytes: 0,
-            sessions: 0,
-            last,
-            batch_bytes: 0,
-            unsynced_bytes: 0,
-        }
-    }
-
-    /// Creates an importer that only computes the sum.
-    pub fn dry() -> Self {
-        Self::new(None)
-    }
-
     /// Creates an importer that stores into an empty engine.
     ///
     /// # Errors
     /// Errors of the engine or its directory.
     pub fn into(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
-        Ok(Self::new(Some(RecordWriter::open(engine)?)))
+        Ok(Self { writer: Some(RecordWriter::open(engine)?), ..Self::default() })
     }
 
     /// Adds the next record: sessions first, then records, each by key.
@@ -78,8 +61,8 @@ impl Importer {
             _ => return Err(ImportError::Malformed(format!("a record of kind {space}"))),
         };
         // Sessions come before records, although their letter is later in the alphabet.
-        let rank = |space: u8| u8::from(space == Space::Record as u8);
-        if (rank(space), &key) <= (rank(self.last.0), &self.last.1) {
+        let place = (kind == Space::Record, key.clone());
+        if place <= self.last {
             return Err(malformed("records are out of order"));
         }
         let digest = digest(kind, &key, record.mod_index, &record.value);
@@ -96,7 +79,7 @@ impl Importer {
             self.batch_bytes += key.len() + record.value.len().min(INLINE_BYTES_MAX) + digest.len();
             writer.write(kind, &key, Some((&record, digest)), 0)?;
         }
-        self.last = (space, key);
+        self.last = place;
         if self.batch_bytes >= IMPORT_BATCH_BYTES { Ok(self.flush()?) } else { Ok(()) }
     }
 
@@ -137,17 +120,7 @@ impl Importer {
     /// Errors of the engine.
     pub fn finish(self, point: Point) -> Result<(), StoreError> {
         let Some(mut writer) = self.writer else { return Ok(()) };
-        let meta = Meta {
-            applied: point.applied,
-            sum: Bytes::copy_from_slice(&self.sum.to_bytes()),
-            records: self.records,
-            record_bytes: self.record_bytes,
-            sessions: self.sessions,
-            store: point.store,
-            membership: point.membership,
-            ..Meta::default()
-        };
-        writer.commit(meta)?;
+        writer.commit(Meta::of(point, &self.sum, self.sessions))?;
         writer.records().make_durable()
     }
 }

@@ -8,6 +8,8 @@ use cinnabar_kv_api::{StoreId, codec};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
+use super::Point;
+use super::hash::Sum;
 use super::values::Table;
 use crate::files::{with_checksum, without_checksum};
 use crate::limits::{INLINE_BYTES_MAX, VALUE_FILES_MAX};
@@ -48,6 +50,13 @@ pub struct Meta {
 }
 
 impl Meta {
+    /// Describes the state at a point. The table of value files is set when the description is committed.
+    pub(super) fn of(point: Point, sum: &Sum, sessions: u64) -> Self {
+        let Point { applied, records, record_bytes, store, membership, .. } = point;
+        let sum = Bytes::copy_from_slice(&sum.to_bytes());
+        Self { applied, sum, records, record_bytes, sessions, store, membership, files: Table::new() }
+    }
+
     /// Encodes.
     pub fn encode(&self) -> Vec<u8> {
         with_checksum(&codec::encode(META_FORMAT, self))

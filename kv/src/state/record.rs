@@ -86,24 +86,16 @@ impl Head {
         out
     }
 
-    /// Reads the head at the start of stored bytes; returns it and the rest. Nothing is checked yet.
-    ///
-    /// # Errors
-    /// [`StoreError::Damaged`] if there are too few bytes.
-    pub fn split(bytes: &[u8]) -> Result<(Self, &[u8]), StoreError> {
-        let (head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("too short"))?;
-        let mod_index = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
-        let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
-        Ok((Self { mod_index, length, digest: head[12..].try_into().expect("thirty-two bytes") }, rest))
-    }
-
     /// Reads the output of [`Head::encode`]. The head can be trusted if the value is in a file; otherwise only after
     /// [`Head::matches`].
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if the bytes do not follow the format.
     pub fn parse<'a>(head_key: &[u8], bytes: &'a [u8]) -> Result<(Self, Body<'a>), StoreError> {
-        let (head, rest) = Self::split(bytes)?;
+        let (head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("too short"))?;
+        let mod_index = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
+        let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
+        let head = Self { mod_index, length, digest: head[12..].try_into().expect("thirty-two bytes") };
         if rest.len() == head.length {
             return Ok((head, Body::Inline(rest)));
         }

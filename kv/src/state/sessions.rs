@@ -45,26 +45,7 @@ pub fn session_of(identity: &Identity, client: &ClientId) -> ClientId {
     key
 }
 
-/// Result of looking up a write in its session.
-pub enum SessionLookup {
-    /// Not seen: apply it.
-    New,
-    /// Seen: this was the answer.
-    Answered(Outcome),
-    /// Seen and answered, but the answer is no longer stored.
-    Forgotten,
-}
-
 impl Session {
-    /// Looks a sequence up.
-    pub fn look_up(&self, sequence: u64) -> SessionLookup {
-        match self.answers.get(&sequence) {
-            Some(outcome) => SessionLookup::Answered(outcome.clone()),
-            None if sequence < self.answered_below => SessionLookup::Forgotten,
-            None => SessionLookup::New,
-        }
-    }
-
     /// Stores an answer.
     pub fn answer(&mut self, index: u64, sequence: u64, answered_below: u64, outcome: Outcome) {
         self.last_index = index;
@@ -81,6 +62,10 @@ impl Session {
     /// Encodes: `format (1) | bincode`.
     pub fn encode(&self) -> Bytes {
         codec::encode(FORMAT, self).into()
+    }
+
+    fn record(&self) -> Record {
+        Record { mod_index: self.last_index, value: self.encode() }
     }
 
     /// Decodes the bytes of [`Session::encode`].
@@ -153,10 +138,8 @@ impl Sessions {
 
     /// Every session as a record, by client.
     pub fn records(&self) -> Vec<(ClientId, Record)> {
-        let record = |(client, slot): (&ClientId, &Slot)| {
-            (*client, Record { mod_index: slot.session.last_index, value: slot.session.encode() })
-        };
-        let mut records: Vec<_> = self.by_client.iter().map(record).collect();
+        let mut records: Vec<_> =
+            self.by_client.iter().map(|(client, slot)| (*client, slot.session.record())).collect();
         records.sort_unstable_by_key(|(client, _)| *client);
         records
     }
@@ -166,7 +149,7 @@ impl Sessions {
         let changed = std::mem::take(&mut self.changed);
         let settle = |(client, old): (ClientId, Option<Stored>)| {
             let new = self.by_client.get_mut(&client).map(|slot| {
-                let record = Record { mod_index: slot.session.last_index, value: slot.session.encode() };
+                let record = slot.session.record();
                 let digest = digest(Space::Session, &client.0, record.mod_index, &record.value);
                 slot.stored = Some((digest, record.value.len()));
                 (record, digest)

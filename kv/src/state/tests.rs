@@ -81,8 +81,8 @@ fn write(sequence: u64, ops: Vec<Op>) -> Bytes {
     command(&Command::Write(write_of(sequence, ops)))
 }
 
-const SMALL_CACHE: StateOptions = StateOptions { cache_bytes: 0 };
-const LARGE_CACHE: StateOptions = StateOptions { cache_bytes: 64 << 20 };
+const SMALL_CACHE: u64 = 0;
+const LARGE_CACHE: u64 = 64 << 20;
 
 fn open(engine: &Arc<dyn Engine>) -> (Arc<State>, StateWriter) {
     State::open(engine.clone(), SMALL_CACHE).unwrap()

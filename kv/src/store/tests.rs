@@ -130,12 +130,12 @@ fn blobs(dir: &Path) -> usize {
 
 #[test]
 fn values_as_the_state_stores_them_make_no_page_outside_the_log() {
-    use crate::state::{State, StateOptions};
+    use crate::state::State;
     use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
 
     let dir = tempfile::tempdir().unwrap();
     let engine = std::sync::Arc::new(sled(dir.path()));
-    let (state, mut writer) = State::open(engine.clone(), StateOptions { cache_bytes: 0 }).unwrap();
+    let (state, mut writer) = State::open(engine.clone(), 0).unwrap();
     let mut last = crate::log::LogPoint::default();
     let mut apply = |command: Command| {
         let payload = command.to_payload();

@@ -165,7 +165,7 @@ fn a_slow_reader_never_puts_an_old_record_back_whatever_the_size_of_the_new_one(
             let ((reached, is_reached), (go, goes)) = (channel(), channel());
             let key = record::head_key(Space::Record, b"k");
             let gated = Arc::new(Gated { inner: engine, key, gate: Lock::new(None) });
-            let (state, mut writer) = State::open(gated.clone(), StateOptions { cache_bytes }).unwrap();
+            let (state, mut writer) = State::open(gated.clone(), cache_bytes).unwrap();
             *gated.gate.lock() = Some((reached, goes));
             std::thread::scope(|scope| {
                 let reader = scope.spawn(|| state.get(b"k").unwrap().record.unwrap().value);
