@@ -71,8 +71,8 @@ pub async fn serve_tcp(
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(ReplicationServer::new(ReplicationService::new(node.clone())), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(ClusterServer::new(cluster::ClusterService::new(node.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(ReplicationServer::new(ReplicationService { node: node.clone() }), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(ClusterServer::new(cluster::ClusterService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(bounded!(RaftServer::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await

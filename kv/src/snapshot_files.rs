@@ -308,7 +308,6 @@ impl SnapshotFiles {
         Ok(FinishedFile { store, index, certificate, path, bytes, made_ms, used_ms, readers })
     }
 
-    #[allow(clippy::result_large_err)]
     fn reader(&self, made: &Arc<FinishedFile>, permit: Permit<Caller>) -> Result<Serving, Status> {
         let clock = self.source.clock.clone();
         let held = self.source.log.hold(made.index, clock.clone());

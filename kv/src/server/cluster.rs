@@ -36,7 +36,7 @@ const FIRST_ID_MAX: NodeId = 5;
 
 /// gRPC service for changes of membership.
 pub struct ClusterService {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
 }
 
 impl From<NodeError> for Status {
@@ -56,11 +56,6 @@ fn check_address(address: &str) -> Result<(), Status> {
 }
 
 impl ClusterService {
-    /// Creates the service for this node.
-    pub fn new(node: Arc<Node>) -> Self {
-        Self { node }
-    }
-
     fn voter(&self) -> Result<Arc<Voter>, Status> {
         let core = self.node.core().ok_or_else(unassigned)?;
         core.voter.clone().ok_or_else(|| Status::failed_precondition("this is a replica; ask a voter"))

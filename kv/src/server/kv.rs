@@ -1,6 +1,5 @@
 //! Reads, writes, watches and status.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use cinnabar_kv_api::proto::{self, Stamp};
 use cinnabar_kv_api::{StoreId, Write, codec};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
-use futures::Stream;
+use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
@@ -60,7 +59,6 @@ impl KvService {
         Self { node, started, watches: Members::new(WATCHES), quotas: Quotas::default() }
     }
 
-    #[allow(clippy::result_large_err)]
     fn core(&self) -> Result<&Arc<Core>, Status> {
         self.node.core().ok_or_else(unassigned)
     }
@@ -147,8 +145,6 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
     }
 }
 
-type WatchStream = Pin<Box<dyn Stream<Item = Result<proto::WatchResponse, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
@@ -188,16 +184,15 @@ impl Kv for KvService {
         core.local.check_serving()?;
         let state = core.local.state();
         let now = self.node.env.clock.unix_ms();
-        let lost = || Status::aborted(ScanError::Lost.to_string());
         let (scan, after) = if request.token.is_empty() {
-            (state.open_scan_for(caller.clone(), now).map_err(|error| scan_status(&error))?, Bytes::new())
+            (state.open_scan_for(caller.clone(), now)?, Bytes::new())
         } else {
             let token = codec::decode::<Token, TOKEN_BYTES_MAX>("token", TOKEN_FORMAT, &request.token)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
             // Scan numbers can be guessed, so only the caller that opened a scan may continue or end it.
             let ours = token.node_started == self.started && state.is_scan_of(token.scan, &caller);
             if !ours || !token.after.starts_with(&request.prefix) {
-                return Err(lost());
+                return Err(ScanError::Lost.into());
             }
             (token.scan, token.after)
         };
@@ -212,8 +207,7 @@ impl Kv for KvService {
             }
             page
         });
-        let page = page.await.map_err(|error| Status::internal(error.to_string()))?;
-        let page = page.map_err(|error| scan_status(&error))?;
+        let page = page.await.map_err(|error| Status::internal(error.to_string()))??;
         let next_token = match page.records.last() {
             Some((key, _)) if !page.done => {
                 codec::encode(TOKEN_FORMAT, &Token { scan, node_started: started, after: key.clone() }).into()
@@ -235,9 +229,9 @@ impl Kv for KvService {
         self.write_for(&caller, request.into_inner()).await.map(Response::new)
     }
 
-    type WatchStream = WatchStream;
+    type WatchStream = BoxStream<'static, Result<proto::WatchResponse, Status>>;
 
-    async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<WatchStream>, Status> {
+    async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         check_read(&request, &request.get_ref().prefix)?;
         let core = self.core()?;
         let (caller, request) = (Caller::of(&request), request.into_inner());
@@ -271,11 +265,13 @@ impl Kv for KvService {
     }
 }
 
-fn scan_status(error: &ScanError) -> Status {
-    match error {
-        ScanError::Lost => Status::aborted(error.to_string()),
-        ScanError::TooMany(_) => Status::resource_exhausted(error.to_string()),
-        ScanError::Store(_) => Status::data_loss(error.to_string()),
+impl From<ScanError> for Status {
+    fn from(error: ScanError) -> Self {
+        match error {
+            ScanError::Lost => Self::aborted(error.to_string()),
+            ScanError::TooMany(_) => Self::resource_exhausted(error.to_string()),
+            ScanError::Store(_) => Self::data_loss(error.to_string()),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::unassigned;
-use crate::budget::Hold;
+use crate::disk::DiskFull;
 use crate::limits::RAFT_MESSAGE_BYTES_MAX;
 use crate::node::Node;
 use crate::raft::proto::Body;
@@ -27,36 +27,22 @@ pub const CALLER_METADATA: &str = "cinnabar-caller";
 /// Attempts to forward a write when the leader changes in the meantime.
 const FORWARDS_MAX: usize = 3;
 
-/// Refuses a write while this node's disk is nearly full.
+/// Admits a caller's proposal of `bytes`, and runs it to completion even if the client disconnects: until then its
+/// bytes are in memory, and count against the caller's share.
 ///
 /// # Errors
-/// `RESOURCE_EXHAUSTED`.
-#[allow(clippy::result_large_err)]
-pub fn check_disk(node: &Node) -> Result<(), Status> {
+/// `RESOURCE_EXHAUSTED` while this node's disk is nearly full or too many writes are in flight; errors of the proposal.
+pub async fn admit(
+    node: &Node,
+    caller: &Identity,
+    bytes: usize,
+    proposal: impl Future<Output = Result<Outcome, Status>> + Send + 'static,
+) -> Result<Outcome, Status> {
     if node.disk_full.load(Ordering::Acquire) {
-        return Err(Status::resource_exhausted("the disk is nearly full: writes are refused until there is room"));
+        return Err(Status::resource_exhausted(DiskFull.to_string()));
     }
-    Ok(())
-}
-
-/// Reserves room for a write of `bytes`, from the caller's share.
-///
-/// # Errors
-/// `RESOURCE_EXHAUSTED`; the caller should try again.
-#[allow(clippy::result_large_err)]
-pub fn hold(node: &Node, caller: &Identity, bytes: usize) -> Result<Hold, Status> {
     let busy = |full| Status::resource_exhausted(format!("server busy; nothing was changed: writes in flight, {full}"));
-    node.writes.try_hold(caller, bytes).map_err(busy)
-}
-
-/// Runs a proposal to completion even if the client disconnects: until then its bytes are in memory, and counted.
-///
-/// # Errors
-/// Errors of the proposal.
-pub async fn complete<T: Send + 'static>(
-    hold: Hold,
-    proposal: impl Future<Output = Result<T, Status>> + Send + 'static,
-) -> Result<T, Status> {
+    let hold = node.writes.try_hold(caller, bytes).map_err(busy)?;
     let held = async move {
         let result = proposal.await;
         drop(hold);
@@ -76,12 +62,11 @@ pub async fn write_as(
     caller: &Identity,
     write: Write,
 ) -> Result<Outcome, Status> {
-    check_disk(node)?;
     let write = Write { client: session_of(caller, &write.client), ..write };
     let command = Command::Write(write).to_payload_in(node.formats.written());
-    let hold = hold(node, caller, command.len())?;
-    let (node, voter, caller) = (node.clone(), voter.clone(), caller.clone());
-    complete(hold, async move { propose(&node, &voter, &caller, command).await }).await
+    let (proposer, voter, author) = (node.clone(), voter.clone(), caller.clone());
+    let bytes = command.len();
+    admit(node, caller, bytes, async move { propose(&proposer, &voter, &author, command).await }).await
 }
 
 /// Commits a command of `caller` through the leader, on whichever voter this is called.

@@ -1,17 +1,17 @@
 //! Calls between voters. Each contains the ids of the node and of the store that it is meant for, so that a wiped node
 //! or another store never answers instead of the intended one.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use cinnabar_kv_api::{Command, Entry, VOTER_ROLES};
 use cinnabar_runtime::simulation;
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
-use super::leader::{CALLER_METADATA, check_disk, complete, hold};
+use super::leader::{CALLER_METADATA, admit};
 use super::unassigned;
 use crate::disk::DiskFull;
 use crate::node::Node;
@@ -52,13 +52,11 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-type Bodies = Pin<Box<dyn Stream<Item = Result<Body, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl Raft for RaftService {
-    type AppendStream = Bodies;
+    type AppendStream = BoxStream<'static, Result<Body, Status>>;
 
-    async fn append(&self, request: Request<Streaming<Body>>) -> Result<Response<Bodies>, Status> {
+    async fn append(&self, request: Request<Streaming<Body>>) -> Result<Response<Self::AppendStream>, Status> {
         let voter = self.meant(&request)?;
         let clock = self.node.env.clock.clone();
         // A request that cannot be decoded or accepted ends the stream: those after it would not fit either.
@@ -117,9 +115,8 @@ impl Raft for RaftService {
         // Only members are trusted to name the caller, and to have checked the caller's role.
         voter.check_member(&from.name)?;
         // The voter that received the call checked its own disk; this checks the leader's.
-        check_disk(&self.node)?;
-        let hold = hold(&self.node, &caller, payload.len())?;
-        let outcome = complete(hold, async move { Ok(voter.propose(payload).await?) }).await?;
+        let bytes = payload.len();
+        let outcome = admit(&self.node, &caller, bytes, async move { Ok(voter.propose(payload).await?) }).await?;
         Ok(Response::new(encode(&outcome)))
     }
 

@@ -1,6 +1,5 @@
 //! Tails and snapshots for the nodes that follow this one.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use cinnabar_kv_api::proto::{
 };
 use cinnabar_kv_api::{ChainHead, StoreId, history};
 use cinnabar_runtime::Caller;
-use futures::Stream;
+use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
@@ -20,14 +19,7 @@ use crate::node::{Core, Node};
 
 /// gRPC service for tails and snapshots.
 pub struct ReplicationService {
-    node: Arc<Node>,
-}
-
-impl ReplicationService {
-    /// Creates the service for this node.
-    pub fn new(node: Arc<Node>) -> Self {
-        Self { node }
-    }
+    pub(super) node: Arc<Node>,
 }
 
 impl From<FeedError> for Status {
@@ -69,8 +61,6 @@ fn check_votes(core: &Core) -> Result<(), Status> {
     }
 }
 
-type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
 struct Tailing {
     node: Arc<Node>,
     core: Arc<Core>,
@@ -92,7 +82,7 @@ impl Tailing {
 
 #[tonic::async_trait]
 impl Replication for ReplicationService {
-    type TailStream = Messages<TailResponse>;
+    type TailStream = BoxStream<'static, Result<TailResponse, Status>>;
 
     async fn tail(&self, request: Request<TailRequest>) -> Result<Response<Self::TailStream>, Status> {
         let core = self.node.core().ok_or_else(unassigned)?.clone();
@@ -110,7 +100,7 @@ impl Replication for ReplicationService {
         Ok(Response::new(Box::pin(frames)))
     }
 
-    type SnapshotStream = Messages<SnapshotChunk>;
+    type SnapshotStream = BoxStream<'static, Result<SnapshotChunk, Status>>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let core = self.node.core().ok_or_else(unassigned)?;

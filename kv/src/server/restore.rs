@@ -72,8 +72,19 @@ async fn begin_store(
     part: RestoreRequest,
     mut messages: Streaming<RestoreRequest>,
 ) -> Result<RestoreResponse, Status> {
-    let file = Upload::begin(node, backup)?.take(part, &mut messages).await?;
-    finish(node, tls, backup, file).await
+    let file = receive(node, backup.total_bytes, part, &mut messages).await?;
+    let mut store_id = StoreId::default();
+    node.env.rng.fill(&mut store_id.0).map_err(|error| Status::internal(error.to_string()))?;
+    let (filling, origin) = (node.clone(), backup.encode_to_vec());
+    let filled = blocking(move || fill(&filling, tls, &file, &origin, store_id)).await;
+    let assignment = filled.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| match error {
+        RestoreError::Io(error) => io_status(error),
+        RestoreError::Store(_) | RestoreError::Node(_) => Status::internal(error.to_string()),
+        _ => Status::invalid_argument(error.to_string()),
+    })?;
+    node.start_voter(&assignment).await?;
+    tracing::warn!(node_id = assignment.node_id, %store_id, "restored from a backup: a new store begins");
+    Ok(RestoreResponse { store_id: store_id.to_bytes(), node_id: assignment.node_id })
 }
 
 async fn next(messages: &mut Streaming<RestoreRequest>) -> Result<Option<RestoreRequest>, Status> {
@@ -83,7 +94,7 @@ async fn next(messages: &mut Streaming<RestoreRequest>) -> Result<Option<Restore
 
 /// Answers for a voter whose store was created from this backup, however much was written since.
 async fn restored_before(node: &Arc<Node>, ours: &Assignment, backup: &BackupPoint) -> Result<RestoreResponse, Status> {
-    let origin = read_if_there(&node.data_dir.join(ORIGIN_FILE)).map_err(|error| io_status(&error))?;
+    let origin = read_if_there(&node.data_dir.join(ORIGIN_FILE)).map_err(io_status)?;
     if origin.is_some_and(|origin| origin == backup.encode_to_vec()) {
         if node.core().is_none() {
             node.start_voter(ours).await?;
@@ -100,77 +111,42 @@ async fn restored_before(node: &Arc<Node>, ours: &Assignment, backup: &BackupPoi
     )))
 }
 
-fn io_status(error: &io::Error) -> Status {
+fn io_status(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::StorageFull => Status::resource_exhausted(error.to_string()),
         _ => Status::internal(format!("restore: {error}")),
     }
 }
 
-/// A backup that is being received.
-struct Upload {
-    path: PathBuf,
-    file: File,
-    left: u64,
-}
-
-impl Upload {
-    #[allow(clippy::result_large_err)]
-    fn begin(node: &Node, backup: &BackupPoint) -> Result<Self, Status> {
-        let (directory, left) = (node.data_dir.join(UPLOAD_DIRECTORY), backup.total_bytes);
-        directory::remove_cut(&node.data_dir).map_err(|error| io_status(&error))?;
-        if fs::exists(node.data_dir.join("state")) {
-            let message = format!("{}: is not empty; a restore begins in an empty data_dir", node.data_dir.display());
-            return Err(Status::failed_precondition(message));
-        }
-        let begin = || -> io::Result<Self> {
-            // Room for the file itself, and for the state that is created from it.
-            node.disk.check_room(left.saturating_mul(1 + INSTALL_BYTES_PER_SNAPSHOT))?;
-            create_dir(&directory)?;
-            let path = directory.join("backup");
-            Ok(Self { file: File::create(&path)?, path, left })
-        };
-        begin().map_err(|error| io_status(&error))
+/// Receives a whole backup of `total_bytes`; returns its path.
+async fn receive(
+    node: &Node,
+    total_bytes: u64,
+    first: RestoreRequest,
+    messages: &mut Streaming<RestoreRequest>,
+) -> Result<PathBuf, Status> {
+    directory::remove_cut(&node.data_dir).map_err(io_status)?;
+    if fs::exists(node.data_dir.join("state")) {
+        let message = format!("{}: is not empty; a restore begins in an empty data_dir", node.data_dir.display());
+        return Err(Status::failed_precondition(message));
     }
-
-    /// Receives the whole file; returns its path.
-    async fn take(
-        mut self,
-        first: RestoreRequest,
-        messages: &mut Streaming<RestoreRequest>,
-    ) -> Result<PathBuf, Status> {
-        let mut message = Some(first);
-        while let Some(RestoreRequest { data, .. }) = message {
-            let left = self.left.checked_sub(data.len() as u64).filter(|_| !data.is_empty());
-            self.left = left.ok_or_else(|| Status::invalid_argument("data: more than total_bytes, or nothing"))?;
-            self.file.write_all(&data).map_err(|error| io_status(&error))?;
-            message = next(messages).await?;
-        }
-        if self.left > 0 {
-            return Err(Status::invalid_argument(format!("data: {} bytes of the backup are missing", self.left)));
-        }
-        Ok(self.path)
+    // Room for the file itself, and for the state that is created from it.
+    node.disk.check_room(total_bytes.saturating_mul(1 + INSTALL_BYTES_PER_SNAPSHOT)).map_err(io_status)?;
+    let directory = node.data_dir.join(UPLOAD_DIRECTORY);
+    create_dir(&directory).map_err(io_status)?;
+    let path = directory.join("backup");
+    let mut file = File::create(&path).map_err(io_status)?;
+    let (mut message, mut left) = (Some(first), total_bytes);
+    while let Some(RestoreRequest { data, .. }) = message {
+        let rest = left.checked_sub(data.len() as u64).filter(|_| !data.is_empty());
+        left = rest.ok_or_else(|| Status::invalid_argument("data: more than total_bytes, or nothing"))?;
+        file.write_all(&data).map_err(io_status)?;
+        message = next(messages).await?;
     }
-}
-
-async fn finish(
-    node: &Arc<Node>,
-    tls: Arc<Tls>,
-    backup: &BackupPoint,
-    file: PathBuf,
-) -> Result<RestoreResponse, Status> {
-    let mut store_id = StoreId::default();
-    node.env.rng.fill(&mut store_id.0).map_err(|error| Status::internal(error.to_string()))?;
-    let (filling, origin) = (node.clone(), backup.encode_to_vec());
-    let filled = blocking(move || fill(&filling, tls, &file, &origin, store_id)).await;
-    let assignment = filled.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| match error {
-        RestoreError::Io(error) => io_status(&error),
-        RestoreError::Store(_) | RestoreError::Node(_) => Status::internal(error.to_string()),
-        _ => Status::invalid_argument(error.to_string()),
-    })?;
-    node.start_voter(&assignment).await?;
-    tracing::warn!(node_id = assignment.node_id, %store_id, "restored from a backup: a new store begins");
-    Ok(RestoreResponse { store_id: store_id.to_bytes(), node_id: assignment.node_id })
+    if left > 0 {
+        return Err(Status::invalid_argument(format!("data: {left} bytes of the backup are missing")));
+    }
+    Ok(path)
 }
 
 fn fill(
