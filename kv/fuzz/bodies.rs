@@ -204,7 +204,7 @@ pub fn snapshot_file(data: &[u8]) -> bool {
 /// Input from a client of the Redis protocol: the parser finds the same commands in whatever pieces it arrives.
 pub fn resp(data: &[u8]) -> bool {
     let found = |steps: &mut dyn Iterator<Item = usize>| {
-        let (mut parser, mut commands, mut begin) = (Parser::new(), Vec::new(), 0);
+        let (mut parser, mut commands, mut begin) = (Parser::default(), Vec::new(), 0);
         for end in steps {
             loop {
                 let input = &data[begin..end];

@@ -14,7 +14,7 @@ use cinnabar_kv_api::{NodeId, StoreId, codec};
 use cinnabar_runtime::{ClusterId, Identity, Role, fs};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{read_if_there, replace_file};
+use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::local::{CHECKPOINT_FILE, CURRENT_FILE};
 
 /// File with the name of the owner: `1 spiffe://CLUSTER/ROLE/NAME`.
@@ -149,12 +149,7 @@ pub fn remove_cut(data_dir: &Path) -> io::Result<()> {
     }
     let origin = fs::remove_file(data_dir.join(ORIGIN_FILE));
     let parts = ["state", "log", UPLOAD_DIRECTORY].map(|part| fs::remove_dir_all(data_dir.join(part)));
-    for removed in [origin].into_iter().chain(parts) {
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
+    [origin].into_iter().chain(parts).try_for_each(unless_missing)?;
     fs::sync_dir(data_dir)
 }
 

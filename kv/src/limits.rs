@@ -166,10 +166,6 @@ pub const IMPORT_SYNC_BYTES: usize = 1024 * 1024;
 /// Bytes of pages that the engine keeps in memory while a snapshot is imported: records come in key order, and none is
 /// read again. The engine is reopened for serving.
 pub const IMPORT_ENGINE_CACHE_BYTES: u64 = 1024 * 1024;
-/// Memory that an install may use in addition to the process's memory before it. `tests/store/memory.rs` checks this
-/// with 230 MiB of records of 1 KiB, and with 1 GiB if `STATE_MIB=1024`. The index of the engine's pages grows with the
-/// number of records, and is included.
-pub const INSTALL_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Largest header of a snapshot, in bytes.
 pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 256 * 1024;
 

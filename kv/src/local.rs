@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::changes::ChangeRing;
-use crate::files::{read_if_there, replace_file};
+use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::formats::Formats;
 use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES};
 use crate::log::LogEntry;
@@ -148,11 +148,10 @@ fn unnamed(dir: &Path) -> io::Result<StoreError> {
     })
 }
 
-/// Is there another state than the one with this name?
-fn has_other(dir: &Path, name: &str) -> io::Result<bool> {
-    let is_other =
-        |found: &std::ffi::OsStr| found.to_str().is_some_and(|found| found.starts_with(STATE_PREFIX) && found != name);
-    Ok(fs::list(dir)?.iter().any(|name| is_other(name)))
+/// All states but the one with this name.
+fn other_states(dir: &Path, name: &str) -> io::Result<Vec<String>> {
+    let names = fs::list(dir)?.into_iter().filter_map(|found| found.into_string().ok());
+    Ok(names.filter(|found| found.starts_with(STATE_PREFIX) && found != name).collect())
 }
 
 fn current_name(dir: &Path) -> io::Result<Option<String>> {
@@ -161,9 +160,8 @@ fn current_name(dir: &Path) -> io::Result<Option<String>> {
 
 /// Removes all states but the current one: an interrupted install left them.
 fn remove_others(dir: &Path, current: &str) -> io::Result<()> {
-    for name in fs::list(dir)? {
-        let other = name.to_str().is_some_and(|name| name.starts_with(STATE_PREFIX) && name != current);
-        if other && let Err(error) = fs::remove_dir_all(dir.join(&name)) {
+    for name in other_states(dir, current)? {
+        if let Err(error) = fs::remove_dir_all(dir.join(&name)) {
             tracing::warn!(%error, state = ?name, "cannot remove an old state");
         }
     }
@@ -191,8 +189,10 @@ impl Local {
             match current_name(dir)? {
                 // A crash may come after the first state was named and before it was created; then there is no other
                 // state.
-                Some(current) if fs::exists(dir.join(&current)) || !has_other(dir, &current)? => name = current,
-                None if !fs::exists(dir.join(CURRENT_FILE)) && !has_other(dir, &name)? => {
+                Some(current) if fs::exists(dir.join(&current)) || other_states(dir, &current)?.is_empty() => {
+                    name = current
+                }
+                None if !fs::exists(dir.join(CURRENT_FILE)) && other_states(dir, &name)?.is_empty() => {
                     replace_file(dir, CURRENT_FILE, name.as_bytes())?;
                 }
                 _ => return Err(unnamed(dir)?),
@@ -370,11 +370,7 @@ impl Local {
         self.applied.send_replace(header.index);
         drop(writer);
         if let Some(dir) = &self.options.dir {
-            if let Err(error) = fs::remove_file(dir.join(WRONG_FILE))
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                return Err(error.into());
-            }
+            unless_missing(fs::remove_file(dir.join(WRONG_FILE)))?;
             remove_others(dir, &name)?;
         }
         Ok(header)

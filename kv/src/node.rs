@@ -417,18 +417,10 @@ impl Signer {
             unix_ms: self.voter.in_touch_at(self.env.clock.unix_ms()),
         };
         let body = checkpoint.encode();
-        match self.tls.sign(&SignedCheckpoint::message(&body)) {
-            Ok(signed) => Some(SignedCheckpoint {
-                body,
-                certificate: signed.certificate.into(),
-                scheme: signed.scheme,
-                signature: signed.signature.into(),
-            }),
-            Err(error) => {
-                tracing::error!(%error, "a checkpoint cannot be signed");
-                None
-            }
-        }
+        let signed = self.tls.sign(&SignedCheckpoint::message(&body));
+        let signed = signed.inspect_err(|error| tracing::error!(%error, "a checkpoint cannot be signed")).ok()?;
+        let (certificate, signature) = (signed.certificate.into(), signed.signature.into());
+        Some(SignedCheckpoint { body, certificate, scheme: signed.scheme, signature })
     }
 
     fn sign(&self, point: &Point) -> Option<SignedCheckpoint> {

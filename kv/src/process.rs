@@ -22,6 +22,7 @@ use tokio::net::UnixListener;
 
 use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, VoterConfig};
 use crate::directory;
+use crate::files::unless_missing;
 use crate::formats::Build;
 use crate::limits::{FLUSH_INTERVAL_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
 use crate::local::{CheckpointFile, Local};
@@ -385,12 +386,7 @@ fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>
 }
 
 fn remove_directory(dir: &Path) -> Result<(), ProcessError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(failed(format!("{}: {error}", dir.display())))
-        }
-        _ => Ok(()),
-    }
+    unless_missing(fs::remove_dir_all(dir)).map_err(|error| failed(format!("{}: {error}", dir.display())))
 }
 
 /// A replica inside a process: the process of `cinnabar replica`, or one that reads the copy directly. It uses the
@@ -399,7 +395,6 @@ pub struct EmbeddedReplica {
     started: Started,
     replica: Arc<Replica>,
     local: Arc<Local>,
-    log: Log,
     log_keep_bytes: u64,
 }
 
@@ -451,9 +446,9 @@ impl EmbeddedReplica {
         };
         let snapshots = SnapshotFiles::open(common.data_dir.join("snapshots"), source).map_err(failed)?;
         let (feed, own) = (replica.feed().clone(), Some(replica.clone()));
-        node.set_core(Core { local: local.clone(), feed, snapshots, log: log.clone(), voter: None, replica: own });
+        node.set_core(Core { local: local.clone(), feed, snapshots, log, voter: None, replica: own });
         announce(&node, started.tcp.local_addr().unwrap_or(common.listen));
-        Ok(Self { started, replica, local, log, log_keep_bytes: common.log_keep_bytes })
+        Ok(Self { started, replica, local, log_keep_bytes: common.log_keep_bytes })
     }
 
     /// The copy.
@@ -463,7 +458,7 @@ impl EmbeddedReplica {
 
     /// The log of entries that are passed on; it has the chain head at an index.
     pub fn log(&self) -> &Log {
-        &self.log
+        self.replica.log()
     }
 
     /// The replica itself: it knows its upstream.

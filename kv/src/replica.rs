@@ -324,11 +324,6 @@ impl Replica {
         Ok(replica)
     }
 
-    /// A reader for this process.
-    pub fn reader(&self) -> Reader {
-        Reader { local: self.local.clone(), clock: self.env.clock.clone() }
-    }
-
     /// The feed for its downstreams.
     pub fn feed(&self) -> &Arc<Feed> {
         &self.feed

@@ -320,11 +320,6 @@ impl SnapshotFiles {
 }
 
 impl Serving {
-    /// Log index of the file's state.
-    pub fn index(&self) -> u64 {
-        self.made.index
-    }
-
     /// Continues after `offset` bytes: reads them for the running hash.
     fn skip(mut self, offset: u64) -> io::Result<Self> {
         self.offset = offset.min(self.made.bytes);

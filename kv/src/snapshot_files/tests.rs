@@ -100,7 +100,7 @@ impl Scene {
 }
 
 fn rejection(served: Result<Serving, Status>) -> Status {
-    served.map(|serving| serving.index()).expect_err("nothing is served")
+    served.map(|serving| serving.made.index).expect_err("nothing is served")
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn the_log_goes_on_where_a_snapshot_ends_however_long_it_takes_to_arrive()
     let scene = Scene::new();
     let index = scene.write(30);
     let serving = scene.serve(0, 0, 0).await.unwrap();
-    assert_eq!(serving.index(), index);
+    assert_eq!(serving.made.index, index);
     scene.write(100);
     assert_eq!(scene.purge(), index, "what comes after the snapshot stays");
     scene.clock.pass(2 * LOG_HELD_AFTER_MS);
@@ -119,7 +119,7 @@ async fn the_log_goes_on_where_a_snapshot_ends_however_long_it_takes_to_arrive()
     assert!(scene.purge() > index);
     // The next reader gets a file whose next entries are in the log.
     scene.files.remove_idle();
-    assert!(scene.serve(0, 0, 0).await.unwrap().index() >= scene.log.purged().index);
+    assert!(scene.serve(0, 0, 0).await.unwrap().made.index >= scene.log.purged().index);
     assert_eq!(rejection(scene.serve(index, 1, 0).await).code(), tonic::Code::NotFound);
 }
 
@@ -140,16 +140,16 @@ async fn held_log_has_a_bound_and_goes_when_the_disk_runs_full() {
 async fn no_snapshot_older_than_requested_is_served() {
     let scene = Scene::new();
     let old = scene.write(10);
-    assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), old);
+    assert_eq!(scene.serve(0, 0, 0).await.unwrap().made.index, old);
     let new = scene.write(10);
-    assert_eq!(scene.serve(0, 0, old).await.unwrap().index(), old, "a fresh one that will do");
+    assert_eq!(scene.serve(0, 0, old).await.unwrap().made.index, old, "a fresh one that will do");
     assert_eq!(rejection(scene.serve(old, 1, old + 1).await).code(), tonic::Code::NotFound);
     assert_eq!(
         rejection(scene.serve_to(Role::Replica, 0, 0, old + 1).await).code(),
         tonic::Code::Unavailable,
         "too soon"
     );
-    assert_eq!(scene.serve(0, 0, old + 1).await.unwrap().index(), new);
+    assert_eq!(scene.serve(0, 0, old + 1).await.unwrap().made.index, new);
     assert_eq!(rejection(scene.serve(0, 0, new + 1).await).code(), tonic::Code::Unavailable);
 }
 
@@ -163,7 +163,7 @@ async fn a_file_that_a_revoked_voter_signed_is_served_to_nobody() {
     assert!(reading.next_chunk().is_err(), "what its reader fetches is worth nothing");
     assert_eq!(rejection(scene.serve(0, 0, 0).await).code(), tonic::Code::Unavailable, "nobody vouches for the state");
     let new = scene.write(1);
-    assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), new);
+    assert_eq!(scene.serve(0, 0, 0).await.unwrap().made.index, new);
 }
 
 #[tokio::test]
@@ -176,12 +176,12 @@ async fn a_disk_without_room_makes_no_file_and_reports_it() {
     assert!(refused.message().contains("has no room for a snapshot"), "{refused}");
     assert_eq!(scene.on_disk(), 0);
     scene.free.store(2 * SNAPSHOT_RESERVE_BYTES, Ordering::Relaxed);
-    let made = scene.serve(0, 0, 0).await.unwrap().index();
+    let made = scene.serve(0, 0, 0).await.unwrap().made.index;
     // An older file that is new enough is better than none.
     scene.write(10);
     scene.clock.pass(SNAPSHOT_REUSE_MS);
     scene.free.store(SNAPSHOT_RESERVE_BYTES, Ordering::Relaxed);
-    assert_eq!(scene.serve(0, 0, 0).await.unwrap().index(), made);
+    assert_eq!(scene.serve(0, 0, 0).await.unwrap().made.index, made);
 }
 
 #[tokio::test]
@@ -232,7 +232,7 @@ async fn a_replica_ends_no_snapshot_that_is_being_read() {
     assert!(reading.next_chunk().unwrap().is_some());
     assert_eq!(rejection(unread.pop().unwrap()).code(), tonic::Code::Unavailable);
     let newest = scene.write(10);
-    assert_eq!(scene.serve(0, 0, newest).await.unwrap().index(), newest, "a voter does not wait");
+    assert_eq!(scene.serve(0, 0, newest).await.unwrap().made.index, newest, "a voter does not wait");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
 use super::hash::Space;
+use crate::files::unless_missing;
 use crate::limits::{
     SIMULATED_VALUE_FILE_BYTES, VALUE_BUFFER_BYTES, VALUE_FILE_BYTES_MAX, VALUE_FILE_BYTES_MIN, VALUE_FILE_PART,
     VALUE_FILES_MAX, WASTE_FILES, WASTE_PERCENT_MAX,
@@ -159,11 +160,8 @@ impl ValueFiles {
         for number in numbers {
             // Closed after the lock is released: closing frees the file's blocks, and readers must not wait for that.
             let _file = self.open.write().remove(&number);
-            match fs::remove_file(self.path(number)) {
-                // The directory of a replaced state is removed as a whole.
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            // The directory of a replaced state is removed as a whole.
+            unless_missing(fs::remove_file(self.path(number)))?;
         }
         Ok(())
     }

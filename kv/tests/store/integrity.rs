@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use cinnabar_kv::local::ReadError;
 use cinnabar_kv::log::LogPoint;
-use cinnabar_kv::replica::TailEnd;
+use cinnabar_kv::replica::{Reader, TailEnd};
 use cinnabar_kv::state::hash::{Space, digest};
 use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::{Entry, Frame, StateHash};
-use cinnabar_runtime::Role;
+use cinnabar_runtime::{Env, Role};
 use futures::StreamExt;
 use tokio::sync::watch;
 
@@ -98,7 +98,7 @@ async fn a_state_that_contradicts_a_checkpoint_is_not_served_until_another_is_fe
         until("it stops serving", || replica.local.check_serving().is_err()).await;
         assert!(matches!(replica.local.get(b"key/0000"), Err(ReadError::Wrong)));
         let mut shown = 0;
-        let scanned = replica.replica.reader().scan(b"key/", |_, _| {
+        let scanned = Reader::new(replica.local.clone(), Env::system().clock).scan(b"key/", |_, _| {
             shown += 1;
             true
         });

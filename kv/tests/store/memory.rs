@@ -5,7 +5,6 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use cinnabar_kv::limits::INSTALL_MEMORY_BYTES_MAX;
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::store::{Engine, SledEngine};
@@ -19,6 +18,9 @@ use crate::child;
 static ALLOCATOR: Allocator = Allocator;
 
 const MIB: u64 = 1024 * 1024;
+/// Memory that an install may use in addition to the process's memory before it: with 230 MiB of records of 1 KiB, and
+/// with 1 GiB if `STATE_MIB=1024`. The index of the engine's pages grows with the number of records, and is included.
+const INSTALL_MEMORY_BYTES_MAX: u64 = 64 * MIB;
 
 /// A line of this process's status, in bytes: `VmRSS` now, `VmHWM` at its highest.
 fn memory(name: &str) -> u64 {

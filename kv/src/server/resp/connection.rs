@@ -43,7 +43,7 @@ enum Stop {
 impl<S: Source> Connection<S> {
     /// Creates a connection.
     pub(super) fn new(stream: UnixStream, session: Session<S>) -> Self {
-        Self { stream, input: BytesMut::new(), parser: Parser::new(), reply: Reply::default(), session }
+        Self { stream, input: BytesMut::new(), parser: Parser::default(), reply: Reply::default(), session }
     }
 
     /// Serves the client until the connection ends.

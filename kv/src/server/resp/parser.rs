@@ -96,11 +96,6 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Creates a parser at the start of a command.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Searches for a command at the start of `input`, and returns its length; none while bytes are missing.
     ///
     /// After `None`, the next call needs the same bytes and more; after `Some(n)`, it needs the bytes after the first

@@ -204,7 +204,7 @@ impl Copy {
         if on_disk {
             shutdown.spawn(keep(local.clone(), replica.clone(), shutdown.clone()));
         }
-        Ok(Self { local, reader: replica.reader() })
+        Ok(Self { reader: Reader::new(local.clone(), env.clock.clone()), local })
     }
 
     /// Reads every key twice, to fill the cache.

@@ -11,7 +11,7 @@ type Commands = Vec<Vec<Vec<u8>>>;
 
 /// Feeds `bytes` in pieces, as a connection does; returns the commands, and the error if there was one.
 fn feed<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> (Commands, Option<ProtocolError>) {
-    let (mut parser, mut buffer, mut commands) = (Parser::new(), Vec::new(), Vec::new());
+    let (mut parser, mut buffer, mut commands) = (Parser::default(), Vec::new(), Vec::new());
     for piece in pieces {
         buffer.extend_from_slice(piece);
         let mut at = 0;
@@ -101,7 +101,7 @@ fn a_command_that_comes_byte_by_byte_is_scanned_once() {
     // A megabyte in single bytes: reading all of it each time would take half a trillion steps.
     let key = vec![b'k'; ARG_BYTES_MAX - 1];
     let bytes = encode(&vec![&key[..]; 15]);
-    let (mut parser, last) = (Parser::new(), bytes.len());
+    let (mut parser, last) = (Parser::default(), bytes.len());
     for end in 1..last {
         assert_eq!(parser.next(&bytes[..end]), Ok(None));
     }
