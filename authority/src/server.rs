@@ -256,7 +256,7 @@ async fn serve(
     let actor = actor(&caller, session.as_deref());
     Span::current().record("caller", actor).record("zone", zone.map(|zone| zone.to_string()));
     spend(&api, route, &caller)?;
-    let query = Query::parse(parts.uri.query().unwrap_or_default())?;
+    let query = Query::parse(parts.uri.query().unwrap_or_default(), route.query)?;
     let (body, _turn) = if route.body.is_some() {
         check_media_type(&parts.headers)?;
         let (bytes, turn) = api.bodies.read(body, &caller, source, &*api.env.clock).await?;

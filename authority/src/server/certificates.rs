@@ -60,10 +60,9 @@ fn parse(request: &Request, replaces: bool) -> Result<Upload, Problem> {
     })
 }
 
-pub(super) async fn create(mut request: Request) -> Reply<Uploaded> {
+pub(super) async fn create(request: Request) -> Reply<Uploaded> {
     let zone = request.zone()?;
     let dry_run = request.query.flag("dry_run")?;
-    request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request, false)? };
     let uploaded = request.api.uploads.create_or_complete(&request.actor(), &zone, upload).await?;
     if dry_run {
@@ -73,26 +72,23 @@ pub(super) async fn create(mut request: Request) -> Reply<Uploaded> {
     Answer::created(&uploaded, location)
 }
 
-pub(super) async fn replace(mut request: Request) -> Reply<Uploaded> {
+pub(super) async fn replace(request: Request) -> Reply<Uploaded> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
     let dry_run = request.query.flag("dry_run")?;
-    request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request, true)? };
     Answer::ok(&request.api.uploads.replace_or_complete(&request.actor(), &zone, &id, upload).await?)
 }
 
-pub(super) async fn deploy(mut request: Request) -> Reply<Deployed> {
+pub(super) async fn deploy(request: Request) -> Reply<Deployed> {
     let zone = request.zone()?;
     let dry_run = request.query.flag("dry_run")?;
-    request.query.finish()?;
     let upload = Upload { dry_run, ..parse(&request, false)? };
     Answer::ok(&request.api.uploads.deploy(&request.actor(), &zone, upload).await?)
 }
 
-pub(super) async fn offer(mut request: Request) -> Reply<Offer> {
+pub(super) async fn offer(request: Request) -> Reply<Offer> {
     let (zone, uploads) = (request.zone()?, request.api.uploads.clone());
     let dry_run = request.query.flag("dry_run")?;
-    request.query.finish()?;
     let PrewrapRequest { certificate, policy, id, deploy: is_deployment } = request.json()?;
     let upload = Upload { certificate, policy, dry_run, ..Upload::default() };
     let replaces = match id {
@@ -108,13 +104,11 @@ pub(super) async fn offer(mut request: Request) -> Reply<Offer> {
 
 pub(super) async fn undo(request: Request) -> Reply<Undone> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    request.query.finish()?;
     Answer::ok(&request.api.uploads.undo(&request.actor(), &zone, &id).await?)
 }
 
 pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    request.query.finish()?;
     let mut view = request.api.uploads.get(&zone, &id).await?;
     view.active_on = request.api.machines.as_ref().and_then(|machines| machines.active_on(&zone, &id));
     Answer::ok(&with_warnings(&request.api, vec![view]).await?[0])
@@ -122,7 +116,6 @@ pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {
 
 pub(super) async fn delete(request: Request) -> Reply<Deleted> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    request.query.finish()?;
     Answer::ok(&request.api.uploads.delete(&request.actor(), &zone, &id).await?)
 }
 
@@ -136,10 +129,9 @@ pub(super) async fn list_all(request: Request) -> Reply<CertificatePage> {
     answer(request, None).await
 }
 
-async fn answer(mut request: Request, zone: Option<&ZoneId>) -> Reply<CertificatePage> {
+async fn answer(request: Request, zone: Option<&ZoneId>) -> Reply<CertificatePage> {
     let paging = request.query.paging()?;
     let days = request.query.number("expiring_days", 0, EXPIRING_DAYS_MAX)?;
-    request.query.finish()?;
     let expiring_s = days.map(|days| request.api.env.clock.unix_ms() / 1000 + days * DAY_S);
     let (certificates, total) = page(&request.api.uploads, zone, expiring_s, paging).await?;
     let certificates = with_warnings(&request.api, certificates).await?;

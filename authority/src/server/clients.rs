@@ -33,7 +33,6 @@ pub(super) async fn add(request: Request) -> Reply<ClientView> {
     let name = name.parse().map_err(|error| invalid("name", format!("{error}.")))?;
     let zones = names(&zones, "zones", CLIENT_ZONES_MAX)?;
     let data_centers = names(&data_centers, "data_centers", CLIENT_DATA_CENTERS_MAX)?;
-    request.query.finish()?;
     let (fingerprint, not_after_s) = of_client(&certificate, request.api.zones.env.clock.unix_ms() / 1_000)?;
     let client = Client { fingerprint, name, zones, data_centers, not_after_s };
     let view = request.api.zones.add_client(&request.actor(), client).await?;
@@ -41,13 +40,11 @@ pub(super) async fn add(request: Request) -> Reply<ClientView> {
 }
 
 pub(super) async fn list(request: Request) -> Reply<ClientList> {
-    request.query.finish()?;
     Answer::ok(&ClientList { clients: request.api.zones.clients() })
 }
 
 pub(super) async fn remove(request: Request) -> Reply<ClientRemoved> {
     let id = request.name::<CertId>("client")?;
-    request.query.finish()?;
     request.api.zones.remove_client(&request.actor(), &id).await?;
     Answer::ok(&ClientRemoved { id, deleted: true })
 }

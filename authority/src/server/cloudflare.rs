@@ -103,7 +103,6 @@ fn now_s(request: &Request) -> u64 {
 pub(super) async fn create(request: Request) -> Reply<Envelope<CertificateResult>> {
     let (zone, now_s) = (request.zone()?, now_s(&request));
     let CreateRequest { certificate, private_key, policy, bundle_method } = CreateRequest::parse(&request.body)?;
-    request.query.finish()?;
     let asked = Upload {
         certificate: Some(certificate),
         private_key: Some(private_key),
@@ -124,7 +123,6 @@ pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>>
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
     let now_s = now_s(&request);
     let EditRequest { certificate, private_key, policy, bundle_method } = EditRequest::parse(&request.body)?;
-    request.query.finish()?;
     let asked = Upload { certificate, private_key, ..upload(policy, bundle_method) };
     let replaced = request.api.uploads.replace(&request.actor(), &zone, &id, asked).await;
     let advised = replaced.map_err(|problem| match problem.code() {
@@ -136,15 +134,13 @@ pub(super) async fn edit(request: Request) -> Reply<Envelope<CertificateResult>>
 
 pub(super) async fn get(request: Request) -> Reply<Envelope<CertificateResult>> {
     let (zone, id, now_s) = (request.zone()?, request.name::<CertId>("certificate")?, now_s(&request));
-    request.query.finish()?;
     let view = request.api.uploads.get(&zone, &id).await?;
     Answer::ok(&Envelope::done(shown(view, now_s)))
 }
 
-pub(super) async fn list(mut request: Request) -> Reply<Envelope<Vec<CertificateResult>>> {
+pub(super) async fn list(request: Request) -> Reply<Envelope<Vec<CertificateResult>>> {
     let (zone, now_s) = (request.zone()?, now_s(&request));
     let paging = request.query.paging()?;
-    request.query.finish()?;
     let (views, total) = page(&request.api.uploads, Some(&zone), None, paging).await?;
     let results = views.into_iter().map(|view| shown(view, now_s)).collect();
     Answer::ok(&Envelope::page(results, paging, total))
@@ -152,7 +148,6 @@ pub(super) async fn list(mut request: Request) -> Reply<Envelope<Vec<Certificate
 
 pub(super) async fn delete(request: Request) -> Reply<Envelope<DeleteResult>> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    request.query.finish()?;
     let deleted = request.api.uploads.delete(&request.actor(), &zone, &id).await?;
     let result = DeleteResult { id: deleted.id };
     Answer::ok(&Envelope { messages: vec![before(&deleted.before)], ..Envelope::done(result) })
@@ -173,6 +168,5 @@ pub(super) async fn verify_token(request: Request) -> Reply<Envelope<TokenStatus
     let Caller::Zone(token) = &request.caller else { return Err(not_found("token")) };
     let expires_on = expires_on(token.expires_ms);
     let result = TokenStatus { id: token.token.clone(), status: "active", expires_on };
-    request.query.finish()?;
     Answer::ok(&Envelope::done(result))
 }

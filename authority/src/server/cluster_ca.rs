@@ -16,20 +16,17 @@ fn cluster_ca(api: &Api) -> Result<&Arc<ClusterCa>, Problem> {
 
 /// `GET /v1/ca`
 pub(super) async fn status(request: Request) -> Reply<CaView> {
-    request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.view())
 }
 
 /// `POST /v1/ca:start`
 pub(super) async fn start(request: Request) -> Reply<CaView> {
     let CaRequest { hurried, stolen } = request.json()?;
-    request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.start(&request.actor(), hurried, stolen).await?)
 }
 
 /// `POST /v1/ca:cancel`
 pub(super) async fn cancel(request: Request) -> Reply<CaView> {
-    request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.cancel(&request.actor()).await?)
 }
 
@@ -44,6 +41,5 @@ pub(super) async fn finish(request: Request) -> Reply<CaView> {
             return Err(Problem::new(Code::InvalidField, detail).at("/force"));
         }
     };
-    request.query.finish()?;
     Answer::ok(&cluster_ca(&request.api)?.finish(&request.actor(), forced).await?)
 }

@@ -37,7 +37,6 @@ fn view(caller: &Caller, session: &Session) -> SessionView {
 
 /// `GET /v1/session`
 pub(super) async fn current(request: Request) -> Reply<SessionAnswer> {
-    request.query.finish()?;
     let session = request.api.session(&request.headers);
     Answer::ok(&SessionAnswer { session: session.map(|(caller, session)| view(&caller, &session)) })
 }
@@ -45,7 +44,6 @@ pub(super) async fn current(request: Request) -> Reply<SessionAnswer> {
 /// `POST /v1/session`: with a token, a link, or the certificate of the connection.
 pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
     let SignIn { token, link } = request.json()?;
-    request.query.finish()?;
     let (credential, refused) = match (token, link) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(Code::ExclusiveFields, "Send a token or a link; not both.").at("/link"));
@@ -79,7 +77,6 @@ pub(super) async fn sign_in(request: Request) -> Reply<SessionAnswer> {
 
 /// `DELETE /v1/session`
 pub(super) async fn sign_out(request: Request) -> Reply<SessionAnswer> {
-    request.query.finish()?;
     request.api.sessions.sign_out(&request.headers);
     let answer = Answer::ok(&SessionAnswer { session: None })?;
     Ok(answer.header(header::SET_COOKIE, browser::set_cookie("", Duration::ZERO)))
@@ -87,7 +84,6 @@ pub(super) async fn sign_out(request: Request) -> Reply<SessionAnswer> {
 
 /// `POST /v1/session_links`
 pub(super) async fn link(request: Request) -> Reply<SessionLink> {
-    request.query.finish()?;
     let credential = match callers::token(&request.headers) {
         Ok(Some(token)) => Credential::token(token),
         _ => request.peer.as_ref().and_then(Credential::certificate),

@@ -39,7 +39,6 @@ pub(super) fn machine_ids<'a>(names: impl Iterator<Item = &'a str>) -> Result<BT
 /// `POST /v1/enrol`: a token and a signing request for a certificate.
 pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
     let EnrolRequest { token, csr } = request.json()?;
-    request.query.finish()?;
     let (machine, issued) = machines(&request.api)?.enrol(token.expose(), csr.as_bytes()).await?;
     let network = request.api.app.get().map(|app| {
         let inventory = app.inventory.load();
@@ -54,7 +53,6 @@ pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
 pub(super) async fn token(request: Request) -> Reply<MachineToken> {
     let operator = request.operator();
     let machine = machine_id(&request.json::<MachineTokenRequest>()?.machine, "/machine")?;
-    request.query.finish()?;
     let machines = machines(&request.api)?;
     let grant = match &request.caller {
         Caller::Provisioner(provisioner) => machines.first_token(provisioner, &machine).await?,
@@ -65,10 +63,8 @@ pub(super) async fn token(request: Request) -> Reply<MachineToken> {
 }
 
 /// `GET /v1/machines`
-pub(super) async fn list(mut request: Request) -> Reply<MachinePage> {
-    let after = request.query.take("after");
-    request.query.finish()?;
-    let after = after.map(|text| machine_id(&text, "")).transpose()?;
+pub(super) async fn list(request: Request) -> Reply<MachinePage> {
+    let after = request.query.get("after").map(|text| machine_id(text, "")).transpose()?;
     let page = machines(&request.api)?.list(after.as_ref(), MACHINES_PAGE);
     let next = (page.len() == MACHINES_PAGE).then(|| page.last().map(|machine| machine.id.clone()));
     Answer::ok(&MachinePage { machines: page, next: next.flatten() })
@@ -77,7 +73,6 @@ pub(super) async fn list(mut request: Request) -> Reply<MachinePage> {
 /// `POST /v1/machines:revoke`
 pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
     let RevocationRequest { machines: ids, policy: filter, reason, dry_run } = request.json()?;
-    request.query.finish()?;
     let selection = match (ids.is_empty(), filter) {
         (false, None) => {
             let parsed = ids.iter().enumerate().map(|(n, id)| machine_id(id, format!("/machines/{n}")));
@@ -95,7 +90,6 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
 
 /// `GET /v1/data_centers`
 pub(super) async fn data_centers(request: Request) -> Reply<DataCenterList> {
-    request.query.finish()?;
     let inventory = request.api.policies().inventory();
     let record_index = request.api.uploads.publisher.record_index().read();
     let mut counts: BTreeMap<&DataCenterId, (u32, u32)> = BTreeMap::new();
@@ -119,7 +113,6 @@ async fn set_state(request: Request, drains: bool) -> Reply<Drained> {
     if force.is_some() && !drains {
         return Err(unknown("force"));
     }
-    request.query.finish()?;
     let id: DataCenterId = name.parse().map_err(|_| not_found("data center"))?;
     let machines = machines(&request.api)?;
     let done = match drains {
@@ -151,7 +144,6 @@ fn shown(schema: &Schema) -> BTreeMap<String, LabelView> {
 
 /// `GET /v1/schema`: the labels, and those that some live machine does not have yet.
 pub(super) async fn schema(request: Request) -> Reply<AttributeSchema> {
-    request.query.finish()?;
     let (version, schema, missing) = request.api.policies().schema()?;
     Answer::ok(&AttributeSchema { version: version.get(), labels: shown(&schema), not_issued_everywhere: missing })
 }
@@ -159,7 +151,6 @@ pub(super) async fn schema(request: Request) -> Reply<AttributeSchema> {
 /// `POST /v1/schema:check`: would this schema file be accepted?
 pub(super) async fn check_schema(request: Request) -> Reply<SchemaChecked> {
     let SchemaFile { schema: text } = request.json()?;
-    request.query.finish()?;
     let refused = |error: &dyn std::fmt::Display| Problem::new(Code::InvalidField, format!("{error}.")).at("/schema");
     let fresh = Schema::from_toml(&text).map_err(|error| refused(&error))?;
     let (_, old, _) = request.api.policies().schema()?;

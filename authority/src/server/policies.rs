@@ -15,7 +15,6 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     };
     let PolicyRequest { policy, acknowledge, details: wants_details } = request.json()?;
     let text = policy.unwrap_or_default();
-    request.query.finish()?;
     let acknowledged = acknowledged(&acknowledge)?;
     let policies = request.api.policies().clone();
     let decided = request.api.uploads.blocking(move |_| {

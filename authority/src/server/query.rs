@@ -1,4 +1,4 @@
-//! The parameters of a request's query. Handlers take them one by one, and one that nobody takes is an error.
+//! The parameters of a request's query. One that its route does not list is an error.
 
 use cinnabar_authority_api::http::Paging;
 use percent_encoding::percent_decode_str;
@@ -6,16 +6,16 @@ use percent_encoding::percent_decode_str;
 use super::cloudflare_types::paging;
 use crate::problem::{Code, Problem, echo};
 
-/// Parameters that are not taken yet.
+/// Names and values of the parameters.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads a query, the text after `?`.
+    /// Reads a query, the text after `?`, that may have the `known` parameters.
     ///
     /// # Errors
-    /// `invalid-field` when it is not UTF-8 or contains a parameter twice.
-    pub fn parse(text: &str) -> Result<Self, Problem> {
+    /// `invalid-field` when it is not UTF-8, or contains a parameter twice or an unknown one.
+    pub fn parse(text: &str, known: &[&str]) -> Result<Self, Problem> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for part in text.split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -29,33 +29,35 @@ impl Query {
             }
             pairs.push((name, value));
         }
+        if let Some((name, _)) = pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) {
+            return Err(Problem::new(Code::InvalidField, format!("There is no parameter `{}` here.", echo(name))));
+        }
         Ok(Self(pairs))
     }
 
-    /// Takes a parameter.
-    pub fn take(&mut self, name: &str) -> Option<String> {
-        let at = self.0.iter().position(|(held, _)| held == name)?;
-        Some(self.0.swap_remove(at).1)
+    /// The value of a parameter.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(held, _)| held == name).map(|(_, value)| value.as_str())
     }
 
-    /// Takes `true` or `false`; an absent parameter is false.
+    /// Reads `true` or `false`; an absent parameter is false.
     ///
     /// # Errors
     /// `invalid-field`.
-    pub fn flag(&mut self, name: &'static str) -> Result<bool, Problem> {
-        match self.take(name).as_deref() {
+    pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
+        match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(_) => Err(Problem::new(Code::InvalidField, format!("The parameter `{name}` must be true or false."))),
         }
     }
 
-    /// Takes a whole number within bounds.
+    /// Reads a whole number within bounds.
     ///
     /// # Errors
     /// `invalid-field`.
-    pub fn number(&mut self, name: &'static str, least: u64, most: u64) -> Result<Option<u64>, Problem> {
-        let Some(text) = self.take(name) else { return Ok(None) };
+    pub fn number(&self, name: &'static str, least: u64, most: u64) -> Result<Option<u64>, Problem> {
+        let Some(text) = self.get(name) else { return Ok(None) };
         match text.parse() {
             Ok(number) if (least..=most).contains(&number) => Ok(Some(number)),
             _ => {
@@ -65,27 +67,12 @@ impl Query {
         }
     }
 
-    /// Takes the two parameters of lists.
+    /// Reads the two parameters of lists.
     ///
     /// # Errors
     /// `invalid-field`.
-    pub fn paging(&mut self) -> Result<Paging, Problem> {
-        let (page, per_page) = (self.take("page"), self.take("per_page"));
-        paging(page.as_deref(), per_page.as_deref())
-    }
-
-    /// Checks that no parameter is left.
-    ///
-    /// # Errors
-    /// `invalid-field`, for the first parameter that is left.
-    pub fn finish(&self) -> Result<(), Problem> {
-        match self.0.first() {
-            None => Ok(()),
-            Some((name, _)) => {
-                let detail = format!("There is no parameter `{}` here.", echo(name));
-                Err(Problem::new(Code::InvalidField, detail))
-            }
-        }
+    pub fn paging(&self) -> Result<Paging, Problem> {
+        paging(self.get("page"), self.get("per_page"))
     }
 }
 
@@ -94,20 +81,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_taken_and_none_is_left_over() {
-        let mut query = Query::parse("page=2&per_page=5&dry_run=true&&").unwrap();
+    fn parameters_are_read_and_unknown_ones_are_refused() {
+        let parse = |text: &str| Query::parse(text, &["page", "per_page", "dry_run", "days", "a"]);
+        let query = parse("page=2&per_page=5&dry_run=true&&").unwrap();
         let paging = query.paging().unwrap();
         assert_eq!((paging.page, paging.per_page, query.flag("dry_run").unwrap()), (2, 5, true));
-        assert!(!query.flag("dry_run").unwrap());
-        query.finish().unwrap();
-        assert!(Query::parse("dryrun=true").unwrap().finish().is_err());
+        assert!(!query.flag("all").unwrap());
+        assert!(parse("dryrun=true").is_err());
         for bad in ["a=1&a=2", "a=%ff"] {
-            assert_eq!(Query::parse(bad).unwrap_err().code(), Code::InvalidField, "{bad}");
+            assert_eq!(parse(bad).unwrap_err().code(), Code::InvalidField, "{bad}");
         }
-        let number = |text| Query::parse(text).unwrap().number("days", 1, 9);
+        let number = |text| parse(text).unwrap().number("days", 1, 9);
         assert_eq!((number("days=9").unwrap(), number("").unwrap()), (Some(9), None));
         assert!(["days=0", "days=10", "days=x", "days="].into_iter().all(|text| number(text).is_err()));
-        assert!(Query::parse("dry_run=yes").unwrap().flag("dry_run").is_err());
-        assert!(Query::parse("page=0").unwrap().paging().is_err());
+        assert!(parse("dry_run=yes").unwrap().flag("dry_run").is_err());
+        assert!(parse("page=0").unwrap().paging().is_err());
     }
 }

@@ -32,7 +32,6 @@ fn hostnames(texts: &[String]) -> Result<Vec<Hostname>, Problem> {
 
 pub(super) async fn create(request: Request) -> Reply<Requested> {
     let zone = request.zone()?;
-    request.query.finish()?;
     let KeyPairRequest { hostnames: names, policy, served_by, acknowledge, acme, replaces } = request.json()?;
     let hostnames = hostnames(&names)?;
     let replaces = replaces.map(|id| id.parse().map_err(|_| not_found("certificate").at("/replaces"))).transpose()?;
@@ -41,9 +40,8 @@ pub(super) async fn create(request: Request) -> Reply<Requested> {
     Answer::created(&made, format!("/v1/zones/{zone}/requests/{}", made.request.id))
 }
 
-pub(super) async fn list(mut request: Request) -> Reply<RequestPage> {
+pub(super) async fn list(request: Request) -> Reply<RequestPage> {
     let (zone, paging) = (request.zone()?, request.query.paging()?);
-    request.query.finish()?;
     let ids = Vec::from_iter(request.api.uploads.request_ids(&zone)?);
     let mut requests = Vec::new();
     for id in &ids[paging.range(ids.len())] {
@@ -58,13 +56,11 @@ pub(super) async fn list(mut request: Request) -> Reply<RequestPage> {
 
 pub(super) async fn get(request: Request) -> Reply<RequestView> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("request")?);
-    request.query.finish()?;
     Answer::ok(&request.api.uploads.get_request(&zone, &id).await?)
 }
 
 pub(super) async fn delete(request: Request) -> Reply<RequestDeleted> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("request")?);
-    request.query.finish()?;
     let index = request.api.uploads.cancel(&request.actor(), &zone, &id).await?;
     Answer::ok(&RequestDeleted { id, deleted: true, index })
 }

@@ -10,7 +10,6 @@ use crate::problem::{Code, Problem};
 /// `POST /v1/history`
 pub(super) async fn take(request: Request) -> Reply<StoreTaken> {
     let StoreRequest { store_id } = request.json()?;
-    request.query.finish()?;
     let store_id: StoreId = store_id
         .parse()
         .map_err(|_| Problem::new(Code::InvalidField, "A store id has 32 hexadecimal digits.").at("/store_id"))?;

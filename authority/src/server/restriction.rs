@@ -17,7 +17,6 @@ fn restrictions(api: &Api) -> Result<&Arc<Restrictions>, Problem> {
 
 /// `GET /v1/restriction`
 pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
-    request.query.finish()?;
     let restriction = restrictions(&request.api)?.current();
     let pending = pending(&request.api.uploads.publisher.record_index().read());
     Answer::ok(&RestrictionStatus { restriction, customer_keys_left: pending.customer_keys })
@@ -26,14 +25,12 @@ pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
 /// `PUT /v1/restriction`
 pub(super) async fn restrict(request: Request) -> Reply<Restricted> {
     let RestrictionRequest { policy: text, acknowledge, dry_run } = request.json()?;
-    request.query.finish()?;
     let acknowledged = acknowledged(&acknowledge)?;
     Answer::ok(&restrictions(&request.api)?.set(&request.actor(), &text, acknowledged, dry_run).await?)
 }
 
 /// `DELETE /v1/restriction`
-pub(super) async fn lift(mut request: Request) -> Reply<Restricted> {
+pub(super) async fn lift(request: Request) -> Reply<Restricted> {
     let dry_run = request.query.flag("dry_run")?;
-    request.query.finish()?;
     Answer::ok(&restrictions(&request.api)?.lift(&request.actor(), dry_run).await?)
 }

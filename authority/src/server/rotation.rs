@@ -21,7 +21,6 @@ fn rotations(api: &Api) -> Result<&Arc<Rotations>, Problem> {
 
 /// `GET /v1/rotation`
 pub(super) async fn status(request: Request) -> Reply<RotationStatus> {
-    request.query.finish()?;
     Answer::ok(&rotations(&request.api)?.status())
 }
 
@@ -29,7 +28,6 @@ pub(super) async fn status(request: Request) -> Reply<RotationStatus> {
 pub(super) async fn start(request: Request) -> Reply<RotationStatus> {
     let RotationRequest { because, machines, dry_run } = request.json()?;
     let machines = machine_ids(machines.iter().map(String::as_str))?;
-    request.query.finish()?;
     let because = match (because.as_str(), machines.is_empty()) {
         ("routine", true) => Because::Routine,
         ("compromised", true) => Because::Compromised,
@@ -66,14 +64,12 @@ pub(super) async fn change(request: Request) -> Reply<RotationStatus> {
     if let Some(unused) = machine.map(|_| "machine").or(force.map(|_| "force")) {
         return Err(unknown(unused));
     }
-    request.query.finish()?;
     Answer::ok(&rotations(&request.api)?.change(&request.actor(), change).await?)
 }
 
 /// `POST /v1/rotation:record_key`
 pub(super) async fn replace_record_key(request: Request) -> Reply<RotationStatus> {
     let RecordKeyRequest { at_once } = request.json()?;
-    request.query.finish()?;
     let signers = request.api.signers.get();
     let signers = signers.ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))?;
     signers.replace(&request.actor(), at_once).await?;
@@ -82,10 +78,9 @@ pub(super) async fn replace_record_key(request: Request) -> Reply<RotationStatus
 
 /// `GET /v1/exposed_keys`: keys that may be known to the holder of the machines in the query, to a holder of the system
 /// secret keys, or to anyone because of whom keys were replaced.
-pub(super) async fn exposed_keys(mut request: Request) -> Reply<ExposedKeys> {
+pub(super) async fn exposed_keys(request: Request) -> Reply<ExposedKeys> {
     let (machines, all, after) =
-        (request.query.take("machines"), request.query.flag("all")?, request.query.take("after"));
-    request.query.finish()?;
+        (request.query.get("machines"), request.query.flag("all")?, request.query.get("after"));
     let after = after.map(|text| {
         let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not from an earlier response.");
         RecordKey::parse(text.as_bytes()).map_err(wrong)

@@ -53,7 +53,7 @@ pub struct Route {
     pub summary: &'static str,
     /// Name of the schema of its body, if it reads one.
     pub body: Option<&'static str>,
-    /// Parameters of its query.
+    /// Parameters of its query; others are refused.
     pub query: &'static [&'static str],
     /// Does it answer 201?
     pub creates: bool,
@@ -396,8 +396,7 @@ pub fn labels() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 /// `GET /v1/openapi.json`: the file that `tests/openapi.rs` generates from the table, without its white space.
-async fn description(request: Request) -> Reply<Map<String, Value>> {
-    request.query.finish()?;
+async fn description(_: Request) -> Reply<Map<String, Value>> {
     // Anyone may request it at any rate: it is built once, and all answers share its bytes.
     static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
         let document: Value = include_str!("../../openapi.json").parse().expect("the file is generated JSON");

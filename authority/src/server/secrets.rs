@@ -37,7 +37,6 @@ fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
 
 pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
-    request.query.finish()?;
     let SecretUpload { secret, policy, acknowledge, compromised } = request.json()?;
     let upload = Upload { policy, policy_pointer: "/policy", acknowledge, compromised, ..Upload::default() };
     let (decision, index) =
@@ -62,16 +61,14 @@ fn view(record_index: &RecordIndex, zone: &ZoneId, name: &SecretName, policy: &P
 pub(super) async fn get(request: Request) -> Reply<SecretView> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
     let record_index = request.api.uploads.publisher.record_index().clone();
-    request.query.finish()?;
     let record_index = record_index.read();
     let policy = record_index.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
     Answer::ok(&view(&record_index, &zone, &name, policy))
 }
 
-pub(super) async fn list(mut request: Request) -> Reply<SecretPage> {
+pub(super) async fn list(request: Request) -> Reply<SecretPage> {
     let zone = request.zone()?;
     let paging = request.query.paging()?;
-    request.query.finish()?;
     let record_index = request.api.uploads.publisher.record_index().read();
     if !record_index.zones().contains_key(&zone) {
         return Err(not_found("zone"));
@@ -85,6 +82,5 @@ pub(super) async fn list(mut request: Request) -> Reply<SecretPage> {
 
 pub(super) async fn delete(request: Request) -> Reply<Deleted> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
-    request.query.finish()?;
     Answer::ok(&request.api.uploads.delete_secret(&request.actor(), &zone, &name).await?)
 }

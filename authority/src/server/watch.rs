@@ -14,7 +14,6 @@ fn unready() -> Problem {
 
 /// `GET /v1/alarms`
 pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
-    request.query.finish()?;
     let found = request.api.watch.get().ok_or_else(unready)?.alarms();
     let unrotated = unrotated(&request.api.uploads.publisher.record_index().read());
     Answer::ok(&AlarmsAnswer { alarms: found.lines(), unrotated, found })
@@ -22,7 +21,6 @@ pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
 
 /// `GET /v1/canaries`
 pub(super) async fn canaries(request: Request) -> Reply<Shares> {
-    request.query.finish()?;
     let canaries = request.api.canaries.get().ok_or_else(unready)?.clone();
     Answer::ok(&request.api.uploads.blocking(move |_| Ok(canaries.shares())).await?)
 }
@@ -30,7 +28,6 @@ pub(super) async fn canaries(request: Request) -> Reply<Shares> {
 /// `POST /v1/inventory:reload`
 pub(super) async fn reload_inventory(request: Request) -> Reply<Reloaded> {
     let ReloadRequest { confirm, dry_run } = request.json()?;
-    request.query.finish()?;
     let app = request.api.app.get().ok_or_else(unready)?;
     Answer::ok(&reload(app, &request.actor(), confirm.as_deref(), dry_run).await?)
 }

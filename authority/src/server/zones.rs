@@ -24,15 +24,13 @@ fn limits(sent: Option<LimitsRequest>) -> Result<LimitsChange, Problem> {
 pub(super) async fn add(request: Request) -> Reply<ZoneView> {
     let NewZone { id, domains, limits: sent } = request.json()?;
     let limits = limits(sent)?;
-    request.query.finish()?;
     let id = id.parse().map_err(|error| Problem::new(Code::InvalidField, format!("{error}.")).at("/id"))?;
     let view = request.api.zones.add(&request.actor(), id, &domains, limits).await?;
     Answer::created(&view, format!("/v1/zones/{}", view.id))
 }
 
-pub(super) async fn list(mut request: Request) -> Reply<ZonePage> {
+pub(super) async fn list(request: Request) -> Reply<ZonePage> {
     let paging = request.query.paging()?;
-    request.query.finish()?;
     let mut zones = request.api.zones.list();
     let total = zones.len();
     let zones: Vec<_> = zones.drain(paging.range(total)).collect();
@@ -41,7 +39,6 @@ pub(super) async fn list(mut request: Request) -> Reply<ZonePage> {
 
 pub(super) async fn get(request: Request) -> Reply<ZoneView> {
     let zone = request.zone()?;
-    request.query.finish()?;
     Answer::ok(&request.api.zones.get(&zone)?)
 }
 
@@ -49,14 +46,12 @@ pub(super) async fn change(request: Request) -> Reply<ZoneView> {
     let zone = request.zone()?;
     let ZoneChange { domains, limits: sent } = request.json()?;
     let limits = limits(sent)?;
-    request.query.finish()?;
     let domains = (!domains.is_empty()).then_some(domains.as_slice());
     Answer::ok(&request.api.zones.change(&request.actor(), &zone, domains, limits).await?)
 }
 
 pub(super) async fn remove(request: Request) -> Reply<Removed> {
     let zone = request.zone()?;
-    request.query.finish()?;
     request.api.zones.remove(&request.actor(), &zone).await?;
     Answer::ok(&Removed { id: zone.into(), deleted: true })
 }
@@ -66,20 +61,17 @@ pub(super) async fn create_token(request: Request) -> Reply<NewToken> {
     let TokenRequest { name, expires_in_s } = request.json()?;
     let name = name.unwrap_or_default();
     let life_s = within(expires_in_s, &["expires_in_s"], 1, TOKEN_LIFE_S_MAX)?;
-    request.query.finish()?;
     let made = request.api.zones.create_token(&operator, &zone, &name, life_s).await?;
     Answer::created(&made, format!("/v1/zones/{zone}/tokens/{}", made.view.id))
 }
 
 pub(super) async fn list_tokens(request: Request) -> Reply<TokenList> {
     let zone = request.zone()?;
-    request.query.finish()?;
     Answer::ok(&TokenList { tokens: request.api.zones.tokens(&zone)? })
 }
 
 pub(super) async fn revoke_token(request: Request) -> Reply<Removed> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("token")?);
-    request.query.finish()?;
     request.api.zones.revoke_token(&request.actor(), &zone, &id).await?;
     Answer::ok(&Removed { id: id.into(), deleted: true })
 }
@@ -89,19 +81,16 @@ pub(super) async fn create_operator_token(request: Request) -> Reply<NewToken> {
     let TokenRequest { name, expires_in_s } = request.json()?;
     let name = name.ok_or_else(|| missing("name"))?;
     let life_s = within(expires_in_s, &["expires_in_s"], 1, TOKEN_LIFE_S_MAX)?;
-    request.query.finish()?;
     let made = request.api.zones.create_operator_token(&operator, &name, life_s).await?;
     Answer::created(&made, format!("/v1/operator_tokens/{}", made.view.id))
 }
 
 pub(super) async fn list_operator_tokens(request: Request) -> Reply<TokenList> {
-    request.query.finish()?;
     Answer::ok(&TokenList { tokens: request.api.zones.operator_tokens()? })
 }
 
 pub(super) async fn revoke_operator_token(request: Request) -> Reply<Removed> {
     let id = request.name::<CertId>("token")?;
-    request.query.finish()?;
     request.api.zones.revoke_operator_token(&request.actor(), &id).await?;
     Answer::ok(&Removed { id: id.into(), deleted: true })
 }

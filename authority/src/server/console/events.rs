@@ -35,7 +35,6 @@ struct Events {
 
 /// `GET /v1/events`
 pub async fn stream(request: Request) -> Reply<String> {
-    request.query.finish()?;
     let session = request.session.ok_or_else(|| not_found("session").hint("`POST /v1/session` begins one."))?;
     let permits = request.api.sessions.admit_stream(&session);
     let events = Events { api: request.api, session, permits, version: None, intervals: 0 };

@@ -61,9 +61,8 @@ struct NodeView {
 pub struct Voters(Mutex<Option<(Instant, Vec<NodeView>)>>);
 
 /// `GET /v1/nodes`
-pub async fn list(mut request: Request) -> Reply<NodePage> {
-    let after = request.query.take("after").map(|text| machine_id(&text, "")).transpose()?;
-    request.query.finish()?;
+pub async fn list(request: Request) -> Reply<NodePage> {
+    let after = request.query.get("after").map(|text| machine_id(text, "")).transpose()?;
     let unready = || Problem::new(Code::Unavailable, "Machines are not served here.");
     let machines = request.api.machines.clone().ok_or_else(unready)?;
     let mut nodes = match request.api.app.get().filter(|_| after.is_none()) {

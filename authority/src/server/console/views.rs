@@ -47,7 +47,6 @@ struct Preset {
 
 /// `GET /v1/map`
 pub async fn map(request: Request) -> Reply<WorldMap> {
-    request.query.finish()?;
     let (regions, inventory) = (request.api.policies().regions_of_all()?, request.api.policies().inventory());
     let ids: Vec<DataCenterId> = regions.keys().cloned().collect();
     let silent = request.api.machines.as_ref().map(|machines| machines.silent(&ids)).unwrap_or_default();
@@ -81,12 +80,11 @@ struct RoundTripView {
 }
 
 /// `GET /v1/round_trips`
-pub async fn round_trips(mut request: Request) -> Reply<RoundTripPage> {
-    let after = request.query.take("after").unwrap_or_default();
-    request.query.finish()?;
+pub async fn round_trips(request: Request) -> Reply<RoundTripPage> {
+    let after = request.query.get("after").unwrap_or_default();
     let (measured, inventory) = (request.api.policies().measured(), request.api.policies().inventory());
     let mut pairs: Vec<RoundTripView> = Vec::new();
-    for from in inventory.data_centers.values().filter(|center| center.id.as_str() > after.as_str()) {
+    for from in inventory.data_centers.values().filter(|center| center.id.as_str() > after) {
         if pairs.len() >= ROUND_TRIPS_PAGE {
             let next = pairs.last().map(|last| last.from.clone());
             return Answer::ok(&RoundTripPage { pairs, next });
@@ -109,7 +107,6 @@ pub struct AuditPage {
 
 /// `GET /v1/audit`
 pub async fn audit(request: Request) -> Reply<AuditPage> {
-    request.query.finish()?;
     let audit = request.api.uploads.audit.clone();
     let entries = blocking(move || audit.newest()).await.map_err(|error| internal("the audit log", &error))?;
     let entries = entries.map_err(|error| {
