@@ -257,7 +257,7 @@ async fn serve(
     Span::current().record("caller", actor).record("zone", zone.map(|zone| zone.to_string()));
     spend(&api, route, &caller)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default(), route.query)?;
-    let (body, _turn) = if route.body.is_some() {
+    let (body, _turn) = if route.has_body {
         check_media_type(&parts.headers)?;
         let (bytes, turn) = api.bodies.read(body, &caller, source, &*api.env.clock).await?;
         (bytes, Some(turn))
@@ -298,7 +298,7 @@ fn admit(
 ) -> Result<(Caller, Option<Arc<Session>>), Rejection> {
     let (headers, peer) = (&parts.headers, parts.extensions.get::<PeerInfo>());
     let is_browser = browser::is_browser(headers);
-    if is_browser && route.id != "openApi" {
+    if is_browser && route.path != routes::DESCRIPTION {
         browser::check_origin(parts)?;
     }
     if route.allows(Kind::Anonymous) {

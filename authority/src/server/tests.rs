@@ -17,6 +17,7 @@ mod key_servers;
 mod lifecycle;
 mod machine_service;
 mod openapi;
+mod operations;
 mod policies;
 mod prewrapped;
 mod properties;

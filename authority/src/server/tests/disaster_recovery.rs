@@ -13,6 +13,7 @@ use cinnabar_runtime::ClusterId;
 use serde_json::json;
 
 use super::key_servers::at_home;
+use super::operations::Operation;
 use super::world::{NOW_S, Who, World, upload};
 use crate::machines::heal::Healer;
 use crate::records::follow::{Progress, apply};
@@ -369,10 +370,10 @@ async fn while_the_store_is_another_one_nobody_is_answered_and_nothing_is_writte
     assert!(guard.see(StoreId([1; 16]), None));
     guard.find(StoreId([2; 16]));
     let before = world.touched();
-    for route in ROUTES.iter().filter(|route| route.id != "openApi") {
+    for route in ROUTES.iter().filter(|route| Operation::of(route).id != "openApi") {
         let path = route.path.replace("{zone}", "shop").replace("{id}", &"0".repeat(32)).replace("{name}", "a");
         let answer = world.call(route.method, &path, Who::Operator, "{}").await;
-        let expected = if route.id == "takeStore" { 400 } else { 503 };
+        let expected = if Operation::of(route).id == "takeStore" { 400 } else { 503 };
         assert_eq!(answer.status, expected, "{} {}: {answer:?}", route.method, route.path);
     }
     assert!(head::sign(&world.api.uploads.publisher, &progress(100), NOW_S * 1_000).await.is_err());

@@ -1,7 +1,7 @@
 //! Generates `authority/openapi.json`, the description of the HTTP API in OpenAPI 3.1, and compares the file with it.
 //! With `UPDATE_OPENAPI=1`, [`the_openapi_file_matches_the_route_table`] rewrites the file.
 //!
-//! Operations come from the table of routes, schemas from the types of their requests and responses.
+//! Operations come from the routes and `operations.rs`, schemas from the types of their requests and responses.
 //!
 //! Invariant: the description has exactly the operations of the table and every problem code.
 
@@ -11,13 +11,14 @@ use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
+use super::operations::{Operation, SchemaOf};
 use crate::customers::zones::LIMITS_DEFAULT;
 use crate::limits::{BODY_BYTES_MAX, EXPIRING_DAYS_MAX, JSON_FIELDS_MAX};
 use crate::problem::{CONTENT_TYPE, Code, ProblemDetails};
 use crate::server::answers::Style;
 use crate::server::callers::Kind;
 use crate::server::cloudflare_types::Envelope;
-use crate::server::routes::{ROUTES, Route, SchemaOf};
+use crate::server::routes::{ROUTES, Route};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
 
@@ -48,7 +49,7 @@ fn document() -> Value {
     let native = rejection(CONTENT_TYPE, generator.subschema_for::<ProblemDetails>());
     let cloudflare = rejection("application/json", generator.subschema_for::<Envelope<()>>());
     let mut schemas = generator.take_definitions(true);
-    for (name, of) in ROUTES.iter().filter_map(|route| route.body.zip(route.request_schema)) {
+    for (name, of) in ROUTES.iter().filter_map(|route| Operation::of(route).body) {
         let schema = request_schema(name, of);
         assert!(schemas.insert(name.to_owned(), schema).is_none(), "two schemas are named {name}");
     }
@@ -79,7 +80,8 @@ fn document() -> Value {
 }
 
 fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
-    let Route { id, summary, body, response_schema, creates, query, .. } = *route;
+    let Route { response_schema, query, .. } = *route;
+    let Operation { id, summary, body, creates, .. } = *Operation::of(route);
     let style = Style::of(route.path);
     let mut parameters: Vec<Value> = ["zone", "id", "name"]
         .iter()
@@ -119,7 +121,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         "security": security(route),
         "parameters": parameters,
     });
-    if let Some(name) = body {
+    if let Some((name, _)) = body {
         let schema = json!({ "$ref": format!("#/components/schemas/{name}") });
         operation["requestBody"] = json!({ "required": true, "content": { "application/json": { "schema": schema } } });
     }
@@ -131,10 +133,10 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
 fn statuses(route: &Route) -> Vec<u16> {
     let mut statuses = vec![400, 404, 405, 413, 500, 503];
     // An enrolling machine has its credentials in the body.
-    if !route.allows(Kind::Anonymous) || route.body.is_some() {
+    if !route.allows(Kind::Anonymous) || route.has_body {
         statuses.extend([401, 403, 429]);
     }
-    if route.body.is_some() {
+    if route.has_body {
         statuses.extend([408, 415, 422]);
     }
     if route.method != "GET" {
@@ -240,8 +242,8 @@ fn every_route_and_every_code_is_described() {
     assert_eq!(described, ROUTES.len());
     for route in ROUTES.iter() {
         let operation = &paths[route.path][route.method.to_lowercase()];
-        assert_eq!(operation["requestBody"].is_object(), route.body.is_some(), "{}", route.id);
-        assert!(operation["responses"].as_object().unwrap().len() > 5, "{}", route.id);
+        assert_eq!(operation["requestBody"].is_object(), route.has_body, "{}", route.path);
+        assert!(operation["responses"].as_object().unwrap().len() > 5, "{}", route.path);
     }
     let types = document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"].as_array().unwrap();
     assert_eq!(types.len(), Code::ALL.len());

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use cinnabar_runtime::{PeerInfo, Revocation, Role};
 use serde_json::{Value, json};
 
+use super::operations::Operation;
 use super::world::{Answered, DAY_S, NOW_S, Who, World, operator, request, upload};
 use crate::customers::tokens::TokenMaker;
 use crate::limits::{
@@ -121,7 +122,7 @@ async fn a_session_has_fewer_rights_than_its_credential() {
         let cookie = world.sign_in(who).await;
         for (ids, is_allowed) in [(allowed, true), (refused, false)] {
             for id in ids.iter().flat_map(|ids| ids.split_whitespace()) {
-                let route = ROUTES.iter().find(|route| route.id == id).unwrap();
+                let route = ROUTES.iter().find(|route| Operation::of(route).id == id).unwrap();
                 let path = route.path.replace("{zone}", "shop").replace("{id}", &"0".repeat(32)).replace("{name}", "a");
                 // The connection's certificate adds nothing to the session's rights.
                 let answer = world.send(from_page(route.method, &path, Who::Operator, &cookie, "{}")).await;
@@ -304,7 +305,7 @@ async fn a_zone_that_signs_in_without_end_is_limited_and_keeps_its_session() {
 fn these_are_all_calls_of_sessions() {
     let allowed = |is_read: bool| {
         let routes = ROUTES.iter().filter(|route| route.allows_sessions() && (route.method == "GET") == is_read);
-        routes.map(|route| route.id).collect::<Vec<_>>().join(" ")
+        routes.map(|route| Operation::of(route).id).collect::<Vec<_>>().join(" ")
     };
     let changes = "checkPolicy createCertificate replaceCertificate deleteCertificate deployCertificate offerPrewrap \
                    undoReplacement createRequest deleteRequest putSecret deleteSecret cloudflareCreate cloudflareEdit \
