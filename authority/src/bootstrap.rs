@@ -120,8 +120,7 @@ impl<'a> Draft<'a> {
 
     fn place(self) -> Result<(), ProcessError> {
         refuse_if_there(self.out)?;
-        let parent = self.out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let placed = fs::rename(&self.path, self.out).and_then(|()| File::open(parent)?.sync_all());
+        let placed = fs::rename(&self.path, self.out).and_then(|()| File::open(file::directory(self.out))?.sync_all());
         placed.map_err(|error| failed(format!("{}: {error}", self.out.display())))
     }
 }

@@ -119,6 +119,6 @@ fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
     let secret = args.passphrase.source().read(&format!("the authority of {}", conf.cluster)).map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
     let build = Build { version: env!("CARGO_PKG_VERSION"), record_format: FORMAT };
-    runtime.block_on(process::serve(Env::system(), conf, secret, build))?;
+    runtime.block_on(process::serve(Env::system(), conf, secret, build, |_| {}))?;
     Ok(Value::Null)
 }

@@ -72,7 +72,7 @@ use crate::server::connections::Connections;
 use crate::server::https::{self, Https, HttpsFiles};
 use crate::server::machine_service::MachineService;
 use crate::server::renewal::Renewals;
-use crate::server::{self, Api};
+use crate::server::{self, Administration, Api};
 use crate::watch::Watch;
 use crate::watch::webhook::Webhook;
 
@@ -87,19 +87,12 @@ const REVOKED_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum age of a voter's last checkpoint while the authority reports that it is ready.
 const STORE_SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// Serves until it is asked to stop. `passphrase` opens the record-signing key.
+/// Serves until it is asked to stop. `passphrase` opens the record-signing key. Passes the running parts to `show`
+/// before the store is contacted, for observers within the process.
 ///
 /// # Errors
 /// [`ProcessError`] with its exit code.
-pub async fn serve(env: Env, conf: AuthorityConfig, passphrase: SecretBytes, build: Build) -> Result<(), ProcessError> {
-    serve_seen(env, conf, passphrase, build, |_| {}).await
-}
-
-/// Like [`serve`]; passes the running parts to `show` before the store is contacted, for observers within the process.
-///
-/// # Errors
-/// As [`serve`].
-pub async fn serve_seen(
+pub async fn serve(
     env: Env,
     conf: AuthorityConfig,
     passphrase: SecretBytes,
@@ -141,7 +134,9 @@ pub async fn serve_seen(
     shutdown.spawn(control.serve(local.clone(), shutdown.clone()));
     shutdown.spawn(tls.clone().watch(shutdown.clone()));
     let ca = Arc::new(Certifier::new(local.issuer.clone(), local.key_storage.clone()).map_err(failed)?);
-    let renewals = renew_certificates(&ca, &tls, &local.audit, &env, &shutdown);
+    let renewals = Renewals::new(ca.clone(), tls.clone(), local.audit.clone(), env.clone());
+    // Before the store is contacted, since voters refuse an expired certificate.
+    until_shutdown(&shutdown, renewals.clone().keep_own());
     let ports = Ports::bind(&conf, &env)?;
     let https = ports.customers.as_ref().map(|(_, https)| https.clone());
     if let Some(https) = https.clone() {
@@ -372,19 +367,17 @@ fn serve_callers(
     until_shutdown(shutdown, app.wrapping.clone().run());
     let api = Api::new(app.uploads.clone(), zones, Some(machines.clone()));
     keep_certificates(&api, &reports, ports.acme, shutdown);
-    let _ = (api.rotations.set(rotations), api.shutdown.set(shutdown.clone()));
     let (publisher, key_storage) = (app.publisher.clone(), app.key_storage.clone());
     let signers = Arc::new(Signers::new(publisher, key_storage, app.audit.clone(), app.env.clone()));
-    let _ = api.signers.set(signers.clone());
-    until_shutdown(shutdown, signers.run());
+    until_shutdown(shutdown, signers.clone().run());
     let cluster_ca = replace_ca(app, ca, &renewals, &reports, shutdown)?;
-    let _ = api.cluster_ca.set(cluster_ca);
-    let _ = api.restrictions.set(Arc::new(Restrictions::new(app.uploads.clone())));
+    let restrictions = Arc::new(Restrictions::new(app.uploads.clone()));
     let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
     until_shutdown(shutdown, api.canaries.get_or_init(|| Arc::new(canaries)).clone().run());
     let _ = (api.watch.set(watch_holders(app, reports, ports.webhook, shutdown)), api.app.set(app.clone()));
     let restore = Arc::new(Restore::new(app.clone(), progress));
-    let _ = api.restore.set(restore.clone());
+    let admin = Administration { restore: restore.clone(), rotations, signers, cluster_ca, restrictions };
+    let _ = (api.admin.set(admin), api.shutdown.set(shutdown.clone()));
     until_shutdown(shutdown, async move { restore.run().await });
     let router = server::router(api);
     if let (Some((listener, tls)), Some(conf)) = (ports.customers, &app.conf.customers) {
@@ -451,20 +444,6 @@ fn watch_holders(app: &App, reports: Arc<Reports>, webhook: Option<Webhook>, shu
         until_shutdown(shutdown, webhook.run(watch.notices()));
     }
     watch
-}
-
-/// Renews this process's certificate from now on. This starts before the store is contacted, since voters refuse an
-/// expired certificate.
-fn renew_certificates(
-    ca: &Arc<Certifier>,
-    tls: &Arc<Tls>,
-    audit: &Arc<Audit>,
-    env: &Env,
-    shutdown: &Shutdown,
-) -> Arc<Renewals> {
-    let renewals = Renewals::new(ca.clone(), tls.clone(), audit.clone(), env.clone());
-    until_shutdown(shutdown, renewals.clone().keep_own());
-    renewals
 }
 
 /// Ends tokens of revoked certificates, as long as this process runs.

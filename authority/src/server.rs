@@ -87,18 +87,10 @@ pub struct Api {
     pub zones: Arc<Zones>,
     /// Machines, if this process serves them.
     pub machines: Option<Arc<Machines>>,
-    /// Accepts restored stores, if this process does so.
-    pub restore: OnceLock<Arc<Restore>>,
-    /// Replaces the system keys, if this process does so.
-    pub rotations: OnceLock<Arc<Rotations>>,
-    /// Replaces the record-signing key, if this process does so.
-    pub signers: OnceLock<Arc<Signers>>,
+    /// Services for operators' changes of the whole system, if this process has them.
+    pub admin: OnceLock<Administration>,
     /// Gets certificates from the ACME CA, if one is configured.
     pub acme: OnceLock<Arc<Acme>>,
-    /// Replaces the cluster's CA, if this process does so.
-    pub cluster_ca: OnceLock<Arc<ClusterCa>>,
-    /// Restricts where keys may be used, if this process does so.
-    pub restrictions: OnceLock<Arc<Restrictions>>,
     /// Watches the holders of policies in use, if this process serves machines.
     pub watch: OnceLock<Arc<Watch>>,
     /// Keeps the canaries, if this process serves machines.
@@ -116,6 +108,20 @@ pub struct Api {
     unread: Admission<Client>,
     /// Pieces of answers to operators; separate, so that no customer can take their room.
     unread_by_operators: Admission<Client>,
+}
+
+/// Services for operators' changes of the whole system.
+pub struct Administration {
+    /// Accepts restored stores.
+    pub restore: Arc<Restore>,
+    /// Replaces the system keys.
+    pub rotations: Arc<Rotations>,
+    /// Replaces the record-signing key.
+    pub signers: Arc<Signers>,
+    /// Replaces the cluster's CA.
+    pub cluster_ca: Arc<ClusterCa>,
+    /// Restricts where keys may be used.
+    pub restrictions: Arc<Restrictions>,
 }
 
 /// An admitted request: its caller, path, query and body.
@@ -143,12 +149,8 @@ impl Api {
             uploads,
             zones,
             machines,
-            restore: OnceLock::new(),
-            rotations: OnceLock::new(),
-            signers: OnceLock::new(),
+            admin: OnceLock::new(),
             acme: OnceLock::new(),
-            cluster_ca: OnceLock::new(),
-            restrictions: OnceLock::new(),
             watch: OnceLock::new(),
             canaries: OnceLock::new(),
             app: OnceLock::new(),
@@ -167,6 +169,14 @@ impl Api {
         &self.uploads.policies
     }
 
+    fn admin(&self) -> Result<&Administration, Problem> {
+        self.admin.get().ok_or_else(not_served)
+    }
+
+    fn machines(&self) -> Result<&Arc<Machines>, Problem> {
+        self.machines.as_ref().ok_or_else(not_served)
+    }
+
     /// A random id for a request.
     fn request_id(&self) -> String {
         let mut id = [0; 8];
@@ -176,6 +186,11 @@ impl Api {
             Err(_) => "unnamed".to_owned(),
         }
     }
+}
+
+/// The problem for a service that [`Api`] was not given.
+fn not_served() -> Problem {
+    Problem::new(Code::Unavailable, "This call is not served here.")
 }
 
 /// The whole interface. Every request passes one table; there is no other way in.

@@ -11,21 +11,16 @@ use cinnabar_authority_api::schema::Label;
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
 use cinnabar_runtime::timestamp::rfc3339;
 
+use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
-use super::{Api, Request};
 use crate::input::fields::{missing, unknown};
 use crate::limits::UPSTREAMS_MAX;
-use crate::machines::{Machines, Selection};
+use crate::machines::Selection;
 use crate::problem::{Code, Problem, not_found};
 
 /// Machines on one page of their list.
 const MACHINES_PAGE: usize = 1_000;
-
-fn machines(api: &Api) -> Result<std::sync::Arc<Machines>, Problem> {
-    let unready = || Problem::new(Code::Unavailable, "Machines are not served here.");
-    api.machines.clone().ok_or_else(unready)
-}
 
 pub(super) fn machine_id(text: &str, pointer: impl Into<std::borrow::Cow<'static, str>>) -> Result<MachineId, Problem> {
     text.parse().map_err(|error| Problem::new(Code::InvalidField, format!("{error}.")).at(pointer))
@@ -39,7 +34,7 @@ pub(super) fn machine_ids<'a>(names: impl Iterator<Item = &'a str>) -> Result<BT
 /// `POST /v1/enrol`: a token and a signing request for a certificate.
 pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
     let EnrolRequest { token, csr } = request.json()?;
-    let (machine, issued) = machines(&request.api)?.enrol(token.expose(), csr.as_bytes()).await?;
+    let (machine, issued) = request.api.machines()?.enrol(token.expose(), csr.as_bytes()).await?;
     let network = request.api.app.get().map(|app| {
         let inventory = app.inventory.load();
         let upstreams = inventory.upstreams(&machine).iter().chain(&app.conf.voters).take(UPSTREAMS_MAX);
@@ -53,7 +48,7 @@ pub(super) async fn enrol(request: Request) -> Reply<Enrolled> {
 pub(super) async fn token(request: Request) -> Reply<MachineToken> {
     let operator = request.operator();
     let machine = machine_id(&request.json::<MachineTokenRequest>()?.machine, "/machine")?;
-    let machines = machines(&request.api)?;
+    let machines = request.api.machines()?;
     let grant = match &request.caller {
         Caller::Provisioner(provisioner) => machines.first_token(provisioner, &machine).await?,
         _ => machines.token(&operator?, &machine).await?,
@@ -65,7 +60,7 @@ pub(super) async fn token(request: Request) -> Reply<MachineToken> {
 /// `GET /v1/machines`
 pub(super) async fn list(request: Request) -> Reply<MachinePage> {
     let after = request.query.get("after").map(|text| machine_id(text, "")).transpose()?;
-    let page = machines(&request.api)?.list(after.as_ref(), MACHINES_PAGE);
+    let page = request.api.machines()?.list(after.as_ref(), MACHINES_PAGE);
     let next = (page.len() == MACHINES_PAGE).then(|| page.last().map(|machine| machine.id.clone()));
     Answer::ok(&MachinePage { machines: page, next: next.flatten() })
 }
@@ -85,7 +80,7 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
         }
         (true, None) => return Err(missing("machines")),
     };
-    Answer::ok(&machines(&request.api)?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
+    Answer::ok(&request.api.machines()?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
 }
 
 /// `GET /v1/data_centers`
@@ -114,7 +109,7 @@ async fn set_state(request: Request, drains: bool) -> Reply<Drained> {
         return Err(unknown("force"));
     }
     let id: DataCenterId = name.parse().map_err(|_| not_found("data center"))?;
-    let machines = machines(&request.api)?;
+    let machines = request.api.machines()?;
     let done = match drains {
         true => machines.drain(&request.actor(), &id, force.unwrap_or(false), dry_run).await?,
         false => machines.undrain(&request.actor(), &id, dry_run).await?,

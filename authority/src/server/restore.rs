@@ -13,6 +13,5 @@ pub(super) async fn take(request: Request) -> Reply<StoreTaken> {
     let store_id: StoreId = store_id
         .parse()
         .map_err(|_| Problem::new(Code::InvalidField, "A store id has 32 hexadecimal digits.").at("/store_id"))?;
-    let unready = || Problem::new(Code::Unavailable, "Restores are not served here.");
-    Answer::ok(&request.api.restore.get().ok_or_else(unready)?.take(&request.actor(), store_id).await?)
+    Answer::ok(&request.api.admin()?.restore.take(&request.actor(), store_id).await?)
 }

@@ -1,27 +1,21 @@
 //! The operators' calls that replace the system keys.
 
-use std::sync::Arc;
-
 use cinnabar_authority_api::http::{ExposedKeys, RecordKeyRequest, RotationChange, RotationRequest, RotationStatus};
 use cinnabar_authority_api::records::Because;
 use cinnabar_authority_api::{MachineId, RecordKey};
 
+use super::Request;
 use super::answers::{Answer, Reply};
 use super::machines::{machine_id, machine_ids};
-use super::{Api, Request};
 use crate::input::fields::{missing, unknown};
 use crate::limits::EXPOSED_PAGE_NAMES;
 use crate::problem::{Code, Problem};
 use crate::records::exposed::{Suspect, exposed};
-use crate::rotation::{Change, Rotations};
-
-fn rotations(api: &Api) -> Result<&Arc<Rotations>, Problem> {
-    api.rotations.get().ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))
-}
+use crate::rotation::Change;
 
 /// `GET /v1/rotation`
 pub(super) async fn status(request: Request) -> Reply<RotationStatus> {
-    Answer::ok(&rotations(&request.api)?.status())
+    Answer::ok(&request.api.admin()?.rotations.status())
 }
 
 /// `POST /v1/rotation:start`
@@ -32,9 +26,7 @@ pub(super) async fn start(request: Request) -> Reply<RotationStatus> {
         ("routine", true) => Because::Routine,
         ("compromised", true) => Because::Compromised,
         ("machines", false) => Because::Machines(machines.into_iter().collect()),
-        ("machines", true) => {
-            return Err(missing("machines"));
-        }
+        ("machines", true) => return Err(missing("machines")),
         ("routine" | "compromised", false) => {
             let detail = "Machines are named only when the rotation is because of them.";
             return Err(Problem::new(Code::ExclusiveFields, detail).at("/machines"));
@@ -44,7 +36,7 @@ pub(super) async fn start(request: Request) -> Reply<RotationStatus> {
             return Err(Problem::new(Code::InvalidField, detail).at("/because"));
         }
     };
-    Answer::ok(&rotations(&request.api)?.start(&request.actor(), because, dry_run).await?)
+    Answer::ok(&request.api.admin()?.rotations.start(&request.actor(), because, dry_run).await?)
 }
 
 /// `POST /v1/rotation:change`
@@ -64,16 +56,14 @@ pub(super) async fn change(request: Request) -> Reply<RotationStatus> {
     if let Some(unused) = machine.map(|_| "machine").or(force.map(|_| "force")) {
         return Err(unknown(unused));
     }
-    Answer::ok(&rotations(&request.api)?.change(&request.actor(), change).await?)
+    Answer::ok(&request.api.admin()?.rotations.change(&request.actor(), change).await?)
 }
 
 /// `POST /v1/rotation:record_key`
 pub(super) async fn replace_record_key(request: Request) -> Reply<RotationStatus> {
     let RecordKeyRequest { at_once } = request.json()?;
-    let signers = request.api.signers.get();
-    let signers = signers.ok_or_else(|| Problem::new(Code::Unavailable, "Rotations are not served here."))?;
-    signers.replace(&request.actor(), at_once).await?;
-    Answer::ok(&rotations(&request.api)?.status())
+    request.api.admin()?.signers.replace(&request.actor(), at_once).await?;
+    Answer::ok(&request.api.admin()?.rotations.status())
 }
 
 /// `GET /v1/exposed_keys`: keys that may be known to the holder of the machines in the query, to a holder of the system

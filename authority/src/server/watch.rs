@@ -2,32 +2,27 @@
 
 use cinnabar_authority_api::http::{AlarmsAnswer, ReloadRequest, Reloaded, Shares};
 
-use super::Request;
 use super::answers::{Answer, Reply};
+use super::{Request, not_served};
 use crate::app::reload::reload;
 use crate::machines::changes::unrotated;
-use crate::problem::{Code, Problem};
-
-fn unready() -> Problem {
-    Problem::new(Code::Unavailable, "Machines are not served here.")
-}
 
 /// `GET /v1/alarms`
 pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
-    let found = request.api.watch.get().ok_or_else(unready)?.alarms();
+    let found = request.api.watch.get().ok_or_else(not_served)?.alarms();
     let unrotated = unrotated(&request.api.uploads.publisher.record_index().read());
     Answer::ok(&AlarmsAnswer { alarms: found.lines(), unrotated, found })
 }
 
 /// `GET /v1/canaries`
 pub(super) async fn canaries(request: Request) -> Reply<Shares> {
-    let canaries = request.api.canaries.get().ok_or_else(unready)?.clone();
+    let canaries = request.api.canaries.get().ok_or_else(not_served)?.clone();
     Answer::ok(&request.api.uploads.blocking(move |_| Ok(canaries.shares())).await?)
 }
 
 /// `POST /v1/inventory:reload`
 pub(super) async fn reload_inventory(request: Request) -> Reply<Reloaded> {
     let ReloadRequest { confirm, dry_run } = request.json()?;
-    let app = request.api.app.get().ok_or_else(unready)?;
+    let app = request.api.app.get().ok_or_else(not_served)?;
     Answer::ok(&reload(app, &request.actor(), confirm.as_deref(), dry_run).await?)
 }

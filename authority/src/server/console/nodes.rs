@@ -23,7 +23,6 @@ use crate::app::App;
 use crate::config::VOTERS_MAX;
 use crate::limits::{NODES_PAGE, VOTER_STATUS_AGE_MAX, VOTER_STATUS_TIMEOUT};
 use crate::machines::Machines;
-use crate::problem::{Code, Problem};
 use crate::records::record_index::RecordIndex;
 use crate::server::Request;
 use crate::server::answers::{Answer, Reply};
@@ -63,8 +62,7 @@ pub struct Voters(Mutex<Option<(Instant, Vec<NodeView>)>>);
 /// `GET /v1/nodes`
 pub async fn list(request: Request) -> Reply<NodePage> {
     let after = request.query.get("after").map(|text| machine_id(text, "")).transpose()?;
-    let unready = || Problem::new(Code::Unavailable, "Machines are not served here.");
-    let machines = request.api.machines.clone().ok_or_else(unready)?;
+    let machines = request.api.machines()?.clone();
     let mut nodes = match request.api.app.get().filter(|_| after.is_none()) {
         Some(app) => request.api.voters.get(app).await,
         None => Vec::new(),

@@ -10,7 +10,7 @@ use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority::app::{App, Build};
 use cinnabar_authority::audit::AUDIT_FILE;
 use cinnabar_authority::config::{AuthorityConfig, IssuerSocket};
-use cinnabar_authority::process::serve_seen;
+use cinnabar_authority::process::serve;
 use cinnabar_authority_api::records::{FORMAT, Mode};
 use cinnabar_issuer::config::IssuerConfig;
 use cinnabar_issuer::key_storage::{CaSource, KeyStorage, NewSystem};
@@ -132,7 +132,7 @@ impl Authority {
                 cinnabar_issuer::server::run(env.clone(), issuer, SecretBytes::new(PASSPHRASE.to_vec()), "simulated");
             let (passphrase, build) =
                 (SecretBytes::new(PASSPHRASE.to_vec()), Build { version: "simulated", record_format: FORMAT });
-            let serving = serve_seen(env, conf, passphrase, build, |app| shown.show(app.clone()));
+            let serving = serve(env, conf, passphrase, build, |app| shown.show(app.clone()));
             window.end(tokio::select! { biased; ended = issuing => ended, ended = serving => ended });
         });
         let unsealing = unseal(self.issuer.data_dir.clone(), self.operator.clone());
