@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use cinnabar_runtime::file::{PRIVATE, read_bounded};
+use cinnabar_runtime::file::{PRIVATE, read_bounded, remove_if_there};
 
 use crate::digest::sha256;
 
@@ -41,10 +41,7 @@ pub fn settle(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let path = directory.join(HOME_FILE);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_there(&path)?;
     // Written in place, without a temporary file: a truncated file does no harm, because it matches no location.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(PRIVATE).open(&path)?;
     file.write_all(place(&file.metadata()?).as_bytes())?;

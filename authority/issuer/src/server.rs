@@ -212,10 +212,7 @@ impl Server {
         let name = call.name();
         let done = self.act(&format!("user {user}"), call).await;
         metrics::call(name, done.is_ok()).increment(1);
-        let answer = match done {
-            Ok(answer) => answer,
-            Err(problem) => Answer::Refused(calls::Rejection::from(&problem)),
-        };
+        let answer = done.unwrap_or_else(|problem| Answer::Refused(calls::Rejection::from(&problem)));
         timeout(CALLER_MAX, send::<ANSWER_BYTES_MAX>(&mut stream, &answer)).await?
     }
 
@@ -335,8 +332,7 @@ impl Server {
     async fn make_ca(&self, actor: &str, fresh: bool) -> Result<Answer, Problem> {
         self.approvals.check(&self.keys.key_storage, Approval::Ca, self.keys.env.clock.now())?;
         record_action(&self.audit, actor, "make CA", &"cluster CA", &[]).await?;
-        let made = self.ca.make_next(fresh).await?;
-        Ok(Answer::Ca { certificate_pem: made.certificate_pem, link_pem: made.link_pem })
+        self.ca.make_next(fresh).await.map(Answer::Ca)
     }
 
     /// Needs no separate approval: every new CA in this directory was created with one.

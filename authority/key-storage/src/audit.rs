@@ -26,14 +26,14 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use cinnabar_runtime::file::PRIVATE;
+use cinnabar_runtime::file::{PRIVATE, directory};
 use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use self::ends::{read_ends, set_aside};
+use self::ends::{read_ends, read_range, set_aside};
 pub use self::read::{Action, Verified, read_actions, verify};
 use crate::limits::{AUDIT_LINES_MAX, AUDIT_READ_BYTES_MAX};
 
@@ -541,8 +541,7 @@ impl Audit {
         let inner = self.inner.lock();
         inner.file.set_len(inner.written.length)?;
         inner.file.sync_all()?;
-        let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()
+        File::open(directory(&self.path))?.sync_all()
     }
 
     /// The newest lines on disk, the newest first: [`AUDIT_LINES_MAX`] at most, and fewer if they are long.
@@ -558,8 +557,8 @@ impl Audit {
             (inner.file.clone(), inner.synced)
         };
         let start = end.length.saturating_sub(AUDIT_READ_BYTES_MAX);
-        let mut bytes = vec![0; usize::try_from(end.length - start).expect("256 KiB at most")];
-        file.read_exact_at(&mut bytes, start).map_err(|source| AuditError::File { path: self.path.clone(), source })?;
+        let bytes = read_range(&file, start..end.length);
+        let bytes = bytes.map_err(|source| AuditError::File { path: self.path.clone(), source })?;
         let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').skip(usize::from(start > 0)).collect();
         // Nothing follows the last line end.
         lines.pop();

@@ -181,12 +181,7 @@ pub enum Answer {
     /// The call was refused.
     Refused(Rejection),
     /// A CA that can replace the present one.
-    Ca {
-        /// Its certificate, PEM.
-        certificate_pem: String,
-        /// Its link to the present one, PEM.
-        link_pem: String,
-    },
+    Ca(NextCa),
 }
 
 /// System secret keys that the issuer has.
@@ -240,7 +235,7 @@ pub enum Access {
 }
 
 /// A CA that can replace the present one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextCa {
     /// Its certificate, PEM.
     pub certificate_pem: String,

@@ -251,15 +251,8 @@ async fn answer(handler: &Arc<impl Handler>, mut stream: BoxIo, uid: u32) -> io:
     if uid != rustix::process::geteuid().as_raw() && uid != 0 {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {uid} is not allowed")));
     }
-    let mut line = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
-    let mut len = 0;
-    while len < line.len() && !line[..len].contains(&b'\n') {
-        match stream.read(&mut line[len..]).await? {
-            0 => break,
-            read => len += read,
-        }
-    }
-    let done = match serde_json::from_slice::<Request>(&line[..len]) {
+    let line = read_line(&mut stream).await?;
+    let done = match serde_json::from_slice::<Request>(&line) {
         Ok(request) => {
             let handler = handler.clone();
             let done = blocking(move || handler.execute(request, &format!("local user {uid}"))).await;
@@ -310,15 +303,22 @@ pub fn report(directory: &Path, request: &Request) -> Result<serde_json::Value, 
 pub async fn ask(directory: &Path, request: &Request) -> io::Result<Answer> {
     let (mut stream, _) = dial(&directory.join(SOCKET_FILE)).await?;
     stream.write_all(&to_line(request)?).await?;
-    let mut answer = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
+    let answer = timeout(CONNECTION_MAX, read_line(&mut stream)).await??;
+    serde_json::from_slice(&answer).map_err(io::Error::other)
+}
+
+/// Reads up to a line end, into a buffer that does not grow.
+async fn read_line(stream: &mut BoxIo) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut line = Zeroizing::new(vec![0; LINE_BYTES_MAX]);
     let mut len = 0;
-    while len < answer.len() {
-        match timeout(CONNECTION_MAX, stream.read(&mut answer[len..])).await?? {
+    while len < line.len() && !line[..len].contains(&b'\n') {
+        match stream.read(&mut line[len..]).await? {
             0 => break,
             read => len += read,
         }
     }
-    serde_json::from_slice(&answer[..len]).map_err(io::Error::other)
+    line.truncate(len);
+    Ok(line)
 }
 
 /// One line of JSON, in a buffer that does not grow: growing would leave a copy of its content in memory.

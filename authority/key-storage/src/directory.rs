@@ -23,12 +23,13 @@ use cinnabar_abe::{PublicKey, SecretBytes};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::Mode;
 use cinnabar_runtime::env::RngError;
+use cinnabar_runtime::file::PUBLIC;
 use cinnabar_runtime::pki::PkiError;
 use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{ClusterId, Rng};
 use parking_lot::Mutex;
 
-use self::files::{Directory, Public};
+use self::files::{CA_PEM, Directory, Public};
 use crate::problem::{Code, Problem, internal};
 
 /// Largest number of generations whose secret keys are in one directory: two in use, a few prepared or about to be
@@ -167,14 +168,9 @@ impl KeyDirectory {
     /// # Errors
     /// [`KeyStorageError::File`], [`KeyStorageError::Damaged`].
     pub fn open(path: &Path) -> Result<Self, KeyStorageError> {
-        let directory = Directory::at(path);
-        let public = directory.read_public()?;
-        Ok(Self {
-            files: directory,
-            current: ArcSwap::from_pointee(public.clone()),
-            public,
-            records_file: Mutex::default(),
-        })
+        let files = Directory::at(path);
+        let public = files.read_public()?;
+        Ok(Self { files, current: ArcSwap::from_pointee(public.clone()), public, records_file: Mutex::default() })
     }
 
     /// The cluster's name.
@@ -197,7 +193,7 @@ impl KeyDirectory {
     /// # Errors
     /// [`KeyStorageError::File`], [`KeyStorageError::Damaged`].
     pub fn ca_certificate_pem(&self) -> Result<String, KeyStorageError> {
-        self.files.read_ca_certificate()
+        self.files.read_pem(CA_PEM)
     }
 
     /// Stores the certificate (PEM) of the CA that issues, in the directory of a process that does not have its key.
@@ -205,10 +201,10 @@ impl KeyDirectory {
     /// # Errors
     /// [`KeyStorageError::File`].
     pub fn keep_ca_certificate(&self, pem: &str) -> Result<(), KeyStorageError> {
-        if self.files.read_ca_certificate()? == pem {
+        if self.ca_certificate_pem()? == pem {
             return Ok(());
         }
-        self.files.replace_ca_certificate(pem)
+        self.files.replace(CA_PEM, pem.as_bytes(), PUBLIC)
     }
 
     /// The system public key of a generation, if a record-signing key of this authority has signed it.

@@ -224,7 +224,7 @@ impl Remote {
     /// As [`Remote::policy_key`]; `approval-needed`.
     pub async fn make_ca(&self, fresh: bool) -> Result<NextCa, Problem> {
         match self.call(&Call::MakeCa { fresh }).await? {
-            Answer::Ca { certificate_pem, link_pem } => Ok(NextCa { certificate_pem, link_pem }),
+            Answer::Ca(next) => Ok(next),
             _ => Err(unexpected()),
         }
     }

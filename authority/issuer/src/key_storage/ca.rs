@@ -11,14 +11,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{FileKey, SEALED_FILE_BYTES_MAX, SealedFile};
 use cinnabar_key_storage::calls::NextCa;
 use cinnabar_runtime::Rng;
-use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
-use cinnabar_runtime::pki::{CertificateAuthority, PEM_BYTES_MAX, Validity};
+use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded};
+use cinnabar_runtime::pki::{CertificateAuthority, Validity};
 use cinnabar_runtime::random::generator;
 
 use super::{KeyStorage, KeyStorageError, Opener, Secret};
@@ -39,7 +38,7 @@ impl KeyStorage {
         let (file, file_key, _) = self.unlock_file(Secret::Ca, opener)?;
         let key = file_key.open(&file).map_err(|error| self.refused(Secret::Ca, error))?;
         *self.ca_file.lock() = Some(file_key);
-        let opened = self.certified(&key, &self.files.read_ca_certificate()?);
+        let opened = self.certified(&key, &self.ca_certificate_pem()?);
         let Err(KeyStorageError::Pki(_)) = &opened else { return opened };
         // The process ended after it had replaced the key, but before it had replaced the certificate.
         match self.read_next_ca()? {
@@ -75,7 +74,7 @@ impl KeyStorage {
         fresh: bool,
         rng: &dyn Rng,
     ) -> Result<NextCa, KeyStorageError> {
-        let present_pem = self.files.read_ca_certificate()?;
+        let present_pem = self.ca_certificate_pem()?;
         // If a process ended early, the files may still contain the CA that issues now.
         if let Some(next) = self.read_next_ca()?.filter(|next| next.certificate_pem != present_pem) {
             if !fresh {
@@ -90,11 +89,11 @@ impl KeyStorage {
         {
             let file_key = self.ca_file.lock();
             let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(&mut generator(rng)?, &key)?;
-            self.write_ca_file("ca.next.sealed", &sealed, PRIVATE)?;
+            self.files.replace("ca.next.sealed", &sealed, PRIVATE)?;
         }
         // The certificate is written last: if it exists, its key exists, too.
         let certificates = format!("{}{}", next.certificate_pem, next.link_pem);
-        self.write_ca_file("ca.next.pem", certificates.as_bytes(), PUBLIC)?;
+        self.files.replace("ca.next.pem", certificates.as_bytes(), PUBLIC)?;
         // The file must open before any record names its key.
         self.open_next_ca(&next)?;
         Ok(next)
@@ -105,7 +104,7 @@ impl KeyStorage {
     /// # Errors
     /// [`KeyStorageError::NoNextCa`]; as [`KeyStorage::use_next_ca`].
     pub fn check_next_ca(&self, certificate_pem: &str) -> Result<(), KeyStorageError> {
-        if self.files.read_ca_certificate()? == certificate_pem {
+        if self.ca_certificate_pem()? == certificate_pem {
             return Ok(());
         }
         self.open_next_ca(&self.next_ca(certificate_pem)?).map(drop)
@@ -120,13 +119,13 @@ impl KeyStorage {
     pub fn use_next_ca(&self, certificate_pem: &str, keep_last: bool) -> Result<CertificateAuthority, KeyStorageError> {
         let next = self.next_ca(certificate_pem)?;
         let opened = self.open_next_ca(&next)?;
-        let last = self.files.read_ca_certificate()?;
+        let last = self.ca_certificate_pem()?;
         match keep_last {
-            true if last != next.certificate_pem => self.write_ca_file("ca.last.pem", last.as_bytes(), PUBLIC)?,
+            true if last != next.certificate_pem => self.files.replace("ca.last.pem", last.as_bytes(), PUBLIC)?,
             true => {}
             false => self.forget_last_ca()?,
         }
-        let (from, to) = (self.ca_path("ca.next.sealed"), self.files.path(Secret::Ca));
+        let (from, to) = (self.files.file("ca.next.sealed"), self.files.path(Secret::Ca));
         match fs::rename(from, &to) {
             // An earlier attempt has already moved the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -142,7 +141,7 @@ impl KeyStorage {
     /// [`KeyStorageError::Damaged`], [`KeyStorageError::File`].
     pub fn drop_next_ca(&self, certificate_pem: &str) -> Result<(), KeyStorageError> {
         let found = self.next_ca(certificate_pem);
-        if matches!(found, Err(KeyStorageError::NoNextCa)) || self.files.read_ca_certificate()? == certificate_pem {
+        if matches!(found, Err(KeyStorageError::NoNextCa)) || self.ca_certificate_pem()? == certificate_pem {
             return Ok(());
         }
         found?;
@@ -171,10 +170,10 @@ impl KeyStorage {
     /// Replaces the file by one with the same key for other recipients. The next CA's key will be sealed to them, too.
     pub(super) fn replace_ca_file(&self, sealed: &[u8], file_key: FileKey) -> Result<(), KeyStorageError> {
         let mut known = self.ca_file.lock();
-        let present_pem = self.files.read_ca_certificate()?;
+        let present_pem = self.ca_certificate_pem()?;
         if self.read_next_ca()?.is_some_and(|next| next.certificate_pem != present_pem) {
             let problem = "it is about to replace ca.sealed: seal that to others once the new CA issues";
-            return Err(KeyStorageError::Damaged { path: self.ca_path("ca.next.sealed"), problem });
+            return Err(KeyStorageError::Damaged { path: self.files.file("ca.next.sealed"), problem });
         }
         self.files.replace_sealed(Secret::Ca, sealed)?;
         *known = Some(file_key);
@@ -183,8 +182,8 @@ impl KeyStorage {
 
     /// Writes the certificate and the link of the CA whose key is in `ca.sealed`.
     fn finish_ca(&self, next: &NextCa) -> Result<(), KeyStorageError> {
-        self.write_ca_file("ca.link.pem", next.link_pem.as_bytes(), PUBLIC)?;
-        self.write_ca_file("ca.pem", next.certificate_pem.as_bytes(), PUBLIC)?;
+        self.files.replace("ca.link.pem", next.link_pem.as_bytes(), PUBLIC)?;
+        self.files.replace("ca.pem", next.certificate_pem.as_bytes(), PUBLIC)?;
         self.remove_ca_file("ca.next.pem")
     }
 
@@ -195,12 +194,13 @@ impl KeyStorage {
 
     fn read_next_ca(&self) -> Result<Option<NextCa>, KeyStorageError> {
         let Some(text) = self.read_ca_file("ca.next.pem")? else { return Ok(None) };
-        let damaged = KeyStorageError::Damaged { path: self.ca_path("ca.next.pem"), problem: "not two certificates" };
+        let damaged =
+            KeyStorageError::Damaged { path: self.files.file("ca.next.pem"), problem: "not two certificates" };
         parse_next(&text).map(Some).ok_or(damaged)
     }
 
     fn open_next_ca(&self, next: &NextCa) -> Result<CertificateAuthority, KeyStorageError> {
-        let path = Some(self.ca_path("ca.next.sealed")).filter(|path| path.exists());
+        let path = Some(self.files.file("ca.next.sealed")).filter(|path| path.exists());
         // The next CA's key may have replaced the present one already.
         let path = path.unwrap_or_else(|| self.files.path(Secret::Ca));
         let bytes = read_bounded(&path, SEALED_FILE_BYTES_MAX);
@@ -212,28 +212,15 @@ impl KeyStorage {
         self.certified(&opened.ok_or(KeyStorageError::Damaged { path, problem })?, &next.certificate_pem)
     }
 
-    fn ca_path(&self, name: &str) -> PathBuf {
-        self.files.path(Secret::Ca).with_file_name(name)
-    }
-
     fn read_ca_file(&self, name: &str) -> Result<Option<String>, KeyStorageError> {
-        let path = self.ca_path(name);
-        match read_bounded(&path, PEM_BYTES_MAX) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(KeyStorageError::File { path, source }),
-            Ok(bytes) => {
-                String::from_utf8(bytes).map(Some).map_err(|_| KeyStorageError::Damaged { path, problem: "not text" })
-            }
+        match self.files.read_pem(name) {
+            Err(KeyStorageError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
         }
     }
 
-    fn write_ca_file(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), KeyStorageError> {
-        let path = self.ca_path(name);
-        write_synced(&path, bytes, mode, true).map_err(|source| KeyStorageError::File { path, source })
-    }
-
     fn remove_ca_file(&self, name: &str) -> Result<(), KeyStorageError> {
-        let path = self.ca_path(name);
+        let path = self.files.file(name);
         let removed = match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| File::open(path.parent().unwrap_or(&path))?.sync_all()),

@@ -34,8 +34,7 @@ pub(super) fn read_ends(
 ) -> Result<(u64, AuditHead), AuditError> {
     let failed = |source| AuditError::File { path: path.to_owned(), source };
     let damaged = |line, problem| AuditError::Damaged { path: path.to_owned(), line, problem };
-    let mut first = vec![0; usize::try_from(bytes.min(LINE_BYTES_MAX as u64)).expect("16 KiB at most")];
-    file.read_exact_at(&mut first, 0).map_err(failed)?;
+    let first = read_range(file, 0..bytes.min(LINE_BYTES_MAX as u64)).map_err(failed)?;
     let Some(end) = first.iter().position(|byte| *byte == b'\n') else {
         // There is no complete line. If the bytes can be part of a single line, a crash left them, and nothing was ever
         // acknowledged. Only a possible beginning of our own log is overwritten, because the path may be a mistake.
@@ -82,7 +81,7 @@ pub(super) fn read_ends(
     Ok((start + at as u64, last))
 }
 
-fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(range.end - range.start).expect("TAIL_BYTES at most")];
     file.read_exact_at(&mut bytes, range.start)?;
     Ok(bytes)

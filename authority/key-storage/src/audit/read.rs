@@ -59,10 +59,9 @@ pub struct Action {
 pub fn read_actions(path: &Path, mut take: impl FnMut(Action)) -> Result<(), AuditError> {
     let mut open: Option<Action> = None;
     walk(path, |line, _| {
-        let mut details = BTreeMap::new();
-        for (name, text) in &line.details {
-            details.insert(name.clone(), text.as_str().unwrap_or_default().to_owned());
-        }
+        let Line { time_ms, actor, action, subject, details, .. } = line;
+        let texts = details.into_iter().map(|(name, text)| (name, text.as_str().unwrap_or_default().to_owned()));
+        let mut details: BTreeMap<String, String> = texts.collect();
         let part = details.remove(PART);
         // `2 of 3` continues the entry that `1 of 3` began.
         if let (Some(action), true) = (&mut open, part.as_ref().is_some_and(|part| !part.starts_with("1 of "))) {
@@ -71,22 +70,14 @@ pub fn read_actions(path: &Path, mut take: impl FnMut(Action)) -> Result<(), Aud
             }
             return;
         }
-        let Line { time_ms, actor, action, subject, .. } = line;
-        let next = Action {
-            time_ms: *time_ms,
-            actor: actor.clone(),
-            action: action.clone(),
-            subject: subject.clone(),
-            details,
-        };
-        open.replace(next).into_iter().for_each(&mut take);
+        open.replace(Action { time_ms, actor, action, subject, details }).into_iter().for_each(&mut take);
     })?;
     open.into_iter().for_each(take);
     Ok(())
 }
 
 /// Checks every line and passes it on, with the log's head after it.
-fn walk(path: &Path, mut each: impl FnMut(&Line, &AuditHead)) -> Result<Verified, AuditError> {
+fn walk(path: &Path, mut each: impl FnMut(Line, &AuditHead)) -> Result<Verified, AuditError> {
     let failed = |source| AuditError::File { path: path.to_owned(), source };
     let mut reader = BufReader::new(File::open(path).map_err(failed)?);
     let mut verified = Verified { cluster: String::new(), head: AuditHead::NONE, cuts: 0, torn_bytes: 0 };
@@ -118,6 +109,6 @@ fn walk(path: &Path, mut each: impl FnMut(&Line, &AuditHead)) -> Result<Verified
             _ => {}
         }
         verified.head = head;
-        each(&line, &head);
+        each(line, &head);
     }
 }

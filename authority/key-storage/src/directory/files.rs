@@ -11,7 +11,7 @@ use cinnabar_abe::signature::{RecordSigningKey, RecordVerifyingKey, SIGNATURE_BY
 use cinnabar_abe::{PUBLIC_KEY_BYTES, PublicKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::{Mode, Signers};
-use cinnabar_runtime::file::{PRIVATE, PUBLIC, read_bounded, write_synced};
+use cinnabar_runtime::file::{self, PRIVATE, PUBLIC, read_bounded, write_synced};
 use cinnabar_runtime::pki::PEM_BYTES_MAX;
 use cinnabar_runtime::{ClusterId, codec};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use crate::failpoint;
 pub(crate) const ISSUER: &str = "issuer";
 pub(crate) const SERVE: &str = "serve";
 pub(crate) const PUBLIC_JSON: &str = "public.json";
-const CA_PEM: &str = "ca.pem";
+pub(super) const CA_PEM: &str = "ca.pem";
 /// Largest `public.json` in bytes. It contains every key that ever signed records, in hexadecimal digits.
 const PUBLIC_JSON_BYTES_MAX: usize = 64 * 1024;
 const SIGNERS_FORMAT: u8 = 1;
@@ -78,7 +78,8 @@ pub struct Public {
 struct PublicJson {
     format: u8,
     cluster: ClusterId,
-    mode: ModeWord,
+    #[serde(with = "ModeWord")]
+    mode: Mode,
     record_verifying_key: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signers: Option<String>,
@@ -86,8 +87,8 @@ struct PublicJson {
     signature: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Mode", rename_all = "lowercase")]
 enum ModeWord {
     Production,
     Demo,
@@ -111,13 +112,10 @@ impl Public {
     }
 
     fn json(&self, signature: Option<String>) -> PublicJson {
-        let mode = match self.mode {
-            Mode::Production => ModeWord::Production,
-            Mode::Demo => ModeWord::Demo,
-        };
+        let (cluster, mode) = (self.cluster.clone(), self.mode);
         let record_verifying_key = hex::encode(self.record_key.to_bytes());
         let signers = self.signers.as_ref().map(|signers| hex::encode(codec::encode(SIGNERS_FORMAT, signers)));
-        PublicJson { format: FORMAT, cluster: self.cluster.clone(), mode, record_verifying_key, signers, signature }
+        PublicJson { format: FORMAT, cluster, mode, record_verifying_key, signers, signature }
     }
 
     fn signed_bytes(&self) -> Vec<u8> {
@@ -136,10 +134,6 @@ impl Public {
         if json.format != FORMAT {
             return Err("another format");
         }
-        let mode = match json.mode {
-            ModeWord::Production => Mode::Production,
-            ModeWord::Demo => Mode::Demo,
-        };
         let mut key = [0; 32];
         hex::decode_to_slice(&json.record_verifying_key, &mut key).map_err(|_| "its key is not hexadecimal")?;
         let record_key = RecordVerifyingKey::from_bytes(&key).map_err(|_| "its key is not a verifying key")?;
@@ -149,7 +143,7 @@ impl Public {
         if signers.as_ref().is_some_and(|signers| signers.newest().key != key) {
             return Err("its key is not the newest of its signers");
         }
-        let public = Self { cluster: json.cluster, mode, record_key, signers, signature };
+        let public = Self { cluster: json.cluster, mode: json.mode, record_key, signers, signature };
         let verified = public.record_key.verify(PUBLIC_DOMAIN, &public.signed_bytes(), &public.signature);
         verified.map_err(|_| "its signature does not match its key: it was changed")?;
         Ok(public)
@@ -217,7 +211,7 @@ impl Directory {
         sealed: &[(Secret, Vec<u8>)],
     ) -> Result<(), KeyStorageError> {
         let failed = |source| KeyStorageError::File { path: path.to_owned(), source };
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let parent = file::directory(path);
         let name = path.file_name().ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
         let temporary = parent.join(format!(".{}.{}.init", name.to_string_lossy(), std::process::id()));
         let made = (|| {
@@ -253,6 +247,11 @@ impl Directory {
         })
     }
 
+    /// Path of the file with this name.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
     /// Path of a secret's file.
     pub fn path(&self, secret: Secret) -> PathBuf {
         self.0.join(name(secret))
@@ -277,24 +276,26 @@ impl Directory {
         Public::decode(&bytes).map_err(|problem| KeyStorageError::Damaged { path: self.0.join(PUBLIC_JSON), problem })
     }
 
+    /// Writes the file with this name in one step, or replaces it.
+    ///
+    /// # Errors
+    /// [`KeyStorageError::File`].
+    pub fn replace(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), KeyStorageError> {
+        let path = self.file(name);
+        write_synced(&path, bytes, mode, true).map_err(|source| KeyStorageError::File { path, source })
+    }
+
     pub(super) fn replace_public(&self, public: &Public) -> Result<(), KeyStorageError> {
-        let path = self.0.join(PUBLIC_JSON);
-        write_synced(&path, &public.encode(), PUBLIC, true).map_err(|source| KeyStorageError::File { path, source })
+        self.replace(PUBLIC_JSON, &public.encode(), PUBLIC)
     }
 
-    pub(super) fn replace_ca_certificate(&self, pem: &str) -> Result<(), KeyStorageError> {
-        let path = self.0.join(CA_PEM);
-        write_synced(&path, pem.as_bytes(), PUBLIC, true).map_err(|source| KeyStorageError::File { path, source })
-    }
-
-    /// Reads the CA's certificate, PEM.
+    /// Reads a file of certificates, PEM.
     ///
     /// # Errors
     /// [`KeyStorageError::File`], [`KeyStorageError::Damaged`].
-    pub fn read_ca_certificate(&self) -> Result<String, KeyStorageError> {
-        let bytes = self.read(CA_PEM, PEM_BYTES_MAX)?;
-        let problem = "not text";
-        String::from_utf8(bytes).map_err(|_| KeyStorageError::Damaged { path: self.0.join(CA_PEM), problem })
+    pub fn read_pem(&self, name: &str) -> Result<String, KeyStorageError> {
+        let bytes = self.read(name, PEM_BYTES_MAX)?;
+        String::from_utf8(bytes).map_err(|_| KeyStorageError::Damaged { path: self.file(name), problem: "not text" })
     }
 
     /// The public key of a generation, which the record-signing key has signed.
@@ -355,8 +356,7 @@ impl Directory {
     /// # Errors
     /// [`KeyStorageError::File`].
     pub fn replace_sealed(&self, secret: Secret, bytes: &[u8]) -> Result<(), KeyStorageError> {
-        let path = self.path(secret);
-        write_synced(&path, bytes, PRIVATE, true).map_err(|source| KeyStorageError::File { path, source })
+        self.replace(&name(secret), bytes, PRIVATE)
     }
 
     /// Checks that a secret's file on disk has these bytes.
@@ -393,15 +393,11 @@ impl Directory {
         public_key: &[u8],
         sealed: &[u8],
     ) -> Result<(), KeyStorageError> {
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| KeyStorageError::File { path, source }
+        let write = |path: PathBuf, bytes: &[u8], mode: u32| {
+            write_synced(&path, bytes, mode, false).map_err(|source| KeyStorageError::File { path, source })
         };
-        let (public, secret) = (self.0.join(public_name(generation)), self.path(Secret::System(generation)));
-        let write_public = || write_synced(&public, public_key, PUBLIC, false).map_err(failed(&public));
-        failpoint::step_now("write public key", write_public)?;
-        let write_secret = || write_synced(&secret, sealed, PRIVATE, false).map_err(failed(&secret));
-        failpoint::step_now("write secret key", write_secret)
+        failpoint::step_now("write public key", || write(self.file(&public_name(generation)), public_key, PUBLIC))?;
+        failpoint::step_now("write secret key", || write(self.path(Secret::System(generation)), sealed, PRIVATE))
     }
 
     pub(super) fn generations(&self) -> Result<Vec<Generation>, KeyStorageError> {

@@ -7,18 +7,20 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::seal::{FileKey, Recipient, SEALED_FILE_BYTES_MAX, SealedFile};
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::records::Signers;
 use cinnabar_runtime::Rng;
-use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
+use cinnabar_runtime::file::{PRIVATE, read_bounded};
 use cinnabar_runtime::random::generator;
 
 use super::files::Public;
 use super::{KeyDirectory, KeyStorageError, Opener, Secret};
+
+/// Name of the file of the next key.
+const NEXT_FILE: &str = "records.next";
 
 impl KeyDirectory {
     /// Opens the record-signing key, and checks that `public.json` is signed with it.
@@ -54,7 +56,7 @@ impl KeyDirectory {
     /// # Errors
     /// [`KeyStorageError::File`], [`KeyStorageError::Damaged`].
     pub fn next_records(&self) -> Result<Option<RecordSigningKey>, KeyStorageError> {
-        let path = self.next_path();
+        let path = self.files.file(NEXT_FILE);
         let bytes = match read_bounded(&path, SEALED_FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|source| KeyStorageError::File { path: path.clone(), source })?,
@@ -81,13 +83,13 @@ impl KeyDirectory {
         {
             let file_key = self.records_file.lock();
             let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(random, &next.to_bytes())?;
-            let path = self.next_path();
-            write_synced(&path, &sealed, PRIVATE, true).map_err(|source| KeyStorageError::File { path, source })?;
+            self.files.replace(NEXT_FILE, &sealed, PRIVATE)?;
         }
         // The file must open before any record names its key.
-        self.next_records()?
-            .filter(|read| *read == next)
-            .ok_or_else(|| KeyStorageError::Damaged { path: self.next_path(), problem: "it is not what was written" })
+        self.next_records()?.filter(|read| *read == next).ok_or_else(|| KeyStorageError::Damaged {
+            path: self.files.file(NEXT_FILE),
+            problem: "it is not what was written",
+        })
     }
 
     /// Stores the list of signing keys from the records. `newest` is the newest of them; if it is the next key in this
@@ -137,7 +139,7 @@ impl KeyDirectory {
             let problem = "the key was replaced concurrently: try again";
             return Err(self.files.damaged(Secret::Records, problem));
         }
-        let next = self.next_path();
+        let next = self.files.file(NEXT_FILE);
         if next.exists() {
             let problem = "it is about to replace records.sealed: try again in a moment";
             return Err(KeyStorageError::Damaged { path: next, problem });
@@ -147,14 +149,10 @@ impl KeyDirectory {
         Ok(())
     }
 
-    fn next_path(&self) -> PathBuf {
-        self.files.path(Secret::Records).with_extension("next")
-    }
-
     fn move_next(&self) -> Result<(), KeyStorageError> {
         let path = self.files.path(Secret::Records);
         let synced = || File::open(path.parent().unwrap_or(&path))?.sync_all();
-        let moved = fs::rename(self.next_path(), &path).and_then(|()| synced());
+        let moved = fs::rename(self.files.file(NEXT_FILE), &path).and_then(|()| synced());
         moved.map_err(|source| KeyStorageError::File { path, source })
     }
 
