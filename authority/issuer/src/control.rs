@@ -83,7 +83,7 @@ impl Context {
                 Opener::Operator(key) => format!("operator key {}", key.public_key().fingerprint()),
             };
             self.record(actor, "unseal", &[("seconds", &for_s), ("generations", &of), ("with", &with)])?;
-            self.key_storage.unseal_of(only, opener, time).map(drop).map_err(|error| error.to_string())
+            self.key_storage.unseal_of(only, opener, time).map_err(|error| error.to_string())
         })?;
         if is_approved {
             self.approvals.use_up(Approval::Unseal);

@@ -1,7 +1,7 @@
 //! Key storage of the issuer's secrets. Each is sealed in its own file, and is open for a limited time only.
 //!
 //! Flow: [`KeyStorage::init`] makes a system's secrets once; the issuer opens the cluster's CA ([`KeyStorage::ca`]); an
-//! operator unseals the system secret keys for a limited time ([`KeyStorage::unseal`]), the issuer uses them in
+//! operator unseals the system secret keys for a limited time ([`KeyStorage::unseal_of`]), the issuer uses them in
 //! [`KeyStorage::with_system_key`], and they are removed from memory automatically. A rotation adds a generation
 //! ([`KeyStorage::add_generation`]) and destroys an old one.
 //! Invariant: a system secret key is in memory only until its deadline, also if nobody uses it, and so are the keys
@@ -24,6 +24,7 @@ use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{Policy, PublicKey, SecretBytes, SystemSecretKey, setup};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::Mode;
+use cinnabar_key_storage::calls::State;
 use cinnabar_key_storage::directories;
 use cinnabar_key_storage::directory::files::{self, Directory, Public};
 use cinnabar_key_storage::directory::{KeyDirectory, UNSEAL_MAX};
@@ -33,8 +34,8 @@ use cinnabar_runtime::random::generator;
 use cinnabar_runtime::{Clock, ClusterId, Rng};
 use parking_lot::Mutex;
 
-pub use self::window::Status;
 use self::window::{OpenKey, Window};
+use crate::digest::sha256;
 
 /// Source of a new system's CA.
 #[derive(Debug, Clone, Copy)]
@@ -146,25 +147,12 @@ impl KeyStorage {
         Self { directory, ca_file: Mutex::default(), window: Arc::new(Window::new(clock)) }
     }
 
-    /// The generations whose secret keys are open, each with the result of `of` for its public key.
-    pub fn open_keys<T>(&self, of: impl Fn(&[u8]) -> T) -> Vec<(Generation, T)> {
-        self.window.keys().iter().map(|key| (key.generation, of(&key.public))).collect()
-    }
-
     // === System secret keys ===
-
-    /// Opens the system secret keys of every generation whose file opens; the log names the others. See
-    /// [`KeyStorage::unseal_of`].
-    ///
-    /// # Errors
-    /// As [`KeyStorage::unseal_of`], if no file opens.
-    pub fn unseal(&self, opener: Opener<'_>, time: Duration) -> Result<Status, KeyStorageError> {
-        self.unseal_of(None, opener, time)
-    }
 
     /// Opens the system secret key of one generation, or of all, for 1 s to [`UNSEAL_MAX`]; after that they are removed
     /// from memory automatically. For a key that is open already, the new deadline replaces the old one, also if it is
-    /// earlier. Other generations do not change. Call it inside a tokio runtime.
+    /// earlier. Other generations do not change. It fails only if no file opens; the log names the others. Call it
+    /// inside a tokio runtime.
     ///
     /// # Errors
     /// [`KeyStorageError::Window`], [`KeyStorageError::NoRuntime`], [`KeyStorageError::Rejected`],
@@ -175,7 +163,7 @@ impl KeyStorage {
         only: Option<Generation>,
         opener: Opener<'_>,
         time: Duration,
-    ) -> Result<Status, KeyStorageError> {
+    ) -> Result<(), KeyStorageError> {
         if !(Duration::from_secs(1)..=UNSEAL_MAX).contains(&time) {
             return Err(KeyStorageError::Window { asked: time });
         }
@@ -195,7 +183,8 @@ impl KeyStorage {
         for (generation, error) in refused {
             tracing::warn!(%generation, %error, "the system secret key of this generation stays sealed");
         }
-        Ok(self.window.open(keys, time, &runtime))
+        self.window.open(keys, time, &runtime);
+        Ok(())
     }
 
     /// Removes the system secret keys from memory now. A use that is under way ends first.
@@ -203,9 +192,14 @@ impl KeyStorage {
         self.window.close();
     }
 
-    /// State of the system secret keys, with the end of their time.
-    pub fn status(&self) -> Status {
-        self.window.status()
+    /// State of the system secret keys in this process. Reads the directory.
+    pub fn state(&self) -> State {
+        let here = self.generations().unwrap_or_default();
+        // Less than a millisecond still counts as open.
+        let whole_ms = |remaining: Duration| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1);
+        let remaining_ms = self.window.remaining().map_or(0, whole_ms);
+        let open = self.window.keys().iter().map(|key| (key.generation, sha256(&key.public))).collect();
+        State { remaining_ms, open, here, ..State::default() }
     }
 
     /// Uses the system secret key of a generation.
@@ -255,12 +249,6 @@ impl KeyStorage {
             Some((generation, of(&key.to_bytes())))
         };
         self.generations().unwrap_or_default().into_iter().filter(is_sealed_to).filter_map(public).collect()
-    }
-
-    /// Is the secret key of this generation open, and does it belong to this public key? Two processes of an authority
-    /// may each have made a key pair for the same number: the valid one is that whose public key is in the store.
-    pub fn opens(&self, generation: Generation, public_key: &[u8]) -> bool {
-        self.window.key(generation).is_ok_and(|key| key.public == public_key)
     }
 
     /// Makes the key pair of the next generation, for a rotation. Its number is higher than `after` and than every

@@ -7,15 +7,13 @@ use cinnabar_abe::seal::OperatorSecretKey;
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, PublicKey, SecretBytes, SystemSecretKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::PolicyRef;
-use cinnabar_key_storage::calls::State;
 use cinnabar_key_storage::directory::of_key_storage;
 use cinnabar_key_storage::start::on_core;
 use cinnabar_runtime::Env;
 use cinnabar_runtime::random::generator;
 use tokio::sync::Semaphore;
 
-use crate::digest::sha256;
-use crate::key_storage::{KeyStorage, KeyStorageError, Opener, Status};
+use crate::key_storage::{KeyStorage, KeyStorageError, Opener};
 use crate::problem::{Problem, internal};
 
 /// The system secret keys of this process.
@@ -26,19 +24,6 @@ pub struct LocalKeys {
     pub env: Env,
     /// One permit for each piece of work that keeps a core busy.
     pub cores: Arc<Semaphore>,
-}
-
-impl KeyStorage {
-    /// State of the keys in this process. Reads the directory.
-    pub fn state(&self) -> State {
-        let here = self.generations().unwrap_or_default();
-        let remaining_ms = match self.status() {
-            Status::Sealed => 0,
-            // Less than a millisecond still counts as open.
-            Status::Unsealed { remaining, .. } => u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1),
-        };
-        State { remaining_ms, open: self.open_keys(sha256), here, ..State::default() }
-    }
 }
 
 impl LocalKeys {

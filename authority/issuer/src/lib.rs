@@ -21,7 +21,7 @@ pub mod metrics;
 pub mod new_system;
 pub mod operator_keys;
 pub mod server;
-#[cfg(feature = "test-util")]
+#[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 
 use cinnabar_authority_api::problem;

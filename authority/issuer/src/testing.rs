@@ -2,9 +2,12 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cinnabar_abe::seal::{OperatorSecretKey, Recipient};
+use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::records::Mode;
+use cinnabar_key_storage::calls::Access;
 use cinnabar_key_storage::directory::{KeyDirectory, UNSEAL_MAX};
 use cinnabar_key_storage::remote::{IssuerSocket, Remote};
 use cinnabar_runtime::{ClusterId, Env, local};
@@ -14,7 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::audit::Audit;
 use crate::config::IssuerLimits;
 use crate::control::Context;
-use crate::key_storage::{CaSource, KeyStorage, NewKeyStorage, NewSystem, Opener};
+use crate::digest::sha256;
+use crate::key_storage::{CaSource, KeyStorage, KeyStorageError, NewKeyStorage, NewSystem, Opener};
 use crate::server::Server;
 
 /// A running issuer that needs no approvals. It accepts no connection after it is dropped.
@@ -58,6 +62,21 @@ impl TestIssuer {
     pub async fn reseal(&self) {
         self.key_storage.reseal();
         self.remote.refresh().await;
+    }
+}
+
+impl KeyStorage {
+    /// Opens the system secret keys of every generation whose file opens.
+    ///
+    /// # Errors
+    /// As [`KeyStorage::unseal_of`].
+    pub fn unseal(&self, opener: Opener<'_>, time: Duration) -> Result<(), KeyStorageError> {
+        self.unseal_of(None, opener, time)
+    }
+
+    /// Is the secret key of this generation open, and does it belong to this public key?
+    pub fn opens(&self, generation: Generation, public_key: &[u8]) -> bool {
+        self.state().access(generation, &sha256(public_key)) == Access::Open
     }
 }
 

@@ -206,7 +206,7 @@ async fn system_keys_are_open_until_their_deadline_and_not_longer() {
             key.keygen(&mut generator(&SystemRng).unwrap(), &attributes).unwrap();
         })
     };
-    assert_eq!(key_storage.status(), Status::Sealed);
+    assert_eq!(key_storage.window.remaining(), None);
     assert!(matches!(issue(&key_storage), Err(KeyStorageError::Sealed)));
     for time in [Duration::ZERO, Duration::from_millis(999), UNSEAL_MAX + Duration::from_secs(1), Duration::MAX] {
         let refused = key_storage.unseal(Opener::Operator(&system), time);
@@ -215,9 +215,9 @@ async fn system_keys_are_open_until_their_deadline_and_not_longer() {
     let wrong = key_storage.unseal(Opener::Operator(&ca), UNSEAL_USUAL);
     assert!(matches!(wrong, Err(KeyStorageError::Rejected { .. })) && !key_storage.window.holds_keys());
 
-    let status = key_storage.unseal(Opener::Operator(&system), UNSEAL_USUAL).unwrap();
-    let Status::Unsealed { remaining, generations, .. } = &status else { panic!("{status:?}") };
-    assert_eq!((*remaining, generations.as_slice()), (UNSEAL_USUAL, &[Generation::FIRST][..]));
+    key_storage.unseal(Opener::Operator(&system), UNSEAL_USUAL).unwrap();
+    let generations = Vec::from_iter(key_storage.window.keys().iter().map(|key| key.generation));
+    assert_eq!((key_storage.window.remaining(), generations), (Some(UNSEAL_USUAL), vec![Generation::FIRST]));
     issue(&key_storage).unwrap();
     let second = Generation::FIRST.next().unwrap();
     assert!(matches!(key_storage.with_system_key(second, |_| ()), Err(KeyStorageError::NoGeneration(_))));
@@ -230,7 +230,7 @@ async fn system_keys_are_open_until_their_deadline_and_not_longer() {
     key_storage.unseal(Opener::Operator(&system), UNSEAL_MAX).unwrap();
     key_storage.reseal();
     assert!(!key_storage.window.holds_keys());
-    assert_eq!(key_storage.status(), Status::Sealed);
+    assert_eq!(key_storage.window.remaining(), None);
     drop(fresh);
 }
 

@@ -18,25 +18,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::KeyStorageError;
 
-/// State of the system secret keys.
-#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-pub enum Status {
-    /// On disk only, sealed.
-    #[display("sealed")]
-    Sealed,
-    /// In memory.
-    #[display("unsealed for another {} s", remaining.as_secs())]
-    Unsealed {
-        /// Remaining time of the key that is open the longest.
-        remaining: Duration,
-        /// The same deadline by the wall clock, in milliseconds since 1970. Only for people: the deadline itself uses
-        /// the monotonic clock.
-        until_unix_ms: u64,
-        /// The open generations, ascending.
-        generations: Vec<Generation>,
-    },
-}
-
 /// The secret key of a generation, with data from its file.
 pub struct OpenKey {
     pub generation: Generation,
@@ -89,7 +70,7 @@ impl Window {
 
     /// Keeps keys in memory for `time`. For a key that is open already, the new deadline applies; other generations
     /// keep theirs.
-    pub fn open(self: &Arc<Self>, keys: Vec<OpenKey>, time: Duration, runtime: &Handle) -> Status {
+    pub fn open(self: &Arc<Self>, keys: Vec<OpenKey>, time: Duration, runtime: &Handle) {
         let now = self.clock.now();
         let until = now + time;
         let mut state = self.state.lock();
@@ -112,8 +93,6 @@ impl Window {
             }
         });
         state.timer = Some(AbortOnDropHandle::new(timer));
-        drop(state);
-        self.status()
     }
 
     pub fn close(&self) {
@@ -162,17 +141,10 @@ impl Window {
         self.open_now().keys.iter().map(|(_, key)| key.clone()).collect()
     }
 
-    pub fn status(&self) -> Status {
+    /// Remaining time of the key that is open the longest; none while all are sealed.
+    pub fn remaining(&self) -> Option<Duration> {
         let now = self.clock.now();
-        let state = self.open_now();
-        let Some(last) = state.last_deadline() else { return Status::Sealed };
-        let remaining = last.saturating_duration_since(now);
-        let remaining_ms = u64::try_from(remaining.as_millis()).expect("a window is hours at most");
-        Status::Unsealed {
-            remaining,
-            until_unix_ms: self.clock.unix_ms().saturating_add(remaining_ms),
-            generations: state.keys.iter().map(|(_, key)| key.generation).collect(),
-        }
+        self.open_now().last_deadline().map(|last| last.saturating_duration_since(now))
     }
 
     /// Wipes the keys whose deadline has passed, and returns the state.
