@@ -10,13 +10,13 @@ use cinnabar_kv::snapshot::{self, Header};
 use cinnabar_kv::snapshot_files::{Fetch, client};
 use cinnabar_kv_api::{COPY_ROLES, StoreId};
 use cinnabar_runtime::mtls::FILE_BYTES_MAX;
-use cinnabar_runtime::{Env, Tls, TlsFiles, file};
+use cinnabar_runtime::{Env, Tls, file};
 use serde_json::{Value, json};
 
 use super::connect::{Connect, block_on};
 use super::error::{CliError, failed};
 use super::report::{Format, print};
-use super::store::{Process, load};
+use super::store::Process;
 
 fn report(header: &Header, signed_by: Option<String>) -> Value {
     let (cluster, store_id) =
@@ -76,7 +76,7 @@ pub fn backup(connect: &Connect, out: &Path, format: Format) -> Result<(), CliEr
         return Err(CliError::file(out, "exists already"));
     }
     let tls = connect.tls()?;
-    let directory = out.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = file::directory(out);
     std::fs::metadata(directory).map_err(|error| CliError::file(directory, error))?;
     let scratch = tempfile::Builder::new().prefix(".cinnabar-").tempdir_in(directory).map_err(failed)?;
     let fetched: PathBuf = block_on(async {
@@ -100,11 +100,10 @@ pub fn verify(connect: &Connect, backup: &Signed, format: Format) -> Result<(), 
 
 /// `cinnabar kv restore`.
 pub fn restore(file: &Path, process: &Process, format: Format) -> Result<(), CliError> {
-    let conf: VoterConfig = load(process)?;
+    let conf: VoterConfig = process.load()?;
     let node = conf.node();
     let env = Env::system();
-    let files: &TlsFiles = &node.tls;
-    let tls = Tls::load(files, &node.cluster, env.clock.clone()).map_err(failed)?;
+    let tls = Tls::load(&node.tls, &node.cluster, env.clock.clone()).map_err(failed)?;
     check(file, Some(tls.clone()))?;
     let mut store_id = StoreId::default();
     env.rng.fill(&mut store_id.0).map_err(failed)?;

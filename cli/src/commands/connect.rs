@@ -125,8 +125,12 @@ impl Connect {
         Ok(client.current_channel())
     }
 
-    /// A client of one address.
-    pub fn client_of(&self, target: Target) -> Result<Client, CliError> {
+    /// A client of one address, whose node must have one of these roles.
+    pub fn client_at(&self, address: &str, roles: &'static [Role]) -> Result<Client, CliError> {
+        self.client_of(Target::Tcp { addresses: vec![address.to_owned()], tls: self.tls()?, roles })
+    }
+
+    fn client_of(&self, target: Target) -> Result<Client, CliError> {
         let config = ClientConfig { target, env: Env::system(), deadline: self.timeout() };
         Client::new(config).map_err(CliError::from)
     }

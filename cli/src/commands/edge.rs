@@ -3,7 +3,7 @@
 mod init;
 
 use std::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cinnabar_edge::app;
@@ -12,28 +12,25 @@ use cinnabar_edge::identity::Sealing;
 use cinnabar_edge::identity::enrol::Enrolment;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto;
-use cinnabar_runtime::{Env, file};
+use cinnabar_runtime::Env;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use tonic::Status;
-use zeroize::Zeroizing;
 
 use self::init::NewMachine;
 use super::VERSION;
 use super::authority;
 use super::connect::block_on;
-use super::error::CliError;
-use super::files::{Destination, Secrecy};
+use super::error::{CliError, failed};
+use super::files::{Destination, Secrecy, read_token};
 use super::people;
 use super::report::{Format, behind_ms, print, print_text};
-use super::store::{self, Process};
+use super::store::Process;
 
 /// Default path of the socket on which an edge node serves its machine.
 const SOCKET: &str = "/run/cinnabar/edge.sock";
 /// Longest wait for an answer of the edge node: all of them come from memory, or open one policy.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Largest token file, in bytes.
-const TOKEN_BYTES_MAX: usize = 4 * 1024;
 
 /// `cinnabar edge`
 #[derive(clap::Args)]
@@ -135,32 +132,29 @@ pub fn run(edge: Edge, format: Format) -> Result<(), CliError> {
     match (edge.command, edge.process) {
         (Some(Command::Enrol(command)), _) => enrol(command, format),
         (None, Some(process)) => {
-            let conf: EdgeConfig = store::load(&process)?;
-            block_on(async { app::run(Env::system(), conf, VERSION).await.map_err(store::process_error) })
+            let conf: EdgeConfig = process.load()?;
+            block_on(async { app::run(Env::system(), conf, VERSION).await.map_err(CliError::from) })
         }
         (None, None) => Err(CliError::Usage("--config FILE is missing".to_owned())),
     }
 }
 
 fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
-    let failed = |error: &dyn std::fmt::Display| CliError::Failed(error.to_string());
-    let token_file: &Path = &command.token_file;
-    let token = file::read_bounded(token_file, TOKEN_BYTES_MAX).map(Zeroizing::new);
-    let token = token.map_err(|error| CliError::file(token_file, error))?;
-    let token = std::str::from_utf8(&token).map_err(|_| CliError::file(token_file, "not a token"))?;
+    let token = read_token(&command.token_file)?;
+    let token = token.as_str();
     let mut new = match command.init {
         true => Some(NewMachine::begin(command.config.clone(), &command.set, token, &command.authority)?),
         false => None,
     };
     let conf: EdgeConfig = match &mut new {
         Some(new) => new.write(None)?,
-        None => store::load(&Process { config: command.config.unwrap_or_default(), set: command.set })?,
+        None => Process { config: command.config.unwrap_or_default(), set: command.set }.load()?,
     };
-    conf.check().map_err(|error| store::process_error(cinnabar_runtime::process::config(error)))?;
-    let enrolment = Enrolment::begin(token, &conf, command.again).map_err(|error| failed(&error))?;
+    conf.check().map_err(cinnabar_runtime::process::config)?;
+    let enrolment = Enrolment::begin(token, &conf, command.again).map_err(failed)?;
     let env = Env::system();
     let sealing = match &conf.machine.sealing_key {
-        Some(path) => Sealing::load_or_make(path, &*env.rng).map_err(|error| failed(&error))?,
+        Some(path) => Sealing::load_or_make(path, &*env.rng).map_err(failed)?,
         None => Sealing::Plain,
     };
     let answer = authority::enrol(command.authority, command.ca, &enrolment.request(), format)?;
@@ -168,7 +162,7 @@ fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
         Some(new) => new.write(Some(&answer))?,
         None => conf,
     };
-    let pins = enrolment.finish(&answer, &conf, &sealing, &env).map_err(|error| failed(&error))?;
+    let pins = enrolment.finish(&answer, &conf, &sealing, &env).map_err(failed)?;
     let mut report = json!({
         "machine": pins.machine.to_string(), "cluster": pins.cluster.to_string(),
         "certificate": conf.replica.tls.cert.display().to_string(), "pins": conf.trust().display().to_string(),

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use cinnabar_abe::{Error, PolicyErrorKind};
-use cinnabar_runtime::TlsError;
-use cinnabar_runtime::cli::Failure;
+use cinnabar_runtime::cli::{EXIT_USAGE, Failure};
+use cinnabar_runtime::{ProcessError, TlsError};
 use serde_json::{Value, json};
 
 /// A failed command.
@@ -110,6 +110,15 @@ impl CliError {
                 Error::BrokenRng { .. } => "broken-rng",
                 _ => "failed",
             },
+        }
+    }
+}
+
+impl From<ProcessError> for CliError {
+    fn from(error: ProcessError) -> Self {
+        match error.code {
+            EXIT_USAGE => Self::Usage(error.message),
+            code => Self::Process { message: error.message, code },
         }
     }
 }

@@ -4,13 +4,14 @@
 //! their owner only from the first byte on.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use cinnabar_runtime::file::directory;
+use cinnabar_runtime::file::{directory, read_bounded};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
@@ -19,6 +20,9 @@ use super::people;
 
 /// Most bytes that a command reads from one file: beyond every key and every ciphertext that a store would carry.
 pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// Largest token file, in bytes.
+const TOKEN_BYTES_MAX: usize = 4 * 1024;
 
 /// Prefix of files that are being written. A command that is killed may leave one behind, secrets with mode 0600.
 const TEMPORARY_PREFIX: &str = ".cinnabar-";
@@ -87,6 +91,13 @@ impl Source {
     }
 }
 
+/// Reads the text of a token's file.
+pub fn read_token(path: &Path) -> Result<Zeroizing<String>, CliError> {
+    let bytes = Zeroizing::new(read_bounded(path, TOKEN_BYTES_MAX).map_err(|error| CliError::file(path, error))?);
+    let text = str::from_utf8(&bytes).map_err(|_| CliError::file(path, "not a token"))?;
+    Ok(Zeroizing::new(text.to_owned()))
+}
+
 /// Reads to the end, or to one byte past [`FILE_BYTES_MAX`]. A buffer that was outgrown is wiped.
 fn read_all(mut reader: impl Read, expected: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let most = FILE_BYTES_MAX as usize + 1;
@@ -132,7 +143,7 @@ impl Destination {
     /// done, so that none is lost.
     pub fn check_free(&self, force: bool) -> Result<(), CliError> {
         let Some(path) = &self.0 else { return Ok(()) };
-        let refuse = |problem: &str| Err(CliError::File { path: self.to_string(), problem: problem.to_owned() });
+        let refuse = |problem: &str| Err(self.fail(problem));
         if path.file_name().is_none() || path.as_os_str().as_bytes().ends_with(b"/") {
             return refuse("not the name of a file");
         }
@@ -144,7 +155,7 @@ impl Destination {
                 Ok(directory) if directory.is_dir() => Ok(()),
                 _ => refuse("its directory does not exist: create it first"),
             },
-            Err(error) => Err(self.fail(&error)),
+            Err(error) => Err(self.fail(error)),
         }
     }
 
@@ -158,59 +169,48 @@ impl Destination {
     pub fn prepare(&self, bytes: &[u8], secrecy: Secrecy, force: bool) -> Result<Prepared<'_>, CliError> {
         self.check_free(force)?;
         let Some(path) = &self.0 else {
-            return Ok(Prepared { to: self, force, content: Content::Stdout(Zeroizing::new(bytes.to_vec())) });
+            return Ok(Prepared::Stdout(Zeroizing::new(bytes.to_vec())));
         };
         let mode = if secrecy == Secrecy::Secret { 0o600 } else { 0o666 };
         let mut builder = tempfile::Builder::new();
         builder.prefix(TEMPORARY_PREFIX).permissions(Permissions::from_mode(mode));
         // The library's own message names the temporary file, which nobody asked for.
-        let file = builder.tempfile_in(directory(path)).map_err(|error| self.fail(&error.kind().into()));
-        let mut file = file?;
+        let mut file = builder.tempfile_in(directory(path)).map_err(|error| self.fail(error.kind()))?;
         if secrecy == Secrecy::Secret {
             // Exactly this mode, whatever the umask takes away.
-            let exact = file.as_file().set_permissions(Permissions::from_mode(mode));
-            exact.map_err(|error| self.fail(&error))?;
+            file.as_file().set_permissions(Permissions::from_mode(mode)).map_err(|error| self.fail(error))?;
         }
-        file.write_all(bytes).and_then(|()| file.as_file().sync_all()).map_err(|error| self.fail(&error))?;
-        Ok(Prepared { to: self, force, content: Content::File(file) })
+        file.write_all(bytes).and_then(|()| file.as_file().sync_all()).map_err(|error| self.fail(error))?;
+        Ok(Prepared::File { file, to: self, path, force })
     }
 
-    fn fail(&self, error: &io::Error) -> CliError {
-        CliError::File { path: self.to_string(), problem: error.to_string() }
+    fn fail(&self, problem: impl Display) -> CliError {
+        CliError::File { path: self.to_string(), problem: problem.to_string() }
     }
 
     fn taken(&self) -> CliError {
-        let problem = "the file already exists; choose another name, or --force to overwrite it".to_owned();
-        CliError::File { path: self.to_string(), problem }
+        self.fail("the file already exists; choose another name, or --force to overwrite it")
     }
 }
 
 /// A complete file that has not appeared under its name yet.
-pub struct Prepared<'a> {
-    to: &'a Destination,
-    force: bool,
-    content: Content,
-}
-
-enum Content {
+pub enum Prepared<'a> {
     Stdout(Zeroizing<Vec<u8>>),
-    File(NamedTempFile),
+    File { file: NamedTempFile, to: &'a Destination, path: &'a Path, force: bool },
 }
 
 impl Prepared<'_> {
     /// Makes the file appear under its name, or prints to standard output.
     pub fn commit(self) -> Result<(), CliError> {
-        match (self.content, &self.to.0) {
-            (Content::File(file), Some(path)) if self.force => {
-                file.persist(path).map(|_| ()).map_err(|error| self.to.fail(&error.error))
+        match self {
+            Self::Stdout(bytes) => cinnabar_runtime::cli::print(&bytes[..]).map_err(super::error::failed),
+            Self::File { file, to, path, force } => {
+                let persisted = if force { file.persist(path) } else { file.persist_noclobber(path) };
+                persisted.map(drop).map_err(|failure| match failure.error.kind() {
+                    io::ErrorKind::AlreadyExists if !force => to.taken(),
+                    _ => to.fail(failure.error),
+                })
             }
-            (Content::File(file), Some(path)) => match file.persist_noclobber(path) {
-                Ok(_) => Ok(()),
-                Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Err(self.to.taken()),
-                Err(error) => Err(self.to.fail(&error.error)),
-            },
-            (Content::Stdout(bytes), _) => cinnabar_runtime::cli::print(&bytes[..]).map_err(super::error::failed),
-            (Content::File(_), None) => unreachable!("a file is prepared for a path"),
         }
     }
 }

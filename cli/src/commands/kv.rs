@@ -229,13 +229,9 @@ async fn list(
             }
             records.push(entry);
         } else {
-            let shown = if values {
-                format!("{}  {}\n", text(&record.key), text(&record.value))
-            } else {
-                format!("{}\n", text(&record.key))
-            };
+            let value = if values { format!("  {}", text(&record.value)) } else { String::new() };
             records.push(Value::Null);
-            print_text(&shown)?;
+            print_text(&format!("{}{value}\n", text(&record.key)))?;
         }
         Ok(true)
     })

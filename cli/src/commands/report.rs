@@ -19,16 +19,14 @@ pub fn print(format: Format, report: &Value, data: Option<&Destination>) -> Resu
         Format::Json => format!("{report}\n"),
         Format::Text => lines(report),
     };
-    let data_on_stdout = data.is_some_and(Destination::is_stdout);
+    if !data.is_some_and(Destination::is_stdout) {
+        return print_text(&text);
+    }
     // For people, data on standard output needs no commentary.
-    if data_on_stdout && format == Format::Text {
-        return Ok(());
-    }
-    if data_on_stdout {
+    if format == Format::Json {
         print_error(&text);
-        return Ok(());
     }
-    print_text(&text)
+    Ok(())
 }
 
 /// Prints text to standard output.

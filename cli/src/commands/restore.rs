@@ -8,11 +8,10 @@ use std::time::Duration;
 use cinnabar_authority_api::http::MachineView;
 use cinnabar_kv_api::proto::AddVoterRequest;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
-use cinnabar_kv_api::{COPY_ROLES, Target, VOTER_ROLES};
+use cinnabar_kv_api::{COPY_ROLES, VOTER_ROLES};
 use cinnabar_runtime::Env;
 use serde_json::{Value, json};
 use tonic::Code;
-use tonic::transport::Channel;
 
 use super::authority::{AuthorityArgs, Reply, machines, table_of, take_restored_store};
 use super::backup::Signed;
@@ -69,11 +68,6 @@ pub fn run(
     Ok(())
 }
 
-fn channel(connect: &Connect, address: &str) -> Result<Channel, CliError> {
-    let target = Target::Tcp { addresses: vec![address.to_owned()], tls: connect.tls()?, roles: VOTER_ROLES };
-    Ok(connect.client_of(target)?.current_channel())
-}
-
 /// Calls a voter until it answers. It may have been started a moment ago, or have no leader yet.
 async fn until_answered<T, F>(mut call: impl FnMut() -> F) -> Result<T, tonic::Status>
 where
@@ -96,7 +90,7 @@ fn may_pass(status: &tonic::Status) -> bool {
 
 /// Restores the first voter and adds the others; returns the new store's id.
 async fn begin(backup: &Signed, addresses: &[String], connect: &Connect) -> Result<String, CliError> {
-    let first = channel(connect, &addresses[0])?;
+    let first = connect.client_at(&addresses[0], VOTER_ROLES)?.current_channel();
     let restored = until_answered(|| cinnabar_kv::restore::send(first.clone(), &backup.file, &backup.old_ca)).await;
     let restored = restored.map_err(|status| CliError::status(&status))?;
     for address in &addresses[1..] {
@@ -140,8 +134,7 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
     block_on(async {
         let mut left = Vec::new();
         for address in replicas {
-            let target = Target::Tcp { addresses: vec![address.clone()], tls: connect.tls()?, roles: COPY_ROLES };
-            match connect.client_of(target)?.status().await {
+            match connect.client_at(address, COPY_ROLES)?.status().await {
                 Ok(status) if hex::encode(&status.store_id) == store_id && status.health == "ok" => {}
                 Ok(status) => {
                     left.push(format!("{address}: store {}, {}", hex::encode(&status.store_id), status.health))

@@ -11,13 +11,12 @@ use cinnabar_kv::process::{self, EmbeddedReplica};
 use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
-use cinnabar_kv_api::{Target, VOTER_ROLES, revocations};
+use cinnabar_kv_api::{VOTER_ROLES, revocations};
 pub use cinnabar_runtime::cli::ConfigArgs as Process;
-use cinnabar_runtime::cli::{EXIT_USAGE, seconds};
+use cinnabar_runtime::cli::seconds;
 use cinnabar_runtime::timestamp::rfc3339;
-use cinnabar_runtime::{ConfigError, Env, ProcessError, Revocation, Role, Shutdown, Tls};
+use cinnabar_runtime::{Env, ProcessError, Revocation, Role, Shutdown, Tls};
 use clap::Subcommand;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -110,41 +109,23 @@ impl Cluster {
     }
 }
 
-/// The command's error for the end of a process.
-pub fn process_error(error: ProcessError) -> CliError {
-    match error.code {
-        EXIT_USAGE => CliError::Usage(error.message),
-        code => CliError::Process { message: error.message, code },
-    }
-}
-
-/// Reads a process's configuration.
-pub fn load<T: DeserializeOwned>(process: &Process) -> Result<T, CliError> {
-    process.load().map_err(process_error)
-}
-
-/// A configuration that cannot be used.
-pub fn config_error(error: ConfigError) -> CliError {
-    CliError::Process { message: error.to_string(), code: error.exit_code() }
-}
-
 /// Runs a voter until the process is stopped.
 pub fn voter(process: &Process) -> Result<(), CliError> {
-    let conf: VoterConfig = load(process)?;
+    let conf: VoterConfig = process.load()?;
     let (authorities, data_dir) = (conf.renew_from.clone(), conf.data_dir.clone());
     let begin = |node: &Arc<Node>| follow_ca(&node.tls, authorities, &data_dir, &node.shutdown);
-    block_on(async { process::run_voter(Env::system(), conf, VERSION, begin).await.map_err(process_error) })
+    block_on(async { process::run_voter(Env::system(), conf, VERSION, begin).await.map_err(CliError::from) })
 }
 
 /// Runs a replica until the process is stopped.
 pub fn replica(process: &Process) -> Result<(), CliError> {
-    let conf: ReplicaConfig = load(process)?;
+    let conf: ReplicaConfig = process.load()?;
     let run = async {
         let replica = EmbeddedReplica::start(Env::system(), &conf, VERSION, None, |_| {}).await?;
         follow_ca(replica.tls(), conf.renew_from, &conf.data_dir, replica.shutdown())?;
         replica.run().await
     };
-    block_on(async { run.await.map_err(process_error) })
+    block_on(async { run.await.map_err(CliError::from) })
 }
 
 /// Trusts another CA of the cluster once the authority, which renews our certificate, announces it.
@@ -169,17 +150,11 @@ pub fn cluster(command: Cluster, connect: &Connect, format: Format) -> Result<()
         return restore::run(&signed, &addresses, authority, Duration::from_secs(wait), connect, format);
     }
     block_on(async {
-        if let Cluster::Status = command {
-            return status::members(connect, format).await;
-        }
-        if let Cluster::Revocations = command {
-            return list_revocations(connect, format).await;
-        }
         let channel = match &command {
+            Cluster::Status => return status::members(connect, format).await,
+            Cluster::Revocations => return list_revocations(connect, format).await,
             Cluster::Init { addresses } if connect.servers().is_empty() => {
-                let tls = connect.tls()?;
-                let target = Target::Tcp { addresses: vec![addresses[0].clone()], tls, roles: VOTER_ROLES };
-                connect.client_of(target)?.current_channel()
+                connect.client_at(&addresses[0], VOTER_ROLES)?.current_channel()
             }
             _ => connect.channel(VOTER_ROLES).await?,
         };

@@ -49,7 +49,12 @@ fn describe(bytes: &[u8], cluster: &str) -> Result<Value, Error> {
             }
             other => other,
         })?;
-        return describe_key(&key, bytes.len());
+        return Ok(json!({
+            "kind": "machine key",
+            "bytes": bytes.len(),
+            "labels": key.attributes().labels().collect::<Vec<_>>(),
+            "wildcards": key.attributes().wildcard_labels().collect::<Vec<_>>(),
+        }));
     }
     let ciphertext = Ciphertext::from_bytes(bytes)?;
     let policy = ciphertext.policy();
@@ -62,15 +67,6 @@ fn describe(bytes: &[u8], cluster: &str) -> Result<Value, Error> {
         "policy_id": policy.id(cluster.as_bytes()).to_string(),
         "conditions": policy.conditions(),
         "authenticated": "no: only a decryption vouches for the policy",
-    }))
-}
-
-fn describe_key(key: &AttributeKey, bytes: usize) -> Result<Value, Error> {
-    Ok(json!({
-        "kind": "machine key",
-        "bytes": bytes,
-        "labels": key.attributes().labels().collect::<Vec<_>>(),
-        "wildcards": key.attributes().wildcard_labels().collect::<Vec<_>>(),
     }))
 }
 

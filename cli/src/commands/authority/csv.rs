@@ -25,14 +25,10 @@ fn text(column: &str, value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
-        Value::Array(entries) => entries.iter().map(text_of).collect::<Vec<_>>().join(" "),
+        Value::Array(entries) => entries.iter().map(|entry| text(column, entry)).collect::<Vec<_>>().join(" "),
         Value::Number(number) if column == "not_after" => number.as_u64().map(rfc3339).unwrap_or_default(),
         other => other.to_string(),
     }
-}
-
-fn text_of(entry: &Value) -> String {
-    entry.as_str().map_or_else(|| entry.to_string(), str::to_owned)
 }
 
 fn quoted(cell: &str) -> String {

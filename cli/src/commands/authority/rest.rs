@@ -1,12 +1,12 @@
 //! Calling the authority: operators over mutual TLS with their certificate, customers over HTTPS with a token.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_runtime::http::{self, Client, HttpError, Limits, SetupError};
 use cinnabar_runtime::mtls::{REVOKED, certificate_rejection, server_rejection};
-use cinnabar_runtime::{Env, Role, Tls, TlsFiles, file};
+use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response};
@@ -21,12 +21,11 @@ use super::Reply;
 use crate::commands::connect::block_on;
 use crate::commands::context::{self, Fields};
 use crate::commands::error::{CliError, failed};
+use crate::commands::files::read_token;
 use crate::commands::report::{Format, print_text};
 
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of a token's file.
-const TOKEN_BYTES_MAX: usize = 4 * 1024;
 /// Longest that one call may take.
 const CALL_MAX: Duration = Duration::from_secs(60);
 /// Rows that one list may gather from its pages.
@@ -249,11 +248,16 @@ impl AuthorityArgs {
     }
 
     async fn send(&self, call: &Call<'_>) -> Result<(u16, Bytes), CliError> {
-        let mut request = Self::request(call);
-        if let (None, Some(_), Some(path)) = (&self.authority, &self.url, &self.token_file) {
-            request = request.header(AUTHORIZATION, format!("Bearer {}", token(path)?));
+        let mut request = Request::builder().method(call.method.clone()).uri(&call.path);
+        request = request.header("accept", "application/json, application/problem+json");
+        if call.body.is_some() {
+            request = request.header("content-type", "application/json");
         }
-        let answer = self.exchange(request.body(Full::new(Self::body(call))).map_err(failed)?).await?;
+        if let (None, Some(_), Some(path)) = (&self.authority, &self.url, &self.token_file) {
+            request = request.header(AUTHORIZATION, format!("Bearer {}", read_token(path)?.trim()));
+        }
+        let body = call.body.as_ref().map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+        let answer = self.exchange(request.body(Full::new(body)).map_err(failed)?).await?;
         let status = answer.status().as_u16();
         let bytes = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(failed)?.to_bytes();
         Ok((status, bytes))
@@ -270,16 +274,6 @@ impl AuthorityArgs {
                     .to_owned(),
             )),
         }
-    }
-
-    fn request(call: &Call<'_>) -> hyper::http::request::Builder {
-        let builder = Request::builder().method(call.method.clone()).uri(&call.path);
-        let builder = builder.header("accept", "application/json, application/problem+json");
-        if call.body.is_some() { builder.header("content-type", "application/json") } else { builder }
-    }
-
-    fn body(call: &Call<'_>) -> Bytes {
-        call.body.as_ref().map(|body| Bytes::from(body.to_string())).unwrap_or_default()
     }
 
     /// The address of the authority and the certificate files of the caller, who is an operator.
@@ -368,12 +362,6 @@ impl AuthorityArgs {
         }
         format!("{line} {}\n", quoted(&format!("{}{}", origin.trim_end_matches('/'), call.path)))
     }
-}
-
-fn token(path: &Path) -> Result<String, CliError> {
-    let bytes = file::read_bounded(path, TOKEN_BYTES_MAX).map_err(|error| CliError::file(path, error))?;
-    let text = String::from_utf8(bytes).map_err(|_| CliError::file(path, "not a token"))?;
-    Ok(text.trim().to_owned())
 }
 
 impl Rejection {

@@ -38,9 +38,7 @@ pub fn run(command: Restrict, at: &AuthorityArgs, format: Format) -> Result<(), 
     let call = match (policy, lift) {
         (Some(policy), _) => Call::send(Method::PUT, RESTRICTION, &RestrictionRequest { policy, acknowledge, dry_run }),
         (None, true) => Call::delete(format!("{RESTRICTION}{}", if dry_run { "?dry_run=true" } else { "" })),
-        (None, false) => {
-            return at.show(&Call::get(RESTRICTION), format, shown);
-        }
+        (None, false) => return at.show(&Call::get(RESTRICTION), format, shown),
     };
     at.show(&call, format, |answer| changed(answer, dry_run))
 }

@@ -92,9 +92,7 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
             return start(&because_of, system_compromised, dry_run, at, format);
         }
         Rotate::Status { watch: true } => return watch(at, format),
-        Rotate::Status { watch: false } => {
-            return at.show(&Call::get(ROTATION), format, text);
-        }
+        Rotate::Status { watch: false } => return at.show(&Call::get(ROTATION), format, text),
         Rotate::RecordKey { at_once } => {
             let body = RecordKeyRequest { at_once };
             return at.show(&Call::post(format!("{ROTATION}:record_key"), &body), format, text);

@@ -13,13 +13,12 @@ use cinnabar_edge::config::EdgeConfig;
 use cinnabar_edge_api::terminator::TerminatorConfig;
 use cinnabar_runtime::cli::overrides;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
-use cinnabar_runtime::{ClusterId, file, users};
+use cinnabar_runtime::{ClusterId, file, process, users};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::Value as Toml;
 
-use crate::commands::error::CliError;
-use crate::commands::store;
+use crate::commands::error::{CliError, failed};
 
 /// Default path of the edge node's file.
 const CONFIG: &str = "/etc/cinnabar/edge.toml";
@@ -62,12 +61,12 @@ impl NewMachine {
             let problem = "already exists: leave out --init to use it, or name another file with --config";
             return Err(CliError::file(path, problem));
         }
-        let token = EnrolmentToken::parse(token).map_err(|error| CliError::Failed(error.to_string()))?;
+        let token = EnrolmentToken::parse(token).map_err(failed)?;
         let wrong = || CliError::Usage(format!("--authority {url}: write https://HOST or https://HOST:PORT"));
         let place: hyper::Uri = url.parse().map_err(|_| wrong())?;
         let host = place.host().ok_or_else(wrong)?.to_owned();
         let own = own_address(&host).map_err(|error| CliError::Unreachable(format!("{host}: {error}")))?;
-        let set = overrides(set).map_err(store::process_error)?;
+        let set = overrides(set)?;
         Ok(Self { files, cluster: token.cluster.clone(), host, own, set, drafts: Vec::new() })
     }
 
@@ -76,8 +75,7 @@ impl NewMachine {
     pub fn write(&mut self, answer: Option<&Enrolled>) -> Result<EdgeConfig, CliError> {
         let (edge, edge_text) = self.edge(answer)?;
         let (terminator, terminator_text) = self.terminator(&edge)?;
-        let checked = edge.check().and_then(|()| terminator.check());
-        checked.map_err(|error| store::process_error(cinnabar_runtime::process::config(error)))?;
+        edge.check().and_then(|()| terminator.check()).map_err(process::config)?;
         make_directories(&edge)?;
         for (path, text) in self.files.iter().zip([edge_text, terminator_text]) {
             let wrong = |error| CliError::file(path, error);
@@ -210,8 +208,8 @@ impl Keys {
         let is_new = |(key, _): &Pair| !self.pairs.iter().any(|(known, _)| known == key);
         let others: Vec<Pair> = self.set.iter().filter(|pair| is_new(pair)).cloned().collect();
         self.pairs.extend(others);
-        let conf: T = config::load_with(None, ENV_PREFIX, [], &self.pairs).map_err(store::config_error)?;
-        let values = Toml::try_from(&conf).map_err(|error| CliError::Failed(error.to_string()))?;
+        let conf: T = config::load_with(None, ENV_PREFIX, [], &self.pairs).map_err(process::config)?;
+        let values = Toml::try_from(&conf).map_err(failed)?;
         let mut tables: Vec<(&str, String)> = vec![("", String::new())];
         for (key, _) in &self.pairs {
             let Some(value) = key.split('.').try_fold(&values, |table, part| table.get(part)) else { continue };
