@@ -69,9 +69,8 @@ pub(super) async fn replace_record_key(request: Request) -> Reply<RotationStatus
 /// `GET /v1/exposed_keys`: keys that may be known to the holder of the machines in the query, to a holder of the system
 /// secret keys, or to anyone because of whom keys were replaced.
 pub(super) async fn exposed_keys(request: Request) -> Reply<ExposedKeys> {
-    let (machines, all, after) =
-        (request.query.get("machines"), request.query.flag("all")?, request.query.get("after"));
-    let after = after.map(|text| {
+    let (machines, all) = (request.query.get("machines"), request.query.flag("all")?);
+    let after = request.query.get("after").map(|text| {
         let wrong = |_| Problem::new(Code::InvalidField, "The parameter `after` is not from an earlier response.");
         RecordKey::parse(text.as_bytes()).map_err(wrong)
     });

@@ -350,9 +350,8 @@ mod tests {
     fn a_path_reports_its_allowed_methods() {
         let RouteMatch::WrongMethod(allow) = found("POST", "/v1/zones/z/certificates/i") else { panic!() };
         assert_eq!(allow, "GET, PUT, DELETE, HEAD");
-        assert!(
-            matches!(found("HEAD", "/v1/zones"), RouteMatch::Route(route, _) if (route.method, route.path) == ("GET", ZONES))
-        );
+        let RouteMatch::Route(head, _) = found("HEAD", "/v1/zones") else { panic!() };
+        assert_eq!((head.method, head.path), ("GET", ZONES));
         assert!(matches!(found("BREW", "/v1/zones"), RouteMatch::WrongMethod(_)));
     }
 

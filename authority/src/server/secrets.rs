@@ -60,8 +60,7 @@ fn view(record_index: &RecordIndex, zone: &ZoneId, name: &SecretName, policy: &P
 
 pub(super) async fn get(request: Request) -> Reply<SecretView> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
-    let record_index = request.api.uploads.publisher.record_index().clone();
-    let record_index = record_index.read();
+    let record_index = request.api.uploads.publisher.record_index().read();
     let policy = record_index.secrets().get(&(zone.clone(), name.clone())).ok_or_else(|| not_found("secret"))?;
     Answer::ok(&view(&record_index, &zone, &name, policy))
 }

@@ -48,7 +48,10 @@ impl Operation {
 }
 
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
-    [zone_operations(), key_operations(), machine_operations(), console_operations()].into_iter().flatten().collect()
+    [zone_operations(), key_operations(), cloudflare_operations(), machine_operations(), console_operations()]
+        .into_iter()
+        .flatten()
+        .collect()
 });
 
 fn zone_operations() -> Vec<Operation> {
@@ -139,6 +142,11 @@ fn key_operations() -> Vec<Operation> {
             .reads::<http::SecretUpload>("SecretUpload"),
         operation("GET /v1/zones/{zone}/secrets/{name}", "getSecret", "Shows a secret, without what it holds"),
         operation("DELETE /v1/zones/{zone}/secrets/{name}", "deleteSecret", "Deletes a secret"),
+    ]
+}
+
+fn cloudflare_operations() -> Vec<Operation> {
+    vec![
         operation(
             "POST /client/v4/zones/{zone}/custom_certificates",
             "cloudflareCreate",
