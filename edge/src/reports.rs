@@ -159,11 +159,11 @@ mod tests {
             clock: Env::system().clock,
         };
         let report = Report::try_from(reports.report()).unwrap();
-        assert_eq!(report.applied_index(), world.store.local.applied_index());
-        assert_eq!(report.store_id(), world.store.local.point().store_id().map(|id| id.0));
-        assert_eq!(report.round_trips().len(), 51, "one of 0, and those up to the bound");
-        assert_eq!(report.address(), "[::1]:7001");
-        assert_eq!(report.replication().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
+        assert_eq!(report.applied_index, world.store.local.applied_index());
+        assert_eq!(report.store_id, world.store.local.point().store_id().map(|id| id.0));
+        assert_eq!(report.round_trips.len(), 51, "one of 0, and those up to the bound");
+        assert_eq!(report.address, "[::1]:7001");
+        assert_eq!(report.replication.as_ref().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
         assert_eq!(reports.report().record_format, u32::from(FORMAT));
     }
 }

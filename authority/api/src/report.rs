@@ -36,79 +36,35 @@ pub struct Replication {
 /// A report within its bounds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
-    applied_index: u64,
-    generation: u32,
-    schema: u32,
-    version: String,
-    address: String,
-    round_trips: BTreeMap<DataCenterId, u32>,
+    /// Log index that the machine has applied.
+    pub applied_index: u64,
+    /// Newest generation that it has a key of; 0 for none.
+    pub generation: u32,
+    /// Newest attribute schema that it has seen; 0 for none.
+    pub schema: u32,
+    /// Version of its program.
+    pub version: String,
+    /// `host:port` of its signer; empty when not reported.
+    pub address: String,
+    /// Round trips to other data centers, in microseconds.
+    pub round_trips: BTreeMap<DataCenterId, u32>,
+    /// The store that the machine's copy is of; none when not reported.
+    pub store_id: Option<[u8; 16]>,
+    /// Newest generation with which, and no other, the machine has opened all of its policy keys; 0 for none.
+    pub proven_generation: u32,
+    /// Does the machine refuse the store's record of itself, because it knows a newer one?
+    pub refuses_record: bool,
+    /// The machine's probes, by the id of the canary.
+    pub canaries: BTreeMap<CertId, Windows>,
+    /// The machine's place in the replication; none from builds that do not report it.
+    pub replication: Option<Replication>,
     record_format: u8,
-    store_id: Option<[u8; 16]>,
-    proven_generation: u32,
-    refuses_record: bool,
-    canaries: BTreeMap<CertId, Windows>,
-    replication: Option<Replication>,
 }
 
 impl Report {
-    /// The machine's place in the replication; none from builds that do not report it.
-    pub fn replication(&self) -> Option<&Replication> {
-        self.replication.as_ref()
-    }
-
-    /// The machine's probes, by the id of the canary.
-    pub fn canaries(&self) -> &BTreeMap<CertId, Windows> {
-        &self.canaries
-    }
-
-    /// Does the machine refuse the store's record of itself, because it knows a newer one?
-    pub fn refuses_record(&self) -> bool {
-        self.refuses_record
-    }
-
     /// Newest format of the authority's records that it reads.
     pub fn record_format(&self) -> u8 {
         self.record_format.max(1)
-    }
-
-    /// The store that the machine's copy is of; none when not reported.
-    pub fn store_id(&self) -> Option<[u8; 16]> {
-        self.store_id
-    }
-
-    /// Newest generation with which, and no other, the machine has opened all of its policy keys; 0 for none.
-    pub fn proven_generation(&self) -> u32 {
-        self.proven_generation
-    }
-
-    /// Log index that the machine has applied.
-    pub fn applied_index(&self) -> u64 {
-        self.applied_index
-    }
-
-    /// Newest generation that it has a key of; 0 for none.
-    pub fn generation(&self) -> u32 {
-        self.generation
-    }
-
-    /// Newest attribute schema that it has seen; 0 for none.
-    pub fn schema(&self) -> u32 {
-        self.schema
-    }
-
-    /// Version of its program.
-    pub fn version(&self) -> &str {
-        &self.version
-    }
-
-    /// `host:port` of its signer; empty when not reported.
-    pub fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Round trips to other data centers, in microseconds.
-    pub fn round_trips(&self) -> &BTreeMap<DataCenterId, u32> {
-        &self.round_trips
     }
 }
 
@@ -203,15 +159,15 @@ mod tests {
     #[test]
     fn a_report_within_its_bounds_is_read_whole() {
         let report = Report::try_from(message()).unwrap();
-        assert_eq!((report.applied_index(), report.generation(), report.schema()), (7, 1, 2));
-        assert!(report.proven_generation() == 1 && report.refuses_record());
-        assert_eq!((report.version(), report.address()), ("0.1.0 (abc)", "[::1]:7000"));
-        assert_eq!(report.round_trips()[&"ams".parse().unwrap()], 6_500);
+        assert_eq!((report.applied_index, report.generation, report.schema), (7, 1, 2));
+        assert!(report.proven_generation == 1 && report.refuses_record);
+        assert_eq!((report.version.as_str(), report.address.as_str()), ("0.1.0 (abc)", "[::1]:7000"));
+        assert_eq!(report.round_trips[&"ams".parse().unwrap()], 6_500);
         let silent = Report::try_from(proto::ReportRequest::default()).unwrap();
-        assert!(silent.address().is_empty() && silent.replication().is_none());
-        let Replication { upstream_path, behind_ms, behind_entries } = report.replication().unwrap();
+        assert!(silent.address.is_empty() && silent.replication.is_none());
+        let Replication { upstream_path, behind_ms, behind_entries } = report.replication.as_ref().unwrap();
         assert_eq!((upstream_path[1].as_str(), *behind_ms, *behind_entries), ("relay", 40, 2));
-        assert_eq!((report.store_id(), silent.store_id()), (Some([3; 16]), None));
+        assert_eq!((report.store_id, silent.store_id), (Some([3; 16]), None));
         assert_eq!((report.record_format(), silent.record_format()), (2, 1), "0 is 1");
     }
 

@@ -137,7 +137,7 @@ impl Acme {
     pub fn has_arrived(&self, index: u64, waited: Duration) -> bool {
         let (recent, record_index) = (self.reports.recent(), self.uploads.publisher.record_index().read());
         let has_it = |machine| match recent.get(machine) {
-            Some(report) => report.applied_index() >= index,
+            Some(report) => report.applied_index >= index,
             // It is down, or it reports to another process.
             None => waited >= ACME_UNREPORTED_WAIT,
         };

@@ -396,8 +396,8 @@ impl Machines {
         };
         let known = read(&self.record_index())?;
         let listed = inventory.address(machine);
-        let address = listed.unwrap_or(report.address()).to_owned();
-        let refused_at = report.refuses_record().then_some(report.applied_index());
+        let address = listed.unwrap_or(&report.address).to_owned();
+        let refused_at = report.refuses_record.then_some(report.applied_index);
         self.deps
             .reports
             .take(machine, &known.data_center, report, |other| inventory.data_centers.contains_key(other))?;

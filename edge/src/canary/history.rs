@@ -181,7 +181,7 @@ mod tests {
         let loaded = History::load(Some(directory.path().to_owned()));
         assert_eq!(sums(&loaded, now_ms), [(121, 121), (143, 143), (863, 863)]);
         let report = Report::try_from(ReportRequest { canaries: loaded.windows(now_ms), ..Default::default() });
-        assert!(report.unwrap().canaries().keys().cloned().eq((0..COUNTED_MAX).map(id)));
+        assert!(report.unwrap().canaries.keys().cloned().eq((0..COUNTED_MAX).map(id)));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub fn of(record_index: &RecordIndex, reports: &HashMap<MachineId, Arc<Report>>)
         let Some((id, info)) = found else { continue };
         let (mut counts, mut centers) = (ProbeCounts::default(), BTreeMap::<&DataCenterId, ProbeCounts>::new());
         for (center, windows) in
-            reported.iter().filter_map(|(center, report)| Some((*center, report.canaries().get(id)?)))
+            reported.iter().filter_map(|(center, report)| Some((*center, report.canaries.get(id)?)))
         {
             counts.add(windows);
             centers.entry(center).or_default().add(windows);

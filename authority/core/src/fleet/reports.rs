@@ -164,7 +164,7 @@ impl Reports {
         let report = Arc::new(report);
         held.reported = Some((Reported { report: report.clone(), at_ms: self.clock.unix_ms() }, now));
         inner.last_seen.insert(data_center.clone(), now);
-        for (other, micros) in report.round_trips() {
+        for (other, micros) in &report.round_trips {
             if other != data_center && is_known(other) {
                 let pair = (data_center.clone(), other.clone());
                 inner.sample(pair, Sample { machine: machine.clone(), micros: *micros, at: now });
@@ -218,7 +218,7 @@ impl Reports {
         let inner = self.inner.lock();
         let said = |machine: &MachineId| {
             let (reported, _) = inner.machines.get(machine)?.reported.as_ref()?;
-            Some(reported.report.applied_index())
+            Some(reported.report.applied_index)
         };
         machines.into_iter().map(|machine| said(machine).unwrap_or(0)).collect()
     }
@@ -241,7 +241,7 @@ impl Reports {
         let (now, inner) = (self.clock.now(), self.inner.lock());
         let last_seen = inner.machines.iter().filter_map(|(machine, held)| {
             let (Reported { report, .. }, at) = held.reported.as_ref()?;
-            let (generation, proven) = (report.generation(), report.proven_generation());
+            let (generation, proven) = (report.generation, report.proven_generation);
             Some((machine.clone(), GenerationReport { generation, proven, ago: now.duration_since(*at) }))
         });
         let elsewhere = inner.elsewhere(now).map(|elsewhere| elsewhere.said.clone()).unwrap_or_default();
@@ -250,16 +250,11 @@ impl Reports {
 
     /// Reports to this process within [`SILENT_MS`], in the order of the machines' ids.
     pub fn lately(&self) -> Vec<SharedReport> {
-        let (now, inner) = (self.clock.now(), self.inner.lock());
-        let lately = inner.machines.iter().filter_map(|(machine, held)| {
-            let (Reported { report, .. }, at) = held.reported.as_ref()?;
-            let is_new = now.duration_since(*at) < Duration::from_millis(SILENT_MS);
-            let (generation, proven) = (report.generation(), report.proven_generation());
-            let said =
-                || SharedReport { machine: machine.clone(), generation, proven, record_format: report.record_format() };
-            is_new.then(said)
-        });
-        let mut lately: Vec<SharedReport> = lately.collect();
+        let shared = |(machine, report): (MachineId, Arc<Report>)| {
+            let (generation, proven) = (report.generation, report.proven_generation);
+            SharedReport { machine, generation, proven, record_format: report.record_format() }
+        };
+        let mut lately: Vec<SharedReport> = self.recent().into_iter().map(shared).collect();
         lately.sort_unstable_by(|one, other| one.machine.cmp(&other.machine));
         lately
     }
@@ -428,7 +423,7 @@ mod tests {
         tokio::time::advance(Duration::from_millis(REPORT_INTERVAL_MS)).await;
         say().unwrap();
         assert_eq!(say().unwrap_err().code(), Code::RateLimited);
-        assert_eq!(reports.of(&id("fra-1")).unwrap().report.applied_index(), 7);
+        assert_eq!(reports.of(&id("fra-1")).unwrap().report.applied_index, 7);
         assert!(reports.of(&id("fra-2")).is_none());
     }
 

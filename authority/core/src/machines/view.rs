@@ -27,11 +27,11 @@ pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<Machi
     };
     let data_center = record.map(|record| &record.data_center).or(facts.map(|facts| &facts.data_center));
     let report = reports.of(id).map(|reported| ReportView {
-        applied_index: reported.report.applied_index(),
-        store_id: reported.report.store_id().map_or(String::new(), |id| StoreId(id).to_string()),
-        generation: reported.report.generation(),
-        schema: reported.report.schema(),
-        version: reported.report.version().to_owned(),
+        applied_index: reported.report.applied_index,
+        store_id: reported.report.store_id.map_or(String::new(), |id| StoreId(id).to_string()),
+        generation: reported.report.generation,
+        schema: reported.report.schema,
+        version: reported.report.version.clone(),
         at_ms: reported.at_ms,
     });
     Some(MachineView {

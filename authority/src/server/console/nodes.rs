@@ -155,7 +155,7 @@ fn age(behind_ms: u64) -> Option<u64> {
 fn relays(machines: &Machines, voters: &[NodeView]) -> Vec<NodeView> {
     let reports = machines.reports().recent();
     let mut claims: BTreeMap<&str, Vec<(&str, u64)>> = BTreeMap::new();
-    for path in reports.values().filter_map(|report| report.replication()) {
+    for path in reports.values().filter_map(|report| report.replication.as_ref()) {
         // The first name is a voter's. A machine counts once for a relay, however often it names it.
         let parents: BTreeMap<&str, &str> =
             path.upstream_path.windows(2).map(|pair| (pair[1].as_str(), pair[0].as_str())).collect();
@@ -190,7 +190,7 @@ fn edges(machines: &Machines, record_index: &RecordIndex, ids: &[&MachineId]) ->
     let silent = machines.reports().silent_machines(ids.iter().copied());
     let edge = |id: &&MachineId| {
         let (machine, reported) = (&record_index.machines()[*id], machines.reports().of(id));
-        let replication = reported.as_ref().and_then(|reported| reported.report.replication());
+        let replication = reported.as_ref().and_then(|reported| reported.report.replication.as_ref());
         let health = match replication {
             _ if record_index.revoked().contains_key(*id) => "revoked",
             _ if silent.contains(*id) => "silent",
