@@ -54,7 +54,7 @@ pub fn record(data: &[u8]) -> bool {
     let record = [body, &signature].concat();
     let verifier = Verifier::new(cluster(), authority().verifying_key());
     let Ok(found) = verifier.read_any(key, &record) else { return false };
-    let (format, previous, time_ms) = (found.format(), found.previous(), found.time_ms());
+    let (format, previous, time_ms) = (found.format(), found.version() - 1, found.time_ms());
     let key = found.key().clone();
     assert_eq!(key.to_bytes(), data[..at], "one key, one spelling");
     macro_rules! again {

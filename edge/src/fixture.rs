@@ -12,8 +12,8 @@ use cinnabar_abe::envelope::{self, PolicySecretKey};
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_abe::{AttributeKey, Attributes, Policy, PublicKey, SystemSecretKey};
 use cinnabar_authority_api::records::{
-    Cert, Content, Head, History, Issued, KeyType, Machine, MachineState, Mode, PolicyCiphertext, PolicyIdField,
-    PolicyRecord, PolicyRef, Revoked, Signer, Sni, SniCert, State, System,
+    Cert, Content, FORMAT, Head, History, Issued, KeyType, Machine, MachineState, Mode, PolicyCiphertext,
+    PolicyIdField, PolicyRecord, PolicyRef, Revoked, Signer, Sni, SniCert, State, System,
 };
 use cinnabar_authority_api::{Generation, Hostname, PolicyKeyVersion, RecordKey, SchemaVersion, Verifier};
 use cinnabar_kv::local::{Local, LocalOptions};
@@ -182,7 +182,7 @@ impl Store {
         let raw = key.to_bytes();
         let version = self.versions.get_mut(&raw[..]).unwrap();
         let signer = Signer { cluster: &"acme".parse().unwrap(), key: &self.authority };
-        let record = signer.sign_end::<T>(key, *version, self.clock.unix_ms()).unwrap();
+        let record = signer.sign_in::<T>(FORMAT, key, None, *version, self.clock.unix_ms()).unwrap();
         *version += 1;
         self.put_raw(&raw, record);
     }

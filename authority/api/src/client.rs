@@ -43,15 +43,7 @@ pub enum ClientError {
 }
 
 /// A certificate as the authority issues it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Certificate {
-    /// The certificate, PEM.
-    pub certificate_pem: String,
-    /// The cluster's CA, PEM.
-    pub ca_pem: String,
-    /// Last second of the certificate, since 1970.
-    pub not_after_s: u64,
-}
+pub type Certificate = proto::RenewResponse;
 
 /// An attribute key of one generation, encoded.
 #[derive(Debug)]
@@ -87,9 +79,7 @@ impl MachineClient {
     /// [`ClientError`].
     pub async fn renew(&self, certificate_request: Vec<u8>) -> Result<Certificate, ClientError> {
         let mut grpc = self.grpc();
-        let answer = in_time(grpc.renew(proto::RenewRequest { certificate_request })).await?;
-        let proto::RenewResponse { certificate_pem, ca_pem, not_after_s } = answer;
-        Ok(Certificate { certificate_pem, ca_pem, not_after_s })
+        in_time(grpc.renew(proto::RenewRequest { certificate_request })).await
     }
 
     /// Requests this machine's attribute keys, in ascending order of their generations.

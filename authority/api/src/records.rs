@@ -152,18 +152,10 @@ impl Signer<'_> {
         self.sign_in(FORMAT, content.key(), Some(content), previous, time_ms)
     }
 
-    /// Makes the tombstone that follows version `previous` of `key`.
-    ///
-    /// # Errors
-    /// [`SignError::Content`] for a kind that has none, or another kind's key.
-    pub fn sign_end<T: Content>(&self, key: RecordKey, previous: u64, time_ms: u64) -> Result<Bytes, SignError> {
-        self.sign_in::<T>(FORMAT, key, None, previous, time_ms)
-    }
-
     /// Makes a record, or without a content a tombstone, in a format that its readers know.
     ///
     /// # Errors
-    /// As [`Signer::sign`] and [`Signer::sign_end`].
+    /// As [`Signer::sign`]; [`SignError::Content`] for a tombstone of a kind that has none, or of another kind's key.
     pub fn sign_in<T: Content>(
         &self,
         format: u8,

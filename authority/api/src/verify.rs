@@ -98,7 +98,6 @@ pub struct Checked<T> {
     key: RecordKey,
     format: u8,
     version: u64,
-    previous: u64,
     time_ms: u64,
     fingerprint: Fingerprint,
     content: T,
@@ -120,11 +119,6 @@ impl<T> Checked<T> {
         self.version
     }
 
-    /// The version that it follows; 0 for the first.
-    pub fn previous(&self) -> u64 {
-        self.previous
-    }
-
     /// Time of the signature, in milliseconds since 1970.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
@@ -141,25 +135,25 @@ impl<T> Checked<T> {
     }
 
     fn map<U>(self, map: impl FnOnce(T) -> U) -> Checked<U> {
-        let Self { key, format, version, previous, time_ms, fingerprint, content } = self;
-        Checked { key, format, version, previous, time_ms, fingerprint, content: map(content) }
+        let Self { key, format, version, time_ms, fingerprint, content } = self;
+        Checked { key, format, version, time_ms, fingerprint, content: map(content) }
     }
 }
 
 impl<T> Checked<Option<T>> {
     /// The record; none for a tombstone.
     pub fn live(self) -> Option<Checked<T>> {
-        let Self { key, format, version, previous, time_ms, fingerprint, content } = self;
-        content.map(|content| Checked { key, format, version, previous, time_ms, fingerprint, content })
+        let Self { key, format, version, time_ms, fingerprint, content } = self;
+        content.map(|content| Checked { key, format, version, time_ms, fingerprint, content })
     }
 }
 
 impl Checked<AnyContent> {
     /// The machine's record, if it is one.
     pub fn machine(self) -> Option<Checked<Machine>> {
-        let Self { key, format, version, previous, time_ms, fingerprint, content } = self;
+        let Self { key, format, version, time_ms, fingerprint, content } = self;
         let AnyContent::Machine(content) = content else { return None };
-        Some(Checked { key, format, version, previous, time_ms, fingerprint, content })
+        Some(Checked { key, format, version, time_ms, fingerprint, content })
     }
 }
 
@@ -328,7 +322,7 @@ impl Verifier {
             Some(content) => content.check(&self.cluster).map_err(RecordError::Content)?,
         }
         let (time_ms, fingerprint) = (body.time_ms, Fingerprint::of(record));
-        Ok(Checked { key, format, version, previous, time_ms, fingerprint, content: body.content })
+        Ok(Checked { key, format, version, time_ms, fingerprint, content: body.content })
     }
 
     /// The format to read bytes in: their own if it is known, else the newest that is, which then refuses them.
@@ -376,7 +370,6 @@ impl Verifier {
         if record.version > known {
             return Ok(());
         }
-        let (version, previous) = (record.version, record.previous);
-        Err(RecordError::Version { version, previous, known })
+        Err(RecordError::Version { version: record.version, previous: record.version - 1, known })
     }
 }

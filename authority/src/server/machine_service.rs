@@ -61,9 +61,7 @@ impl Machine for MachineService {
     async fn renew(&self, request: Request<proto::RenewRequest>) -> Result<Response<proto::RenewResponse>, Status> {
         let caller = machine(&request)?;
         let renewed = self.machines.renew(&caller, &request.into_inner().certificate_request).await;
-        let certificate = renewed.map_err(|problem| status(&problem))?;
-        let (certificate_pem, ca_pem) = (certificate.certificate_pem, certificate.ca_pem);
-        Ok(Response::new(proto::RenewResponse { certificate_pem, ca_pem, not_after_s: certificate.not_after_s }))
+        renewed.map(Response::new).map_err(|problem| status(&problem))
     }
 
     async fn keys(&self, request: Request<proto::KeysRequest>) -> Result<Response<proto::KeysResponse>, Status> {

@@ -67,7 +67,7 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
     let (cluster, authority) = (cluster(), authority());
     let signer = Signer { cluster: &cluster, key: &authority };
     let (format, key) = (found.format(), found.key().clone());
-    let (previous, time_ms) = (found.previous(), found.time_ms());
+    let (previous, time_ms) = (found.version() - 1, found.time_ms());
     macro_rules! again {
         ($($kind:ident),*) => {
             match (**found).clone() {
@@ -295,10 +295,10 @@ fn a_record_that_verifiers_would_refuse_is_not_signed() {
     let (cluster, key) = (cluster(), authority());
     let signer = Signer { cluster: &cluster, key: &key };
     let revoked_key = revoked().key();
-    assert!(signer.sign_end::<Revoked>(revoked_key.clone(), 1, 0).is_err(), "nothing revoked comes back");
-    assert!(signer.sign_end::<Machine>(revoked_key, 1, 0).is_err(), "a key of another kind");
-    assert!(signer.sign_end::<Machine>(machine("fra-1").key(), 0, 0).is_err(), "nothing was there");
-    let end = signer.sign_end::<Machine>(machine("fra-1").key(), 3, 0).unwrap();
+    assert!(signer.sign_in::<Revoked>(FORMAT, revoked_key.clone(), None, 1, 0).is_err(), "nothing revoked comes back");
+    assert!(signer.sign_in::<Machine>(FORMAT, revoked_key, None, 1, 0).is_err(), "a key of another kind");
+    assert!(signer.sign_in::<Machine>(FORMAT, machine("fra-1").key(), None, 0, 0).is_err(), "nothing was there");
+    let end = signer.sign_in::<Machine>(FORMAT, machine("fra-1").key(), None, 3, 0).unwrap();
     let read = verifier().read::<Machine>(&machine("fra-1").key().to_bytes(), &end).unwrap();
     assert!(read.is_none() && read.version() == 4);
 }

@@ -311,7 +311,7 @@ fn check_policy(fixture: &Fixture, keys: &BTreeMap<MachineId, AttributeKey>, tex
     let mut holders = BTreeSet::new();
     for (machine, info) in fixture.record_index.live() {
         let satisfied = satisfies(&info.record(machine).issued, &compiled.policy);
-        let attributes = info.attributes(Generation::FIRST).unwrap().clone();
+        let attributes = info.issued.iter().find(|(held, _)| *held == Generation::FIRST).unwrap().1.clone();
         let alone = previewed(&[(attributes, BTreeSet::from([info.data_center.clone()]))]);
         prop_assert_eq!(!alone.is_empty(), satisfied, "{} at {}", text, machine);
         let opened = PolicySecretKey::decrypt(&keys[machine], &ciphertext, bytes, &id, version);

@@ -97,7 +97,8 @@ pub struct Machine {
 impl Machine {
     pub fn new(world: &World, name: &str, generation: Generation) -> Self {
         let record_index = world.api.uploads.publisher.record_index().read();
-        let attributes = record_index.machines()[&name.parse().unwrap()].attributes(generation).unwrap();
+        let issued = &record_index.machines()[&name.parse().unwrap()].issued;
+        let (_, attributes) = issued.iter().find(|(held, _)| *held == generation).unwrap();
         let random = &mut generator(&SystemRng).unwrap();
         let key = world.keys.key_storage.with_system_key(generation, |system| system.keygen(random, attributes));
         Self { generation, key: key.unwrap().unwrap(), known: Vec::new() }

@@ -136,7 +136,7 @@ fn secrets(golden: &Golden) {
     let may_serve = |id: &CertId| SniCert { kind: KeyKind::Ed25519, zone: cert.zone.clone(), id: id.clone() };
     golden.good(Sni { hostname: cert.hostnames[0].clone(), certs: vec![may_serve(&cert.id), may_serve(&older)] });
     let signer = Signer { cluster: &golden.cluster, key: &golden.key };
-    let end = signer.sign_end::<Cert>(cert.key(), 3, TIME_MS).expect("a certificate ends");
+    let end = signer.sign_in::<Cert>(FORMAT, cert.key(), None, 3, TIME_MS).expect("a certificate ends");
     golden.write(&format!("{FORMAT}/cert-end"), &cert.key(), &end);
 }
 

@@ -136,9 +136,4 @@ impl MachineInfo {
     pub fn words(&self, generation: Generation) -> Option<&AttributePairs> {
         self.words.iter().find(|(held, _)| *held == generation).map(|(_, words)| words)
     }
-
-    /// The attributes issued in a generation.
-    pub fn attributes(&self, generation: Generation) -> Option<&Arc<Attributes>> {
-        self.issued.iter().find(|(held, _)| *held == generation).map(|(_, attributes)| attributes)
-    }
 }
