@@ -1,5 +1,6 @@
 //! The authority's metrics, without those of its HTTP server. Most of them are updated every few seconds.
 
+use cinnabar_authority_api::http::{RotationView, Share};
 use cinnabar_authority_api::{Generation, Kind, RecordError};
 use cinnabar_key_storage::metrics::describe_system_keys;
 pub use cinnabar_key_storage::metrics::system_keys;
@@ -62,13 +63,11 @@ cinnabar_runtime::metric_names! {
 }
 
 /// Sets the number of destroyed generations whose secret key is kept.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
 pub fn system_keys_kept(kept: usize) {
     gauge!(SYSTEM_KEYS_KEPT).set(kept as f64);
 }
 
 /// Sets the number of things that the replacement of the cluster's CA waits for; `None` if there is no replacement.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
 pub fn ca_change(waits: Option<usize>) {
     gauge!(CA_CHANGING).set(f64::from(u8::from(waits.is_some())));
     gauge!(CA_WAITS).set(waits.unwrap_or(0) as f64);
@@ -79,32 +78,16 @@ pub fn policy_keys_opened() -> Counter {
     counter!(POLICY_KEYS_OPENED)
 }
 
-/// Remaining work of a rotation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RotationLeft {
-    /// Policy keys that the new generation does not open yet.
-    pub policy_keys: usize,
-    /// Machines without a key of the new generation.
-    pub machine_keys: usize,
-    /// Customers' keys that could still be opened with a lost key.
-    pub customer_keys: usize,
-    /// Machines that have not proved that they work without the old generation.
-    pub proofs: usize,
-    /// Machines and other things that the rotation waits for.
-    pub waits: usize,
-}
-
 /// Sets the active generation, and the remaining work of the current rotation.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
-pub fn rotation(active: Option<Generation>, rotation: Option<RotationLeft>) {
+pub fn rotation(active: Option<Generation>, rotation: Option<&RotationView>) {
     gauge!(GENERATION).set(f64::from(active.map_or(0, Generation::get)));
     gauge!(ROTATING).set(f64::from(u8::from(rotation.is_some())));
-    let left = rotation.unwrap_or_default();
-    gauge!(ROTATION_WAITS).set(left.waits as f64);
-    gauge!(ROTATION_LEFT, "what" => "policy_keys").set(left.policy_keys as f64);
-    gauge!(ROTATION_LEFT, "what" => "machine_keys").set(left.machine_keys as f64);
-    gauge!(ROTATION_LEFT, "what" => "customer_keys").set(left.customer_keys as f64);
-    gauge!(ROTATION_LEFT, "what" => "proofs").set(left.proofs as f64);
+    gauge!(ROTATION_WAITS).set(rotation.map_or(0, |view| view.waits_for.len()) as f64);
+    let left = |share: fn(&RotationView) -> Share| rotation.map_or(0, |view| share(view).left()) as f64;
+    gauge!(ROTATION_LEFT, "what" => "policy_keys").set(left(|view| view.policy_keys));
+    gauge!(ROTATION_LEFT, "what" => "machine_keys").set(left(|view| view.machine_keys));
+    gauge!(ROTATION_LEFT, "what" => "customer_keys").set(left(|view| view.customer_keys));
+    gauge!(ROTATION_LEFT, "what" => "proofs").set(left(|view| view.proofs));
 }
 
 /// Counter of records that someone else deleted or replaced: restored, or ended.
@@ -140,7 +123,6 @@ pub fn describe() {
 }
 
 /// Sets the format in which records are written, and the number of machines that prevent a newer one.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
 pub fn format(format: u8, behind: usize) {
     gauge!(FORMAT).set(f64::from(format));
     gauge!(FORMAT_BEHIND).set(behind as f64);
@@ -152,7 +134,6 @@ pub fn acme_attempt(is_issued: bool) -> Counter {
 }
 
 /// Sets the number of ACME orders that are failing.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
 pub fn acme_failing(orders: usize) {
     gauge!(ACME_FAILING).set(orders as f64);
 }

@@ -154,7 +154,7 @@ impl Rotations {
         let active = record_index.active_system().map(|system| system.generation);
         let rotation = record_index.rotations().current().cloned();
         let progress = rotation.as_ref().map(|rotation| self.progress(&record_index, rotation, hearing));
-        metrics::rotation(active, progress.as_ref().map(Progress::left));
+        metrics::rotation(active, progress.as_ref().map(|progress| &progress.view));
         rotation.zip(progress)
     }
 
@@ -173,10 +173,7 @@ impl Rotations {
         let record_index = self.publisher.record_index().read();
         let mut status = RotationStatus {
             generation: record_index.active_system().map_or(0, |system| system.generation.get()),
-            rotation: record_index.rotations().newest().map(|rotation| {
-                let progress = self.progress(&record_index, rotation, &hearing);
-                progress.view(rotation)
-            }),
+            rotation: record_index.rotations().newest().map(|one| self.progress(&record_index, one, &hearing).view),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
         };
@@ -286,7 +283,7 @@ impl Rotations {
         let seen = Observations { record_index, hearing: &hearing, others, pending, access: &access };
         Ok(RotationStatus {
             generation: rotation.replaces.get(),
-            rotation: Some(Progress::of(rotation, &seen).view(rotation)),
+            rotation: Some(Progress::of(rotation, &seen).view),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
         })

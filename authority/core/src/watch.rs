@@ -49,7 +49,6 @@ const SHARE: u32 = 20;
 pub const POLICIES_NAMED_MAX: usize = 100;
 
 /// Sets the metrics of policies in use and their holders.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
 fn show(alarms: &Alarms) {
     gauge!(metrics::WITHOUT_HOLDERS).set(alarms.without_holders as f64);
     gauge!(metrics::FEW_HOLDERS).set(alarms.below_minimum as f64);

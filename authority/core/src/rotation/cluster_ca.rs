@@ -257,12 +257,7 @@ impl ClusterCa {
         self.deps.certifier.with_next(&pem(&change.next), CaAction::Check).await?;
         record_action(&self.deps.audit, actor, "issue by new CA", &SUBJECT, &[]).await?;
         let now_ms = self.deps.env.clock.unix_ms();
-        self.write(|change| {
-            if change.step() == CaStep::Trust {
-                change.issues_since_ms = now_ms;
-            }
-        })
-        .await
+        self.write(Some(CaStep::Trust), |change| change.issues_since_ms = now_ms).await
     }
 
     /// Trusts the CAs that the change names, as every other process does.
@@ -294,10 +289,11 @@ impl ClusterCa {
         written.await.map(drop)
     }
 
-    async fn write(&self, advance: impl Fn(&mut CaChange)) -> Result<(), Problem> {
+    /// Changes the record; if `step` is set, only at this step.
+    async fn write(&self, step: Option<CaStep>, advance: impl Fn(&mut CaChange)) -> Result<(), Problem> {
         let written = self.deps.publisher.transact(|record_index| {
             let mut plan = Plan::new();
-            if let Some(known) = record_index.ca() {
+            if let Some(known) = record_index.ca().filter(|known| step.is_none_or(|step| step == known.step())) {
                 let mut next = known.clone();
                 advance(&mut next);
                 if next != *known {
@@ -339,7 +335,7 @@ impl ClusterCa {
         let details = [("hurried", yes(hurried)), ("key may be stolen", yes(stolen))];
         record_action(&self.deps.audit, actor, "replace CA", &SUBJECT, &details).await?;
         if known.is_some() {
-            self.write(|change| change.hurried |= hurried).await?;
+            self.write(None, |change| change.hurried |= hurried).await?;
         } else {
             let _one_at_a_time = self.looking.lock().await;
             self.introduce(hurried, stolen).await?;
@@ -424,12 +420,7 @@ impl ClusterCa {
             let names = waits.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
             record_action(&self.deps.audit, actor, "end CA", &SUBJECT, &[("cut off", &names)]).await?;
             let now_ms = self.deps.env.clock.unix_ms();
-            self.write(|change| {
-                if change.step() == CaStep::Issue {
-                    change.ended_ms = now_ms;
-                }
-            })
-            .await?;
+            self.write(Some(CaStep::Issue), |change| change.ended_ms = now_ms).await?;
             self.forget_others().await;
         }
         self.look().await?;
@@ -452,12 +443,7 @@ impl ClusterCa {
         }
         record_action(&self.deps.audit, actor, "cancel new CA", &SUBJECT, &[]).await?;
         let now_ms = self.deps.env.clock.unix_ms();
-        self.write(|change| {
-            if change.step() == CaStep::Trust {
-                change.ended_ms = now_ms;
-            }
-        })
-        .await?;
+        self.write(Some(CaStep::Trust), |change| change.ended_ms = now_ms).await?;
         if self.change().is_some_and(|change| change.step() == CaStep::Issue) {
             return Err(too_late());
         }

@@ -18,7 +18,6 @@ use crate::customers::policies::exposure::Exposure;
 use crate::fleet::reports::{GenerationReport, GenerationReports, SILENT_MS, SharedReport};
 use crate::issuer::Access;
 use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
-use crate::metrics::RotationLeft;
 use crate::records::record_index::RecordIndex;
 use crate::rotation::wrapping::Pending;
 
@@ -56,24 +55,10 @@ pub struct Observations<'a> {
 /// Progress of a rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Did an operator give up the new generation?
-    pub is_cancelled: bool,
-    /// Present step.
-    pub step: Step,
     /// Next piece of work, unless the rotation is paused.
     pub next: Next,
-    /// Policy keys that the new generation opens.
-    pub policy_keys: Share,
-    /// Machines that have a key of the new generation.
-    pub machine_keys: Share,
-    /// Customers' keys that lost machines can no longer open, of those that they could open.
-    pub customer_keys: Share,
-    /// Machines that work without the old generation.
-    pub proofs: Share,
-    /// Things that it waits for, at most [`ROTATION_NAMES_MAX`].
-    pub waits_for: Vec<Blocker>,
-    /// Machines that it does not wait for, at most [`ROTATION_NAMES_MAX`].
-    pub not_waited_for: Vec<MachineId>,
+    /// The rotation as operators see it. Each of its lists of waits has at most [`ROTATION_NAMES_MAX`] entries.
+    pub view: RotationView,
 }
 
 impl Progress {
@@ -125,65 +110,40 @@ impl Progress {
             |report: Option<&GenerationReport>| report.map_or(0, |report| report.generation) >= generation.get();
         let spared = unproven.iter().filter(|(_, report)| rotation.forced && has_key(*report)).map(|(id, _)| id);
         let not_waited_for = fleet.others.iter().chain(spared);
-        Self {
-            is_cancelled,
+        let view = RotationView {
+            generation: generation.get(),
+            replaces: rotation.replaces.get(),
+            because: named(&rotation.because).to_owned(),
+            machines: if let Because::Machines(lost) = &rotation.because { lost.clone() } else { Vec::new() },
+            state: state_name(rotation, is_cancelled).to_owned(),
             step,
-            next,
+            started_on: rfc3339(rotation.started_ms / 1_000),
+            ended_on: (!rotation.is_under_way()).then(|| rfc3339(rotation.ended_ms / 1_000)),
             policy_keys: Share { done: policy_keys - unencrypted.len(), of: policy_keys },
             machine_keys: fleet.share(&keyless),
             customer_keys: customer_keys(rotation, record_index),
             proofs: fleet.share(&unproven),
             waits_for: waits_for.take(ROTATION_NAMES_MAX).collect(),
             not_waited_for: not_waited_for.take(ROTATION_NAMES_MAX).map(|id| (*id).clone()).collect(),
-        }
-    }
-
-    /// View of a rotation with its progress.
-    pub fn view(self, rotation: &Rotation) -> RotationView {
-        let machines = match &rotation.because {
-            Because::Machines(machines) => machines.clone(),
-            Because::Routine | Because::Compromised => Vec::new(),
         };
-        let state = match (rotation.is_under_way(), rotation.paused) {
-            _ if self.is_cancelled => "cancelled",
-            (false, _) => "ended",
-            (true, true) => "paused",
-            (true, false) => "under-way",
-        };
-        RotationView {
-            generation: rotation.generation.get(),
-            replaces: rotation.replaces.get(),
-            because: named(&rotation.because).to_owned(),
-            machines,
-            state: state.to_owned(),
-            step: self.step,
-            started_on: rfc3339(rotation.started_ms / 1_000),
-            ended_on: (!rotation.is_under_way()).then(|| rfc3339(rotation.ended_ms / 1_000)),
-            policy_keys: self.policy_keys,
-            machine_keys: self.machine_keys,
-            customer_keys: self.customer_keys,
-            proofs: self.proofs,
-            waits_for: self.waits_for,
-            not_waited_for: self.not_waited_for,
-        }
-    }
-
-    /// Values of the gauges.
-    pub fn left(&self) -> RotationLeft {
-        RotationLeft {
-            policy_keys: self.policy_keys.left(),
-            machine_keys: self.machine_keys.left(),
-            customer_keys: self.customer_keys.left(),
-            proofs: self.proofs.left(),
-            waits: self.waits_for.len(),
-        }
+        Self { next, view }
     }
 
     /// Counts of this process's machines, for the other processes.
     pub fn tally(&self, generation: Generation) -> Tally {
-        let [machines, keyless, unproven] = [self.machine_keys.of, self.machine_keys.left(), self.proofs.left()]
-            .map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let RotationView { machine_keys, proofs, .. } = &self.view;
+        let [machines, keyless, unproven] =
+            [machine_keys.of, machine_keys.left(), proofs.left()].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         Tally { generation: generation.get(), machines, keyless, unproven }
+    }
+}
+
+fn state_name(rotation: &Rotation, is_cancelled: bool) -> &'static str {
+    match (rotation.is_under_way(), rotation.paused) {
+        _ if is_cancelled => "cancelled",
+        (false, _) => "ended",
+        (true, true) => "paused",
+        (true, false) => "under-way",
     }
 }
 
@@ -318,31 +278,19 @@ impl<'a> Fleet<'a> {
 // === Waits ===
 
 fn waits_for_machine(id: &MachineId, report: Option<&GenerationReport>, rotation: &Rotation) -> Blocker {
-    let (old, new) = (rotation.replaces, rotation.generation);
-    let what = if report.map_or(0, |report| report.generation) < new.get() {
-        format!("no key of generation {new} yet")
-    } else {
-        format!("not shown yet that it works without generation {old}")
-    };
+    let has_key = report.map_or(0, |report| report.generation) >= rotation.generation.get();
     let last = report
         .map_or_else(|| "no report yet".to_owned(), |report| format!("last report {} s ago", report.ago.as_secs()));
-    Blocker {
-        machine: Some(id.clone()),
-        reason: format!("{what}, {last}"),
-        advice: format!("cinnabar rotate exclude {id}"),
-    }
+    blocker(id, has_key, &last, rotation)
 }
 
-fn waits_elsewhere(id: &MachineId, step: Step, rotation: &Rotation) -> Blocker {
-    let what = match step {
-        Step::Switch => format!("no key of generation {} yet", rotation.generation),
-        _ => format!("not shown yet that it works without generation {}", rotation.replaces),
+/// A machine that lacks its new key, or else its proof. `reports` describes its reports.
+fn blocker(id: &MachineId, has_key: bool, reports: &str, rotation: &Rotation) -> Blocker {
+    let reason = match has_key {
+        false => format!("no key of generation {} yet, {reports}", rotation.generation),
+        true => format!("not shown yet that it works without generation {}, {reports}", rotation.replaces),
     };
-    Blocker {
-        machine: Some(id.clone()),
-        reason: format!("{what}, reports to another process of the authority"),
-        advice: format!("cinnabar rotate exclude {id}"),
-    }
+    Blocker { machine: Some(id.clone()), reason, advice: format!("cinnabar rotate exclude {id}") }
 }
 
 /// Everything that a rotation waits for except this process's machines.
@@ -364,23 +312,19 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
     };
     let sealed = generations.into_iter().filter_map(|generation| match (seen.access)(generation) {
         Access::Open => None,
-        Access::Sealed => Some(other(
-            format!("the secret key of generation {generation} is sealed"),
-            "cinnabar-issuer unseal --dir DIR --for 1h".to_owned(),
-        )),
-        Access::Missing => Some(other(
-            format!(
-                "this process has no secret key of generation {generation}: copy system.{generation}.* from the data \
-                 directory of the process that made it{}",
-                lost(generation)
-            ),
-            "cinnabar-issuer unseal --dir DIR --for 1h".to_owned(),
+        Access::Sealed => Some(format!("the secret key of generation {generation} is sealed")),
+        Access::Missing => Some(format!(
+            "this process has no secret key of generation {generation}: copy system.{generation}.* from the data \
+             directory of the process that made it{}",
+            lost(generation)
         )),
     });
-    let mut waits: Vec<Blocker> = sealed.collect();
+    let unseal = |reason| other(reason, "cinnabar-issuer unseal --dir DIR --for 1h".to_owned());
+    let mut waits: Vec<Blocker> = sealed.map(unseal).collect();
     if matches!(step, Step::Switch | Step::Destroy) && !fleet.may_decide(step) {
         let (behind, (report, silent)) = (fleet.behind_elsewhere(step), fleet.report());
-        let named: Vec<Blocker> = fleet.named_elsewhere(step).map(|id| waits_elsewhere(id, step, rotation)).collect();
+        let elsewhere = |id| blocker(id, step != Step::Switch, "reports to another process of the authority", rotation);
+        let named: Vec<Blocker> = fleet.named_elsewhere(step).map(elsewhere).collect();
         if behind > 0 && !named.is_empty() {
             waits.extend(named);
             return waits;

@@ -196,12 +196,12 @@ impl Sim {
     }
 
     fn step(&self) -> Step {
-        self.progress().unwrap().1.step
+        self.progress().unwrap().1.view.step
     }
 
     /// Names of the machines that it waits for, and of those that it does not wait for.
     fn waits(&self) -> (Vec<String>, Vec<String>) {
-        let progress = self.progress().unwrap().1;
+        let progress = self.progress().unwrap().1.view;
         let name = |waiting: &Blocker| waiting.machine.as_ref().map_or(waiting.reason.clone(), ToString::to_string);
         let others = progress.not_waited_for.iter().map(ToString::to_string);
         (progress.waits_for.iter().map(name).collect(), others.collect())
@@ -224,7 +224,7 @@ fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
         sim.say(n, 2, 0);
     }
     assert_eq!(sim.waits().0, ["m-3"]);
-    assert_eq!(sim.progress().unwrap().1.machine_keys, Share { done: 3, of: 4 });
+    assert_eq!(sim.progress().unwrap().1.view.machine_keys, Share { done: 3, of: 4 });
     // Silent machines are not waited for.
     sim.hearing.machines.get_mut(&machine(3)).unwrap().ago = Duration::from_millis(SILENT_MS);
     assert_eq!(sim.waits(), (vec![], vec!["m-3".to_owned()]));
@@ -327,7 +327,7 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     assert!(sim.waits().0[0].contains("cinnabar rotate cancel"), "{:?}", sim.waits());
     sim.change(&Change::Pause);
     sim.change(&Change::Cancel);
-    assert_eq!((sim.waits().0, sim.progress().unwrap().1.is_cancelled), (vec![], true));
+    assert_eq!((sim.waits().0, sim.progress().unwrap().1.view.state), (vec![], "cancelled".to_owned()));
     assert!(matches!(sim.look(), Next::End(ciphertexts) if ciphertexts.len() == 2));
     assert_eq!((sim.look(), sim.step()), (Next::Finish, Step::Done));
     assert_eq!((sim.active(), next_number(&sim.record_index).unwrap()), (generation(1), generation(3)));
