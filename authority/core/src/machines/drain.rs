@@ -12,6 +12,7 @@ use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
 
 use crate::fleet::preview::{counted, live_sets};
+use crate::records::publisher::split_writes;
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 
 /// Describes the effect on a policy.
@@ -96,24 +97,9 @@ pub fn pieces(
     ops_max: usize,
     bytes_max: usize,
 ) -> Vec<Vec<MachineId>> {
-    let mut pieces: Vec<Vec<MachineId>> = Vec::new();
-    let mut bytes = 0;
     let other =
         record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center && machine.state != to);
-    for (id, machine) in other {
-        let size = size(&machine.record(id));
-        match pieces.last_mut().filter(|piece| piece.len() < ops_max && bytes + size <= bytes_max) {
-            Some(piece) => {
-                piece.push(id.clone());
-                bytes += size;
-            }
-            None => {
-                pieces.push(vec![id.clone()]);
-                bytes = size;
-            }
-        }
-    }
-    pieces
+    split_writes(other.map(|(id, machine)| (id.clone(), size(&machine.record(id)))), ops_max, bytes_max)
 }
 
 /// Upper bound of the record's size with its key, in bytes.

@@ -29,7 +29,7 @@ use crate::limits::HEALED_AT_ONCE;
 use crate::machines::issue::World;
 use crate::metrics;
 use crate::problem::Problem;
-use crate::records::publisher::{Plan, PublishError, Publisher};
+use crate::records::publisher::{Deferred, Plan, PublishError, Publisher, deferred};
 use crate::records::record_index::{RecordIndex, Requests};
 use crate::records::serving;
 
@@ -38,9 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two checks: an attacker who replaces records again and again cannot fill the log or the audit
 /// log.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
-
-/// Plans a record as the store has it.
-type RecordRepair = Box<dyn Fn(&mut Plan) + Send + Sync>;
 
 /// Service that puts back missing records.
 pub struct Healer {
@@ -150,7 +147,7 @@ impl Healer {
     }
 
     /// Reads a record that came back unchanged and that the authority does not know completely, to write it once more.
-    async fn again(&self, key: &RecordKey) -> Result<Option<RecordRepair>, PublishError> {
+    async fn again(&self, key: &RecordKey) -> Result<Option<Deferred>, PublishError> {
         if !is_there(&self.publisher.record_index().read(), key) {
             return Ok(None);
         }
@@ -165,14 +162,8 @@ impl Healer {
         }
     }
 
-    async fn again_as<T: Content>(&self, key: &RecordKey) -> Result<Option<RecordRepair>, PublishError> {
-        let found = self.publisher.read::<T>(key).await?.and_then(Checked::into_content);
-        let again = |content: T| -> RecordRepair {
-            Box::new(move |plan| {
-                plan.put(content.clone());
-            })
-        };
-        Ok(found.map(again))
+    async fn again_as<T: Content>(&self, key: &RecordKey) -> Result<Option<Deferred>, PublishError> {
+        Ok(self.publisher.read::<T>(key).await?.and_then(Checked::into_content).map(deferred))
     }
 
     /// Records that were deleted or replaced while this process followed the store, and missing ones to which others

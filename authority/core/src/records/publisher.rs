@@ -136,6 +136,33 @@ impl Plan {
     }
 }
 
+/// Adds a record of any kind to a plan, once for each attempt.
+pub type Deferred = Box<dyn Fn(&mut Plan) + Send + Sync>;
+
+/// Keeps a record for later plans.
+pub fn deferred<T: Content>(content: T) -> Deferred {
+    Box::new(move |plan| {
+        plan.put(content.clone());
+    })
+}
+
+/// Splits items, each with its size in bytes, into pieces that fit into one write.
+pub fn split_writes<T>(items: impl Iterator<Item = (T, usize)>, len_max: usize, bytes_max: usize) -> Vec<Vec<T>> {
+    let mut pieces: Vec<Vec<T>> = Vec::new();
+    let mut bytes = 0;
+    for (item, size) in items {
+        bytes += size;
+        match pieces.last_mut().filter(|piece| piece.len() < len_max && bytes <= bytes_max) {
+            Some(piece) => piece.push(item),
+            None => {
+                pieces.push(vec![item]);
+                bytes = size;
+            }
+        }
+    }
+    pieces
+}
+
 impl From<PublishError> for cinnabar_runtime::ProcessError {
     fn from(error: PublishError) -> Self {
         cinnabar_runtime::process::failed(error)

@@ -14,7 +14,7 @@ use crate::fleet::reports::GenerationReports;
 use crate::issuer::OURSELVES;
 use crate::limits::CIPHERTEXTS_BYTES_MAX;
 use crate::problem::{Code, Problem, internal};
-use crate::records::publisher::Plan;
+use crate::records::publisher::{Plan, split_writes};
 use crate::records::record_index::RecordIndex;
 use crate::{failpoint, metrics};
 
@@ -57,7 +57,10 @@ impl Rotations {
         let (mut made, mut fault) = (Vec::with_capacity(encrypted.len()), None);
         for (key, one) in encrypted {
             match one {
-                Ok(ciphertext) => made.push(ciphertext),
+                Ok(record) => {
+                    let size = record.ciphertext.len() + FRAME_BYTES;
+                    made.push((record, size));
+                }
                 // The key is deleted as soon as nothing is wrapped to it.
                 Err(problem) if problem.code() == Code::Internal => {
                     let detail = format!("The key of policy {} does not open: replace what is under it.", key.id.0);
@@ -66,7 +69,7 @@ impl Rotations {
                 Err(problem) => fault = Some(problem),
             }
         }
-        for piece in pieces(made) {
+        for piece in split_writes(made.into_iter(), usize::MAX, CIPHERTEXTS_BYTES_MAX) {
             let written = self.publisher.transact(|record_index| Ok::<_, Problem>((put(record_index, &piece), ())));
             failpoint::step("encrypt", written).await?;
         }
@@ -154,26 +157,6 @@ pub(super) fn plan_next(record_index: &RecordIndex, plan: &mut Plan, rotation: &
         Next::Finish => drop(plan.put(Rotation { ended_ms: now_ms.max(1), ..rotation.clone() })),
         Next::Encrypt(_) | Next::Wait => {}
     }
-}
-
-/// Splits the ciphertexts into pieces that fit into one write.
-fn pieces(made: Vec<PolicyCiphertext>) -> Vec<Vec<PolicyCiphertext>> {
-    let mut pieces: Vec<Vec<PolicyCiphertext>> = Vec::new();
-    let mut bytes = 0;
-    for ciphertext in made {
-        let size = ciphertext.ciphertext.len() + FRAME_BYTES;
-        match pieces.last_mut().filter(|_| bytes + size <= CIPHERTEXTS_BYTES_MAX) {
-            Some(piece) => {
-                piece.push(ciphertext);
-                bytes += size;
-            }
-            None => {
-                pieces.push(vec![ciphertext]);
-                bytes = size;
-            }
-        }
-    }
-    pieces
 }
 
 /// Plans the ciphertexts that are still missing, of policy keys that still exist.

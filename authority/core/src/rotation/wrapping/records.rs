@@ -2,66 +2,13 @@
 
 use bytes::Bytes;
 use cinnabar_abe::envelope::{Context, PolicyPublicKey, PolicySecretKey, WrappedSecret, wrap};
-use cinnabar_authority_api::records::{Cert, CertRequest, Content, PolicyRef, Secret, Undo};
+use cinnabar_authority_api::records::{Cert, CertRequest, PolicyRef, Secret, Undo};
 use cinnabar_authority_api::verify::AnyContent;
-use cinnabar_authority_api::{Checked, RecordKey};
+use cinnabar_authority_api::{Checked, Kind, RecordKey};
 use cinnabar_runtime::ClusterId;
 use rand_core::CryptoRng;
 
-use crate::records::publisher::Plan;
-
-/// The fields of a record that change when its secret is wrapped again.
-struct Fields<'a> {
-    /// The policy key to which the secret is wrapped.
-    policy: &'a mut PolicyRef,
-    /// The secret, wrapped.
-    wrapped: &'a mut Bytes,
-    /// Earlier policy keys.
-    earlier: &'a mut Vec<PolicyRef>,
-}
-
-/// A record with a wrapped secret.
-trait Wrapped: Content {
-    /// Can a customer have wrapped the secret? Then it may never have opened.
-    const MAY_BE_SEALED: bool;
-
-    fn fields(&mut self) -> Fields<'_>;
-    fn bound_to<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a>;
-}
-
-macro_rules! wrapped {
-    ($($content:ty: $wrapped:ident, $may_be_sealed:literal;)*) => {$(
-        impl Wrapped for $content {
-            const MAY_BE_SEALED: bool = $may_be_sealed;
-
-            fn fields(&mut self) -> Fields<'_> {
-                Fields { policy: &mut self.policy, wrapped: &mut self.$wrapped, earlier: &mut self.earlier }
-            }
-
-            fn bound_to<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-                self.context(cluster)
-            }
-        }
-    )*};
-}
-
-wrapped! {
-    Cert: wrapped_key, true;
-    CertRequest: wrapped_key, false;
-    Secret: wrapped, false;
-}
-
-impl Wrapped for Undo {
-    const MAY_BE_SEALED: bool = true;
-
-    fn fields(&mut self) -> Fields<'_> {
-        self.cert.fields()
-    }
-
-    fn bound_to<'a>(&'a self, cluster: &'a ClusterId) -> Context<'a> {
-        self.cert.context(cluster)
-    }
-}
+use crate::records::publisher::{Deferred, Plan, deferred};
 
 /// A policy key and its replacement.
 pub struct Exchange<'a> {
@@ -75,6 +22,30 @@ pub struct Exchange<'a> {
     pub cluster: &'a ClusterId,
 }
 
+impl Exchange<'_> {
+    /// Opens the secret of the record `key`, which is bound to `context`, and wraps it to the new policy key.
+    fn rewrap(
+        &self,
+        key: &RecordKey,
+        context: Context<'_>,
+        wrapped: &[u8],
+        random: &mut impl CryptoRng,
+    ) -> Result<Bytes, cinnabar_abe::Error> {
+        let wrapped = WrappedSecret::from_bytes(wrapped)?;
+        let next = Context { policy: self.to.id.0, policy_key_version: self.to.version.0, ..context };
+        let wrapped = match self.from.unwrap(&context, &wrapped) {
+            Ok(secret) => wrap(random, self.public, &next, secret.expose())?,
+            // A customer may have prewrapped a certificate's key. Then it may never have opened.
+            Err(cinnabar_abe::Error::Rejected) if matches!(key.kind(), Kind::Cert | Kind::Undo) => {
+                tracing::warn!(%key, "a certificate's key does not open: its owner must upload it again");
+                wrapped
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(Bytes::copy_from_slice(wrapped.as_bytes()))
+    }
+}
+
 /// A record whose secret was wrapped again, not in the store yet.
 pub struct Rewrapped {
     /// Its key.
@@ -83,7 +54,7 @@ pub struct Rewrapped {
     pub version: u64,
     /// Approximate size of the record in bytes.
     pub bytes: usize,
-    put: Put,
+    put: Deferred,
 }
 
 impl Rewrapped {
@@ -101,51 +72,32 @@ impl Rewrapped {
         earlier: impl Fn(&[PolicyRef]) -> Vec<PolicyRef>,
         random: &mut impl CryptoRng,
     ) -> Result<Option<Self>, cinnabar_abe::Error> {
-        let (key, version) = (found.key().clone(), found.version());
+        let (key, version, policy) = (found.key().clone(), found.version(), exchange.to);
+        let mut rewrap = |context: Context<'_>, wrapped: &[u8]| exchange.rewrap(&key, context, wrapped, random);
         let put = match found.into_content() {
-            Some(AnyContent::Cert(cert)) => again(cert, under, exchange, earlier, random)?,
-            Some(AnyContent::Request(request)) => again(request, under, exchange, earlier, random)?,
-            Some(AnyContent::Secret(secret)) => again(secret, under, exchange, earlier, random)?,
-            Some(AnyContent::Undo(undo)) => again(undo, under, exchange, earlier, random)?,
-            _ => None,
+            Some(AnyContent::Cert(cert)) if cert.policy == *under => {
+                let wrapped_key = rewrap(cert.context(exchange.cluster), &cert.wrapped_key)?;
+                deferred(Cert { policy, wrapped_key, earlier: earlier(&cert.earlier), ..cert })
+            }
+            Some(AnyContent::Undo(Undo { cert, until_ms })) if cert.policy == *under => {
+                let wrapped_key = rewrap(cert.context(exchange.cluster), &cert.wrapped_key)?;
+                deferred(Undo { cert: Cert { policy, wrapped_key, earlier: earlier(&cert.earlier), ..cert }, until_ms })
+            }
+            Some(AnyContent::Request(request)) if request.policy == *under => {
+                let wrapped_key = rewrap(request.context(exchange.cluster), &request.wrapped_key)?;
+                deferred(CertRequest { policy, wrapped_key, earlier: earlier(&request.earlier), ..request })
+            }
+            Some(AnyContent::Secret(secret)) if secret.policy == *under => {
+                let wrapped = rewrap(secret.context(exchange.cluster), &secret.wrapped)?;
+                deferred(Secret { policy, wrapped, earlier: earlier(&secret.earlier), ..secret })
+            }
+            _ => return Ok(None),
         };
-        Ok(put.map(|put| Self { key, version, bytes, put }))
+        Ok(Some(Self { key, version, bytes, put }))
     }
 
     /// Adds the record to a plan.
     pub fn put(&self, plan: &mut Plan) {
         (self.put)(plan);
     }
-}
-
-type Put = Box<dyn Fn(&mut Plan) + Send + Sync>;
-
-fn again<T: Wrapped>(
-    mut record: T,
-    under: &PolicyRef,
-    exchange: &Exchange<'_>,
-    earlier: impl Fn(&[PolicyRef]) -> Vec<PolicyRef>,
-    random: &mut impl CryptoRng,
-) -> Result<Option<Put>, cinnabar_abe::Error> {
-    let Fields { policy, wrapped, .. } = record.fields();
-    if *policy != *under {
-        return Ok(None);
-    }
-    let wrapped = WrappedSecret::from_bytes(wrapped)?;
-    let secret = exchange.from.unwrap(&record.bound_to(exchange.cluster), &wrapped);
-    *record.fields().policy = exchange.to;
-    let wrapped = match secret {
-        Ok(secret) => wrap(random, exchange.public, &record.bound_to(exchange.cluster), secret.expose())?,
-        Err(cinnabar_abe::Error::Rejected) if T::MAY_BE_SEALED => {
-            tracing::warn!(key = %record.key(), "a certificate's key does not open: its owner must upload it again");
-            wrapped
-        }
-        Err(error) => return Err(error),
-    };
-    let next = record.fields();
-    *next.wrapped = Bytes::copy_from_slice(wrapped.as_bytes());
-    *next.earlier = earlier(next.earlier);
-    Ok(Some(Box::new(move |plan| {
-        plan.put(record.clone());
-    })))
 }
