@@ -159,7 +159,7 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    fn add(&mut self, key: RecordKey, shown: impl FnOnce() -> ExposedKey) {
+    fn add(&mut self, key: RecordKey, kind: &str, zone: &ZoneId, id: &str, info: Option<&CertInfo>) {
         self.total += 1;
         if self.after.is_some_and(|after| key <= *after) {
             return;
@@ -168,9 +168,9 @@ impl PageBuilder<'_> {
             self.is_more = true;
             return;
         }
-        let shown = shown();
-        self.names += 1 + shown.certificate.as_ref().map_or(0, |certificate| certificate.hostnames.len());
-        self.keys.push(shown);
+        self.names += 1 + info.map_or(0, |info| info.hostnames.len());
+        let certificate = info.map(ExposedCertificate::from);
+        self.keys.push(ExposedKey { kind: kind.to_owned(), zone: zone.clone(), id: id.to_owned(), certificate });
         self.last = Some(key);
     }
 }
@@ -187,32 +187,18 @@ pub fn exposed(
     let mut page = PageBuilder { after, keys: Vec::new(), names: 0, names_max, total: 0, last: None, is_more: false };
     for ((zone, id), info) in record_index.certs() {
         if opened.has_cert(info) {
-            page.add(RecordKey::Cert(zone.clone(), id.clone()), || ExposedKey {
-                kind: "certificate".to_owned(),
-                zone: zone.clone(),
-                id: id.to_string(),
-                certificate: Some(info.into()),
-            });
+            page.add(RecordKey::Cert(zone.clone(), id.clone()), "certificate", zone, id.as_str(), Some(info));
         }
     }
     for ((zone, name), policy) in record_index.secrets() {
         if opened.has_secret(zone, name, policy) {
-            page.add(RecordKey::Secret(zone.clone(), name.clone()), || ExposedKey {
-                kind: "secret".to_owned(),
-                zone: zone.clone(),
-                id: name.to_string(),
-                certificate: None,
-            });
+            page.add(RecordKey::Secret(zone.clone(), name.clone()), "secret", zone, name.as_str(), None);
         }
     }
     for ((zone, id), replaced) in record_index.rotations().replaced() {
         if opened.has_cert(&replaced.cert) {
-            page.add(RecordKey::Undo(zone.clone(), id.clone()), || ExposedKey {
-                kind: "replaced-certificate".to_owned(),
-                zone: zone.clone(),
-                id: id.to_string(),
-                certificate: Some((&replaced.cert).into()),
-            });
+            let key = RecordKey::Undo(zone.clone(), id.clone());
+            page.add(key, "replaced-certificate", zone, id.as_str(), Some(&replaced.cert));
         }
     }
     let next = page.last.filter(|_| page.is_more).map(|key| key.to_string());

@@ -21,6 +21,7 @@ use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
 use cinnabar_authority_api::records::{
     Cert, CompiledPolicy, Content, EchoedOptions, KeyServer, PolicyIdField, PolicyRef, TlsOptions, Zone,
 };
+use cinnabar_authority_api::trust::pem;
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 
 use self::prewrapped::ProvenKey;
@@ -31,7 +32,7 @@ use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::{Decision, PolicyKey, shown};
 use crate::digest::sha256;
-use crate::input::certificate::{self, Checked};
+use crate::input::certificate::{self, Checked, LeafSummary};
 use crate::input::hostname::first_outside;
 use crate::limits::NAME_CERTS_MAX;
 use crate::problem::{Code, Problem, internal, not_found};
@@ -208,12 +209,26 @@ impl Uploads {
         let CheckedUpload { checked, mut decision, key, key_server, served_by, sent, tls, is_new_chain, .. } = ready;
         let now_ms = self.env.clock.unix_ms();
         let old_policy = old.as_ref().map(|old| old.content.policy);
-        let mut view = view_of(&zone.id, &id, &checked, &decision, now_ms);
-        (view.sent, view.tls) = (sent, tls);
-        view.served_by = served_by.as_ref().map(ToString::to_string);
-        if let Some(old) = &old {
-            (view.created_ms, view.version) = (old.content.created_ms, old.version + 1);
-        }
+        let fresh = Cert {
+            zone: zone.id.clone(),
+            id: id.clone(),
+            hostnames: checked.hostnames.clone(),
+            key_type: checked.key_type,
+            spki_sha256: checked.spki_sha256,
+            // The final value is set inside the change, together with the wrapped key.
+            policy: PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST },
+            policy_text: decision.compiled.text.clone(),
+            wrapped_key: Bytes::new(),
+            served_by,
+            created_ms: old.as_ref().map_or(now_ms, |old| old.content.created_ms),
+            // The final value is set inside the change, later than every other upload for its names.
+            uploaded_ms: old.as_ref().filter(|_| !is_new_chain).map_or(0, |old| old.content.uploaded_ms),
+            sent,
+            tls,
+            earlier: Vec::new(),
+            chain: checked.chain.iter().cloned().map(Bytes::from).collect(),
+        };
+        let mut view = view_of(&fresh, &checked.leaf, old.as_ref().map_or(1, |old| old.version + 1), now_ms);
         view.key_servers = match &key_server {
             None if key.is_none() => self.key_servers(&zone.id, &id).await?,
             sent => sent.as_ref().map(|record| record.addresses.clone()),
@@ -221,26 +236,6 @@ impl Uploads {
         let before = old_policy.filter(|policy| !self.is_under(&decision, policy)).map(|policy| self.before(&policy));
         let mut index = 0;
         if !dry_run {
-            let chain: Vec<Bytes> = checked.chain.iter().cloned().map(Bytes::from).collect();
-            let fresh = Cert {
-                zone: zone.id.clone(),
-                id: id.clone(),
-                hostnames: checked.hostnames.clone(),
-                key_type: checked.key_type,
-                spki_sha256: checked.spki_sha256,
-                // The final value is set inside the change, together with the wrapped key.
-                policy: PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST },
-                policy_text: decision.compiled.text.clone(),
-                wrapped_key: Bytes::new(),
-                served_by,
-                created_ms: view.created_ms,
-                // The final value is set inside the change, later than every other upload for its names.
-                uploaded_ms: old.as_ref().filter(|_| !is_new_chain).map_or(0, |old| old.content.uploaded_ms),
-                sent,
-                tls,
-                earlier: Vec::new(),
-                chain,
-            };
             let action = if old.is_some() { "replace certificate" } else { "store certificate" };
             let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
@@ -363,8 +358,7 @@ impl Uploads {
                 // A copy would lack its key server, or keep a key that its owner has taken home.
                 undo::end(record_index, &mut plan, &cert.zone, &cert.id);
             } else if let Some(old) = old {
-                let keep = if prewrapped.is_some() { undo::keep_before_prewrapped } else { undo::keep };
-                keep(record_index, &mut plan, owner, old, &cert, now_ms);
+                undo::keep(record_index, &mut plan, owner, old, &cert, prewrapped.is_some(), now_ms);
             }
             if let Some(record) = key_server {
                 plan.put(record.clone());
@@ -413,27 +407,8 @@ impl Uploads {
     pub async fn get(&self, zone: &ZoneId, id: &CertId) -> Result<CertView, Problem> {
         let StoredCert { content, version, time_ms, .. } = self.cert(zone, id).await?;
         let described = certificate::describe(&content.chain[0]).map_err(|error| error.problem())?;
-        Ok(CertView {
-            id: content.id.clone(),
-            zone: content.zone.clone(),
-            hostnames: content.hostnames.clone(),
-            key_type: content.key_type.to_string(),
-            key_fingerprint: hex::encode(content.spki_sha256),
-            issuer: described.issuer,
-            signature: described.signature_algorithm.to_owned(),
-            not_before: described.not_before_s,
-            not_after: described.not_after_s,
-            created_ms: content.created_ms,
-            modified_ms: time_ms,
-            version,
-            policy: shown(&content.policy_text).to_owned(),
-            sent: content.sent,
-            tls: content.tls,
-            served_by: content.served_by.as_ref().map(ToString::to_string),
-            key_servers: self.key_servers(zone, id).await?,
-            outlook: self.outlook(zone, id),
-            active_on: None,
-        })
+        let (key_servers, outlook) = (self.key_servers(zone, id).await?, self.outlook(zone, id));
+        Ok(CertView { key_servers, outlook, ..view_of(&content, &described, version, time_ms) })
     }
 
     async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<StoredCert, Problem> {
@@ -499,24 +474,25 @@ fn check_new(record_index: &RecordIndex, zone: &Zone, fresh: &Cert, may_repeat: 
     check_quota(record_index, zone)
 }
 
-fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, now_ms: u64) -> CertView {
+/// The view of a certificate, without its key servers and its outlook.
+fn view_of(cert: &Cert, leaf: &LeafSummary, version: u64, modified_ms: u64) -> CertView {
     CertView {
-        id: id.clone(),
-        zone: zone.clone(),
-        hostnames: checked.hostnames.clone(),
-        key_type: checked.key_type.to_string(),
-        key_fingerprint: hex::encode(checked.spki_sha256),
-        issuer: checked.leaf.issuer.clone(),
-        signature: checked.leaf.signature_algorithm.to_owned(),
-        not_before: checked.leaf.not_before_s,
-        not_after: checked.leaf.not_after_s,
-        created_ms: now_ms,
-        modified_ms: now_ms,
-        version: 1,
-        policy: decision.shown_text().to_owned(),
-        sent: EchoedOptions::default(),
-        served_by: None,
-        tls: TlsOptions::default(),
+        id: cert.id.clone(),
+        zone: cert.zone.clone(),
+        hostnames: cert.hostnames.clone(),
+        key_type: cert.key_type.to_string(),
+        key_fingerprint: hex::encode(cert.spki_sha256),
+        issuer: leaf.issuer.clone(),
+        signature: leaf.signature_algorithm.to_owned(),
+        not_before: leaf.not_before_s,
+        not_after: leaf.not_after_s,
+        created_ms: cert.created_ms,
+        modified_ms,
+        version,
+        policy: shown(&cert.policy_text).to_owned(),
+        sent: cert.sent,
+        served_by: cert.served_by.as_ref().map(ToString::to_string),
+        tls: cert.tls,
         key_servers: None,
         outlook: Outlook::default(),
         active_on: None,
@@ -525,13 +501,7 @@ fn view_of(zone: &ZoneId, id: &CertId, checked: &Checked, decision: &Decision, n
 
 /// Converts a chain to PEM.
 fn to_pem(chain: &[Bytes]) -> String {
-    use base64ct::{Base64, Encoding};
-    let block = |der: &Bytes| {
-        let text = Base64::encode_string(der);
-        let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
-        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
-    };
-    chain.iter().map(block).collect()
+    chain.iter().map(|der| pem(der)).collect()
 }
 
 /// The TLS settings after an upload: absent fields keep their values.

@@ -42,39 +42,22 @@ pub(super) fn keep(
     owner: &Zone,
     old: &StoredCert,
     fresh: &Cert,
+    is_prewrapped: bool,
     now_ms: u64,
 ) {
-    // If the same certificate is sent again, perhaps because the answer was lost, the existing copy stays.
-    if !is_repeated(record_index, &old.content, fresh) {
-        make_copy(record_index, plan, owner, old, fresh, now_ms);
-    }
-}
-
-/// As [`keep`], if the key of `fresh` is prewrapped. Its bytes may be wrong, so the same certificate needs a copy, too.
-pub(super) fn keep_before_prewrapped(
-    record_index: &RecordIndex,
-    plan: &mut Plan,
-    owner: &Zone,
-    old: &StoredCert,
-    fresh: &Cert,
-    now_ms: u64,
-) {
-    let has_copy = record_index.rotations().replaced_by(&fresh.key()).is_some_and(|copy| copy.until_ms >= now_ms);
-    if !has_copy || !is_repeated(record_index, &old.content, fresh) {
-        make_copy(record_index, plan, owner, old, fresh, now_ms);
-    }
-}
-
-fn is_repeated(record_index: &RecordIndex, before: &Cert, fresh: &Cert) -> bool {
-    before.chain == fresh.chain && before.served_by == fresh.served_by && is_same_policy(record_index, before, fresh)
-}
-
-fn make_copy(record_index: &RecordIndex, plan: &mut Plan, owner: &Zone, old: &StoredCert, fresh: &Cert, now_ms: u64) {
     let before = &old.content;
+    let is_same = is_same_policy(record_index, before, fresh);
+    let is_repeated = is_same && before.chain == fresh.chain && before.served_by == fresh.served_by;
+    let has_copy = record_index.rotations().replaced_by(&fresh.key()).is_some_and(|copy| copy.until_ms >= now_ms);
+    // If the same certificate is sent again, perhaps because the answer was lost, the existing copy stays. The bytes of
+    // a prewrapped key may be wrong, so then the same certificate needs a copy, too.
+    if is_repeated && (has_copy || !is_prewrapped) {
+        return;
+    }
     let not_after_ms = validity(&before.chain[0]).map_or(0, |(_, not_after_s)| not_after_s.saturating_mul(1000));
     let until_ms = not_after_ms.min(now_ms + UNDO_MS);
     // Another policy needs room on every machine.
-    let fits = is_same_policy(record_index, before, fresh) || has_room(record_index, owner);
+    let fits = is_same || has_room(record_index, owner);
     if old.may_return && until_ms > now_ms && fits {
         make_room(record_index, plan, owner, &fresh.id);
         plan.put(Undo { cert: before.clone(), until_ms });

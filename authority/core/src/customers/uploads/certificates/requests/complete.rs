@@ -126,7 +126,9 @@ impl Uploads {
             let before = before.filter(|policy| !self.is_under(&ready.decision, policy));
             let before = before.map(|policy| self.before(&policy));
             let (certificate, index) = if upload.dry_run {
-                (view_of(&zone.id, id, &ready.checked, &ready.decision, self.env.clock.unix_ms()), 0)
+                let (created_ms, sent, tls) = (self.env.clock.unix_ms(), Default::default(), Default::default());
+                let cert = Cert { created_ms, sent, tls, served_by: None, ..completion.cert };
+                (view_of(&cert, &ready.checked.leaf, 1, created_ms), 0)
             } else {
                 self.record_completion(actor, &completion, &ready.decision.compiled.canonical).await?;
                 let planned = |record_index: &RecordIndex| {
@@ -206,7 +208,7 @@ impl Uploads {
         if is_remote {
             key_servers::end(record_index, &mut plan, &cert.zone, &cert.id);
         } else if let Some(old) = old {
-            undo::keep(record_index, &mut plan, owner, old, &cert, now_ms);
+            undo::keep(record_index, &mut plan, owner, old, &cert, false, now_ms);
         }
         plan.end::<CertRequest>(request.key()).put(cert);
         check_ended(record_index, &plan, owner)?;
