@@ -447,8 +447,6 @@ pub const WEBHOOK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Default time between two messages, in ms.
 pub const WEBHOOK_INTERVAL_MS_DEFAULT: u64 = 60_000;
 
-// === Approvals ===
-
 // === New machines ===
 
 /// Maximum number of upstreams that a new machine gets: as many as its configuration accepts.

@@ -24,16 +24,19 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::client::{Certificate, MachineKey};
-use cinnabar_authority_api::http::{ActiveOn, Drained, Effect, MachineView, Revocation, SecretText};
+use cinnabar_authority_api::enrolment::EnrolmentToken;
+use cinnabar_authority_api::http::{ActiveOn, Drained, Effect, MachineToken, MachineView, Revocation};
 use cinnabar_authority_api::limits::REASON_BYTES_MAX;
 use cinnabar_authority_api::records::{Content, Enrolled, MachineState, Revoked, Token, TokenScope};
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::{CertId, DataCenterId, Generation, MachineId, RecordKey, ZoneId};
+use cinnabar_runtime::Env;
 use cinnabar_runtime::id::{ClusterId, Identity};
 use cinnabar_runtime::pki::CertificateRequest;
-use cinnabar_runtime::{Env, Rng};
+use cinnabar_runtime::timestamp::rfc3339;
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::Semaphore;
+use zeroize::Zeroizing;
 
 use self::arrivals::Arrivals;
 use self::drain::{effects, pieces};
@@ -42,7 +45,7 @@ pub use self::revoke::Selection;
 use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
-use crate::customers::tokens::{self, ENROLMENT_MS, Pins, PresentedToken, Provisioner, TokenMaker, mint};
+use crate::customers::tokens::{self, ENROLMENT_MS, PresentedToken, Provisioner, TokenMaker, mint};
 use crate::digest::sha256;
 use crate::failpoint;
 use crate::fleet::inventory::Inventory;
@@ -85,7 +88,7 @@ pub struct Dependencies {
 /// Service that enrols, drains and revokes machines, and issues their certificates and attribute keys.
 pub struct Machines {
     deps: Dependencies,
-    pins: Pins,
+    cluster: ClusterId,
     /// One drain at a time: each counts the holders that the others leave.
     draining: tokio::sync::Mutex<()>,
     /// Machines whose keys are being made. Others wait in the order in which they asked.
@@ -107,45 +110,24 @@ pub struct MachineCaller {
     pub address: Option<IpAddr>,
 }
 
-/// An enrolment token for an operator to carry to its machine.
-#[derive(Debug)]
-pub struct Grant {
-    /// The token's public part.
-    pub id: CertId,
-    /// The machine.
-    pub machine: MachineId,
-    /// The text, shown once.
-    pub text: SecretText,
-    /// End of its validity, in milliseconds since 1970.
-    pub expires_ms: u64,
-}
-
 impl Machines {
     /// Creates the service for the cluster of the CA.
     ///
     /// # Errors
     /// `internal` when the CA's certificate cannot be read.
     pub fn new(deps: Dependencies) -> Result<Self, Problem> {
-        let pins = Pins {
-            cluster: deps.ca.cluster(),
-            ca_sha256: ca_sha256(&deps.ca)?,
-            record_key: deps.publisher.record_key().verifying_key(),
-        };
+        ca_sha256(&deps.ca)?;
         let (draining, issuing) = (tokio::sync::Mutex::default(), Semaphore::new(ISSUED_AT_ONCE));
-        Ok(Self { deps, pins, draining, issuing, arrivals: Mutex::default() })
+        Ok(Self { cluster: deps.ca.cluster(), deps, draining, issuing, arrivals: Mutex::default() })
     }
 
     /// The cluster.
     pub fn cluster(&self) -> &ClusterId {
-        &self.pins.cluster
+        &self.cluster
     }
 
     fn record_index(&self) -> RwLockReadGuard<'_, RecordIndex> {
         self.deps.publisher.record_index().read()
-    }
-
-    fn rng(&self) -> &dyn Rng {
-        &*self.deps.env.rng
     }
 
     fn now_ms(&self) -> u64 {
@@ -159,7 +141,7 @@ impl Machines {
     ///
     /// # Errors
     /// `machine-unknown`, `machine-revoked`, `unavailable`.
-    pub async fn token(&self, by: &TokenMaker, machine: &MachineId) -> Result<Grant, Problem> {
+    pub async fn token(&self, by: &TokenMaker, machine: &MachineId) -> Result<MachineToken, Problem> {
         self.grant(by, None, machine).await
     }
 
@@ -167,7 +149,7 @@ impl Machines {
     ///
     /// # Errors
     /// As [`Machines::token`]; `forbidden`.
-    pub async fn first_token(&self, by: &Provisioner, machine: &MachineId) -> Result<Grant, Problem> {
+    pub async fn first_token(&self, by: &Provisioner, machine: &MachineId) -> Result<MachineToken, Problem> {
         self.grant(&by.certificate, Some(&by.data_centers), machine).await
     }
 
@@ -176,7 +158,7 @@ impl Machines {
         by: &TokenMaker,
         only_in: Option<&BTreeSet<DataCenterId>>,
         machine: &MachineId,
-    ) -> Result<Grant, Problem> {
+    ) -> Result<MachineToken, Problem> {
         let inventory = self.deps.inventory.load_full();
         let check = |record_index: &RecordIndex| {
             let facts = World { cluster: self.cluster(), record_index, inventory: &inventory }.facts(machine)?;
@@ -186,8 +168,8 @@ impl Machines {
         let now_ms = self.now_ms();
         let expires_ms = (now_ms + ENROLMENT_MS).min(by.expires_ms);
         let scope = if only_in.is_some() { TokenScope::NewMachine } else { TokenScope::Machine }(machine.clone());
-        let (secret, token) =
-            mint(self.rng(), scope, machine.as_str(), expires_ms).map_err(|error| internal("no randomness", &error))?;
+        let minted = mint(&*self.deps.env.rng, scope, machine.as_str(), expires_ms);
+        let (secret, token) = minted.map_err(|error| internal("no randomness", &error))?;
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", token.id.as_str())];
         record_action(&self.deps.audit, &by.actor(), "create enrolment token", &subject, &details).await?;
@@ -205,11 +187,16 @@ impl Machines {
             Ok::<_, Problem>((plan, ()))
         });
         written.await?;
-        let record_key = self.deps.publisher.record_key().verifying_key();
         // The record key and the CA may be replaced while this process runs.
-        let pins = Pins { record_key, ca_sha256: ca_sha256(&self.deps.ca)?, ..self.pins.clone() };
-        let text = pins.enrolment_text(machine, &secret);
-        Ok(Grant { id: token.id, machine: machine.clone(), text, expires_ms })
+        let enrolment = EnrolmentToken {
+            cluster: self.cluster.clone(),
+            machine: machine.clone(),
+            ca_sha256: ca_sha256(&self.deps.ca)?,
+            record_key: self.deps.publisher.record_key().verifying_key(),
+            secret: Zeroizing::new(secret.expose().to_owned()),
+        };
+        let expires_on = rfc3339(expires_ms / 1_000);
+        Ok(MachineToken { id: token.id, machine: machine.clone(), token: enrolment.to_text().into(), expires_on })
     }
 
     /// Enrols the machine that a token is for, once: returns its id and a certificate. `token` is the secret of the

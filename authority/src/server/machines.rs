@@ -9,7 +9,6 @@ use cinnabar_authority_api::http::{
 };
 use cinnabar_authority_api::schema::Label;
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
-use cinnabar_runtime::timestamp::rfc3339;
 
 use super::Request;
 use super::answers::{Answer, Reply};
@@ -53,8 +52,7 @@ pub(super) async fn token(request: Request) -> Reply<MachineToken> {
         Caller::Provisioner(provisioner) => machines.first_token(provisioner, &machine).await?,
         _ => machines.token(&operator?, &machine).await?,
     };
-    let expires_on = rfc3339(grant.expires_ms / 1_000);
-    Answer::ok(&MachineToken { id: grant.id, machine: grant.machine, token: grant.text, expires_on })
+    Answer::ok(&grant)
 }
 
 /// `GET /v1/machines`

@@ -61,18 +61,18 @@ pub(super) async fn create_token(request: Request) -> Reply<NewToken> {
     let TokenRequest { name, expires_in_s } = request.json()?;
     let name = name.unwrap_or_default();
     let life_s = within(expires_in_s, &["expires_in_s"], 1, TOKEN_LIFE_S_MAX)?;
-    let made = request.api.zones.create_token(&operator, &zone, &name, life_s).await?;
+    let made = request.api.zones.create_token(&operator, Some(&zone), &name, life_s).await?;
     Answer::created(&made, format!("/v1/zones/{zone}/tokens/{}", made.view.id))
 }
 
 pub(super) async fn list_tokens(request: Request) -> Reply<TokenList> {
     let zone = request.zone()?;
-    Answer::ok(&TokenList { tokens: request.api.zones.tokens(&zone)? })
+    Answer::ok(&TokenList { tokens: request.api.zones.tokens(Some(&zone))? })
 }
 
 pub(super) async fn revoke_token(request: Request) -> Reply<Removed> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("token")?);
-    request.api.zones.revoke_token(&request.actor(), &zone, &id).await?;
+    request.api.zones.revoke_token(&request.actor(), Some(&zone), &id).await?;
     Answer::ok(&Removed { id: id.into(), deleted: true })
 }
 
@@ -81,16 +81,16 @@ pub(super) async fn create_operator_token(request: Request) -> Reply<NewToken> {
     let TokenRequest { name, expires_in_s } = request.json()?;
     let name = name.ok_or_else(|| missing("name"))?;
     let life_s = within(expires_in_s, &["expires_in_s"], 1, TOKEN_LIFE_S_MAX)?;
-    let made = request.api.zones.create_operator_token(&operator, &name, life_s).await?;
+    let made = request.api.zones.create_token(&operator, None, &name, life_s).await?;
     Answer::created(&made, format!("/v1/operator_tokens/{}", made.view.id))
 }
 
 pub(super) async fn list_operator_tokens(request: Request) -> Reply<TokenList> {
-    Answer::ok(&TokenList { tokens: request.api.zones.operator_tokens()? })
+    Answer::ok(&TokenList { tokens: request.api.zones.tokens(None)? })
 }
 
 pub(super) async fn revoke_operator_token(request: Request) -> Reply<Removed> {
     let id = request.name::<CertId>("token")?;
-    request.api.zones.revoke_operator_token(&request.actor(), &id).await?;
+    request.api.zones.revoke_token(&request.actor(), None, &id).await?;
     Answer::ok(&Removed { id: id.into(), deleted: true })
 }

@@ -14,14 +14,12 @@
 
 use std::collections::BTreeSet;
 
-use cinnabar_abe::signature::RecordVerifyingKey;
-use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::http::SecretText;
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{Maker, Token, TokenScope};
 use cinnabar_authority_api::{CertId, DataCenterId, MachineId, RecordKey};
 use cinnabar_runtime::env::RngError;
-use cinnabar_runtime::id::{ClusterId, NodeName, Role, named_data_center};
+use cinnabar_runtime::id::{NodeName, Role, named_data_center};
 use cinnabar_runtime::mtls::issued_ms;
 use cinnabar_runtime::timestamp::rfc3339;
 use cinnabar_runtime::{PeerInfo, Rng};
@@ -272,31 +270,6 @@ impl PresentedToken {
     }
 }
 
-/// The values that a machine pins when it enrols.
-#[derive(Debug, Clone)]
-pub struct Pins {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// SHA-256 of the cluster CA's certificate, DER.
-    pub ca_sha256: [u8; 32],
-    /// The key that verifies the authority's records.
-    pub record_key: RecordVerifyingKey,
-}
-
-impl Pins {
-    /// The text that an operator copies to a machine.
-    pub fn enrolment_text(&self, machine: &MachineId, secret: &SecretText) -> SecretText {
-        let token = EnrolmentToken {
-            cluster: self.cluster.clone(),
-            machine: machine.clone(),
-            ca_sha256: self.ca_sha256,
-            record_key: self.record_key,
-            secret: Zeroizing::new(secret.expose().to_owned()),
-        };
-        SecretText::from(token.to_text())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use cinnabar_abe::signature::RecordSigningKey;
@@ -405,17 +378,6 @@ mod tests {
         assert_eq!(PresentedToken::parse(&format!("{text} ")).unwrap_err(), TokenError::Form);
         let mistyped = format!("{}{}", &text[..TEXT_BYTES - 1], if text.ends_with('0') { '1' } else { '0' });
         assert_eq!(PresentedToken::parse(&mistyped).unwrap_err(), TokenError::Checksum);
-    }
-
-    #[test]
-    fn an_enrolment_token_pins_the_authority() {
-        let (secret, token) = minted(machine_scope(), NOW + ENROLMENT_MS);
-        let record_key = RecordSigningKey::from_bytes(&[7; 32]).verifying_key();
-        let pins = Pins { cluster: "prod".parse().unwrap(), ca_sha256: [9; 32], record_key };
-        let text = pins.enrolment_text(&"fra-1".parse().unwrap(), &secret);
-        let read = EnrolmentToken::parse(text.expose()).unwrap();
-        assert_eq!((read.machine.as_str(), read.ca_sha256, read.record_key), ("fra-1", [9; 32], record_key));
-        assert!(PresentedToken::parse(&read.secret).unwrap().is(&token));
     }
 
     proptest! {

@@ -43,7 +43,7 @@ async fn a_machine_calls_for_itself_and_others_call_nothing() {
     world.serve_machines();
     let (machines, id) = (world.api.machines.clone().unwrap(), "fra-2".parse().unwrap());
     let grant = machines.token(&operator("eve"), &id).await.unwrap();
-    let secret = EnrolmentToken::parse(grant.text.expose()).unwrap().secret.to_string();
+    let secret = EnrolmentToken::parse(grant.token.expose()).unwrap().secret.to_string();
     let request = NewKey::generate().unwrap().request_der;
     let (_, issued) = machines.enrol(&secret, &request).await.unwrap();
     let member = x509_parser::pem::parse_x509_pem(issued.certificate_pem.as_bytes()).unwrap().1.contents.into();

@@ -287,8 +287,12 @@ async fn every_response_has_the_standard_headers() {
 #[tokio::test]
 async fn a_panic_ends_one_request_and_is_answered_in_its_style() {
     let world = World::new().await;
-    let made =
-        world.api.zones.create_token(&operator("eve"), &"shop".parse().unwrap(), "short", Some(60)).await.unwrap();
+    let made = world
+        .api
+        .zones
+        .create_token(&operator("eve"), Some(&"shop".parse().unwrap()), "short", Some(60))
+        .await
+        .unwrap();
     let token = made.text.expose();
     world.clock.broken.store(true, std::sync::atomic::Ordering::Relaxed);
     let native = world.call("GET", "/v1/zones/shop/certificates", Who::Token(token), "").await;

@@ -220,7 +220,8 @@ async fn a_revocation_ends_sessions_and_links_for_good() {
 #[tokio::test]
 async fn sessions_end_in_time_however_they_are_used() {
     let world = World::new().await;
-    let short = world.api.zones.create_token(&operator("eve"), &"shop".parse().unwrap(), "", Some(60)).await.unwrap();
+    let short =
+        world.api.zones.create_token(&operator("eve"), Some(&"shop".parse().unwrap()), "", Some(60)).await.unwrap();
     let mut cookies = Vec::new();
     for who in [Who::Token(short.text.expose()), Who::Operator, Who::Token(&world.robot), Who::Token(&world.shop)] {
         cookies.push(world.sign_in(who).await);

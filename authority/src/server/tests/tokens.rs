@@ -94,7 +94,7 @@ async fn tokens_created_by_a_revoked_certificate_are_refused() {
     let program = world.make("/v1/operator_tokens", json!({ "name": "nightly" })).await;
     let customer = world.make("/v1/zones/shop/tokens", json!({})).await;
     let grant = machines.token(&operator("eve"), &"fra-2".parse().unwrap()).await.unwrap();
-    let others = zones.create_token(&operator("bob"), &"shop".parse().unwrap(), "", None).await.unwrap();
+    let others = zones.create_token(&operator("bob"), Some(&"shop".parse().unwrap()), "", None).await.unwrap();
     assert_eq!(
         (world.status(&program, "/v1/zones").await, world.status(&customer, "/v1/zones/shop").await),
         (200, 200)
@@ -105,14 +105,14 @@ async fn tokens_created_by_a_revoked_certificate_are_refused() {
         (world.status(&program, "/v1/zones").await, world.status(&customer, "/v1/zones/shop").await),
         (401, 401)
     );
-    let secret = EnrolmentToken::parse(grant.text.expose()).unwrap().secret;
+    let secret = EnrolmentToken::parse(grant.token.expose()).unwrap().secret;
     let request = NewKey::generate().unwrap().request_der;
     assert_eq!(machines.enrol(&secret, &request).await.unwrap_err().code(), Code::Unauthenticated);
     let theirs = world.call("GET", "/v1/zones/shop", Who::Token(others.text.expose()), "").await;
     assert_eq!(theirs.status, 200, "another operator made it");
-    let left: Vec<_> = zones.tokens(&"shop".parse().unwrap()).unwrap();
+    let left: Vec<_> = zones.tokens(Some(&"shop".parse().unwrap())).unwrap();
     assert_eq!(left.iter().map(|token| &token.id).collect::<Vec<_>>(), [&others.view.id]);
-    assert!(zones.operator_tokens().unwrap().is_empty());
+    assert!(zones.tokens(None).unwrap().is_empty());
 
     // The tokens stay invalid when the revocation is forgotten a day later.
     world.clock.ahead_ms.store(REVOKED_KEPT_MS, Ordering::Relaxed);
@@ -132,7 +132,7 @@ async fn tokens_created_by_a_revoked_certificate_are_refused() {
 
     // Tokens that are made with the operator's next certificate are valid.
     let renewed = TokenMaker { issued_ms: NOW_S * 1_000, ..operator("eve") };
-    let made = zones.create_operator_token(&renewed, "nightly", None).await.unwrap();
+    let made = zones.create_token(&renewed, None, "nightly", None).await.unwrap();
     assert_eq!(world.call("GET", "/v1/zones", Who::Token(made.text.expose()), "").await.status, 200);
 }
 
@@ -150,8 +150,8 @@ async fn a_revocation_by_mistake_ends_no_token_within_a_day() {
     world.clock.ahead_ms.store(REVOKED_KEPT_MS - 1, Ordering::Relaxed);
     zones.end_revoked().await.unwrap();
     // New tokens do not replace them either.
-    zones.create_token(&operator("bob"), &"shop".parse().unwrap(), "", None).await.unwrap();
-    zones.create_operator_token(&operator("bob"), "new", None).await.unwrap();
+    zones.create_token(&operator("bob"), Some(&"shop".parse().unwrap()), "", None).await.unwrap();
+    zones.create_token(&operator("bob"), None, "new", None).await.unwrap();
     assert_eq!(statuses().await, (401, 401));
     forget();
     assert_eq!(statuses().await, (200, 200));
@@ -169,7 +169,7 @@ async fn a_revocation_by_mistake_ends_no_token_within_a_day() {
 async fn tokens_of_revoked_certificates_give_way_when_there_is_no_other_room() {
     let world = World::new().await;
     let shop: ZoneId = "shop".parse().unwrap();
-    let create = async |by| world.api.zones.create_token(&operator(by), &shop, "", None).await.map(drop);
+    let create = async |by| world.api.zones.create_token(&operator(by), Some(&shop), "", None).await.map(drop);
     let of_shop = || {
         let record_index = world.api.uploads.publisher.record_index().read();
         record_index.tokens().filter(|token| token.scope == TokenScope::Zone(shop.clone())).count()
@@ -212,7 +212,7 @@ async fn a_token_that_is_revoked_while_a_body_comes_in_changes_nothing() {
     let (zones, id) = (world.api.zones.clone(), made["id"].as_str().unwrap().parse().unwrap());
     // The body is read only after the request's head was accepted.
     let body = stream::once(async move {
-        zones.revoke_token("operator eve", &"shop".parse().unwrap(), &id).await.unwrap();
+        zones.revoke_token("operator eve", Some(&"shop".parse().unwrap()), &id).await.unwrap();
         Ok::<_, std::io::Error>(Bytes::from(r#"{"secret":"c2VjcmV0"}"#))
     });
     let path = "/v1/zones/shop/secrets/late";
@@ -225,7 +225,7 @@ async fn a_token_that_is_revoked_while_a_body_comes_in_changes_nothing() {
 async fn tokens_that_have_expired_take_no_room() {
     let world = World::new().await;
     let create = async |life_s| {
-        world.api.zones.create_token(&operator("eve"), &"shop".parse().unwrap(), "", life_s).await.map(drop)
+        world.api.zones.create_token(&operator("eve"), Some(&"shop".parse().unwrap()), "", life_s).await.map(drop)
     };
     // The world has made one token already.
     for _ in 1..ZONE_TOKENS_MAX {

@@ -219,7 +219,7 @@ impl World {
         let uploads = Uploads { cluster, publisher, policies, audit: audit.clone(), env, cores };
         let api = Api::new(Arc::new(uploads), zones, None);
         let (shop, other) = (token(&api, "shop").await, token(&api, "other").await);
-        let made = api.zones.create_operator_token(&operator("eve"), "robot", None).await.unwrap();
+        let made = api.zones.create_token(&operator("eve"), None, "robot", None).await.unwrap();
         let robot = made.text.expose().to_owned();
         let ca = Arc::new(Certifier::new(keys.remote.clone(), keys.directory.clone()).unwrap());
         let router = router(api.clone());
@@ -362,7 +362,7 @@ pub fn operator(name: &str) -> TokenMaker {
 }
 
 async fn token(api: &Api, zone: &str) -> String {
-    let made = api.zones.create_token(&operator("eve"), &zone.parse().unwrap(), "for tests", None).await.unwrap();
+    let made = api.zones.create_token(&operator("eve"), Some(&zone.parse().unwrap()), "for tests", None).await.unwrap();
     made.text.expose().to_owned()
 }
 

@@ -12,6 +12,7 @@ use cinnabar_authority_api::http::{NewToken, TOKEN_LIFE_S_MAX, TokenView};
 use cinnabar_authority_api::limits::ID_BYTES_MAX;
 use cinnabar_authority_api::records::{Content, Token, TokenScope};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
+use cinnabar_runtime::NodeName;
 use cinnabar_runtime::timestamp::rfc3339;
 
 use super::Zones;
@@ -96,15 +97,31 @@ fn zone(scope: &TokenScope) -> Option<&ZoneId> {
     if let TokenScope::Zone(zone) = scope { Some(zone) } else { None }
 }
 
+/// The scope of a zone's tokens; without a zone, that of operators' tokens.
+fn scope_of(zone: Option<&ZoneId>) -> TokenScope {
+    zone.cloned().map_or(TokenScope::Operator, TokenScope::Zone)
+}
+
+fn view(token: &Token, made_by: Option<NodeName>) -> TokenView {
+    let expires_on = tokens::expires_on(token.expires_ms);
+    TokenView { id: token.id.clone(), name: token.name.clone(), expires_on, made_by }
+}
+
 impl Zones {
-    async fn create_in(
+    /// Creates a token of a zone, or without a zone an operator's token. `life_s` is its lifetime in seconds; none for
+    /// a token that does not expire. An operator's token needs a name, and never outlives the certificate.
+    ///
+    /// # Errors
+    /// `not-found`, `invalid-field`, `quota`, `unavailable`.
+    pub async fn create_token(
         &self,
         by: &TokenMaker,
-        scope: TokenScope,
+        zone: Option<&ZoneId>,
         name: &str,
         life_s: Option<u64>,
     ) -> Result<NewToken, Problem> {
-        let now_ms = self.env.clock.unix_ms();
+        check_name(name, usize::from(zone.is_none()))?;
+        let (scope, now_ms) = (scope_of(zone), self.env.clock.unix_ms());
         let mut expires_ms = life_s.map(|life_s| now_ms.saturating_add(life_s.min(TOKEN_LIFE_S_MAX) * 1_000));
         if scope == TokenScope::Operator {
             expires_ms = Some(expires_ms.unwrap_or(u64::MAX).min(by.expires_ms));
@@ -114,13 +131,13 @@ impl Zones {
         let minted = tokens::mint(&*self.env.rng, scope.clone(), name, expires_ms);
         let (text, token) = minted.map_err(|error| internal("no randomness", &error))?;
         let expires_on = if expires_ms == 0 { "never".to_owned() } else { rfc3339(expires_ms / 1_000) };
-        let mut details: Vec<_> = zone(&scope).map(|zone| ("zone", zone.as_str())).into_iter().collect();
+        let mut details: Vec<_> = zone.map(|zone| ("zone", zone.as_str())).into_iter().collect();
         details.extend([("name", name), ("expires_on", &expires_on)]);
         record_action(&self.audit, &by.actor(), actions(&scope)[0], &token.key(), &details).await?;
         let written = self.publisher.transact(|record_index| {
             check_quota(record_index, &scope, now_ms)?;
             let mut plan = Plan::new();
-            if let Some(zone) = zone(&scope) {
+            if let Some(zone) = zone {
                 plan.rest_on(RecordKey::Zone(zone.clone()));
             }
             for old in outdated(record_index, &scope, now_ms) {
@@ -130,40 +147,37 @@ impl Zones {
             Ok::<_, Problem>((plan, ()))
         });
         written.await?;
-        let view = TokenView {
-            id: token.id,
-            name: token.name,
-            expires_on: tokens::expires_on(expires_ms),
-            made_by: Some(by.name.clone()),
-        };
-        Ok(NewToken { view, text })
+        Ok(NewToken { view: view(&token, Some(by.name.clone())), text })
     }
 
-    /// The valid tokens, in the order of their ids.
-    fn list_scope(&self, scope: &TokenScope) -> Result<Vec<TokenView>, Problem> {
-        let record_index = self.publisher.record_index().read();
-        check_zone(&record_index, scope)?;
-        let view = |token: &Token| TokenView {
-            id: token.id.clone(),
-            name: token.name.clone(),
-            expires_on: tokens::expires_on(token.expires_ms),
-            made_by: record_index.maker(&token.id).map(|maker| maker.operator.clone()),
-        };
-        let mut views: Vec<TokenView> =
-            divided(&record_index, scope, self.env.clock.unix_ms()).0.into_iter().map(view).collect();
+    /// The valid tokens of a zone, or without a zone those of operators, in the order of their ids.
+    ///
+    /// # Errors
+    /// `not-found` for an unknown zone.
+    pub fn tokens(&self, zone: Option<&ZoneId>) -> Result<Vec<TokenView>, Problem> {
+        let (scope, record_index) = (scope_of(zone), self.publisher.record_index().read());
+        check_zone(&record_index, &scope)?;
+        let shown = |token: &Token| view(token, record_index.maker(&token.id).map(|maker| maker.operator.clone()));
+        let (valid, _) = divided(&record_index, &scope, self.env.clock.unix_ms());
+        let mut views: Vec<TokenView> = valid.into_iter().map(shown).collect();
         views.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(views)
     }
 
-    async fn revoke_in(&self, actor: &str, scope: &TokenScope, id: &CertId) -> Result<(), Problem> {
+    /// Revokes a token of a zone, or without a zone an operator's token. It is invalid from the answer on.
+    ///
+    /// # Errors
+    /// `not-found`, also for a token of another scope; `unavailable`.
+    pub async fn revoke_token(&self, actor: &str, zone: Option<&ZoneId>, id: &CertId) -> Result<(), Problem> {
+        let scope = scope_of(zone);
         let check = |record_index: &RecordIndex| {
-            let found = record_index.token(id).is_some_and(|token| token.scope == *scope);
+            let found = record_index.token(id).is_some_and(|token| token.scope == scope);
             if found { Ok(()) } else { Err(not_found("token")) }
         };
         check(&self.publisher.record_index().read())?;
         let key = RecordKey::Token(id.clone());
-        let details: Vec<_> = zone(scope).map(|zone| ("zone", zone.as_str())).into_iter().collect();
-        record_action(&self.audit, actor, actions(scope)[1], &key, &details).await?;
+        let details: Vec<_> = zone.map(|zone| ("zone", zone.as_str())).into_iter().collect();
+        record_action(&self.audit, actor, actions(&scope)[1], &key, &details).await?;
         let written = self.publisher.transact_urgently(|record_index| {
             check(record_index)?;
             let mut plan = Plan::new();
@@ -206,66 +220,5 @@ impl Zones {
             Ok::<_, Problem>((plan, ()))
         });
         written.await.map(drop)
-    }
-
-    /// Creates a token of a zone. `life_s` is its lifetime in seconds; none for a token that does not expire.
-    ///
-    /// # Errors
-    /// `not-found`, `invalid-field`, `quota`, `unavailable`.
-    pub async fn create_token(
-        &self,
-        by: &TokenMaker,
-        zone: &ZoneId,
-        name: &str,
-        life_s: Option<u64>,
-    ) -> Result<NewToken, Problem> {
-        check_name(name, 0)?;
-        self.create_in(by, TokenScope::Zone(zone.clone()), name, life_s).await
-    }
-
-    /// The tokens of a zone, in the order of their ids.
-    ///
-    /// # Errors
-    /// `not-found`.
-    pub fn tokens(&self, zone: &ZoneId) -> Result<Vec<TokenView>, Problem> {
-        self.list_scope(&TokenScope::Zone(zone.clone()))
-    }
-
-    /// Revokes a token of a zone. It is invalid from the answer on.
-    ///
-    /// # Errors
-    /// `not-found`, also for another zone's token; `unavailable`.
-    pub async fn revoke_token(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<(), Problem> {
-        self.revoke_in(actor, &TokenScope::Zone(zone.clone()), id).await
-    }
-
-    /// Creates an operator's token. `life_s` is its lifetime in seconds; it never outlives the certificate.
-    ///
-    /// # Errors
-    /// `invalid-field` for an empty or malformed name, `quota`, `unavailable`.
-    pub async fn create_operator_token(
-        &self,
-        by: &TokenMaker,
-        name: &str,
-        life_s: Option<u64>,
-    ) -> Result<NewToken, Problem> {
-        check_name(name, 1)?;
-        self.create_in(by, TokenScope::Operator, name, life_s).await
-    }
-
-    /// Operators' tokens, in the order of their ids.
-    ///
-    /// # Errors
-    /// None; the signature matches [`Zones::tokens`].
-    pub fn operator_tokens(&self) -> Result<Vec<TokenView>, Problem> {
-        self.list_scope(&TokenScope::Operator)
-    }
-
-    /// Revokes an operator's token. It is invalid from the answer on.
-    ///
-    /// # Errors
-    /// `not-found`, also for a zone's or machine's token; `unavailable`.
-    pub async fn revoke_operator_token(&self, actor: &str, id: &CertId) -> Result<(), Problem> {
-        self.revoke_in(actor, &TokenScope::Operator, id).await
     }
 }

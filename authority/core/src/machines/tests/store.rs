@@ -187,7 +187,7 @@ impl Running {
     /// The secret of a new enrolment token.
     async fn secret(&self, machine: &str) -> String {
         let grant = self.machines.token(&operator(), &id(machine)).await.unwrap();
-        EnrolmentToken::parse(grant.text.expose()).unwrap().secret.to_string()
+        EnrolmentToken::parse(grant.token.expose()).unwrap().secret.to_string()
     }
 
     /// Enrols a machine with a new key; returns the credentials for its later calls.
@@ -226,7 +226,10 @@ impl Running {
 async fn a_token_enrols_its_machine_only_once_in_a_race() {
     let running = Running::start().await;
     let grant = running.machines.token(&operator(), &id("fra-1")).await.unwrap();
-    let token = EnrolmentToken::parse(grant.text.expose()).unwrap();
+    let token = EnrolmentToken::parse(grant.token.expose()).unwrap();
+    let (ca, record_key) = (&running.machines.deps.ca, running.publisher.record_key().verifying_key());
+    assert_eq!((token.machine.as_str(), token.record_key), ("fra-1", record_key));
+    assert_eq!(token.ca_sha256, ca_sha256(ca).unwrap());
     let request = NewKey::generate().unwrap().request_der;
     // A request that cannot be used costs no token.
     let refused = running.machines.enrol(&token.secret, &request[1..]).await.unwrap_err();

@@ -38,7 +38,7 @@ async fn a_provisioner_lets_in_new_machines_of_its_data_centers_until_it_is_revo
     let nowhere = provisioner(&running, &[]);
     assert_eq!(running.machines.first_token(&nowhere, &id("fra-1")).await.unwrap_err().code(), Code::Forbidden);
 
-    let secret = |grant: &Grant| EnrolmentToken::parse(grant.text.expose()).unwrap().secret.to_string();
+    let secret = |grant: &MachineToken| EnrolmentToken::parse(grant.token.expose()).unwrap().secret.to_string();
     let (first, second) = (ask("fra-1").await.unwrap(), ask("ams-1").await.unwrap());
     let request = NewKey::generate().unwrap().request_der;
     running.machines.enrol(&secret(&first), &request).await.unwrap();
