@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_runtime::mtls::uds_channel;
@@ -44,7 +44,6 @@ struct Stream {
     /// Permits for [`EdgeClient::sign`]; closed when the stream breaks.
     places: Arc<Semaphore>,
     open: Open,
-    broken: Arc<AtomicBool>,
 }
 
 /// Reason why a request failed.
@@ -234,7 +233,7 @@ impl EdgeClient {
             open.insert(id, answered);
             // The reader first marks the stream as broken and then drops its open requests, so no request is left
             // waiting.
-            if stream.broken.load(Ordering::Acquire) {
+            if stream.places.is_closed() {
                 open.remove(&id);
                 return Err(lost());
             }
@@ -267,7 +266,7 @@ impl EdgeClient {
     }
 
     async fn open_in(&self, current: &mut Option<Arc<Stream>>) -> Result<Arc<Stream>, Failure> {
-        if let Some(stream) = current.as_ref().filter(|stream| !stream.broken.load(Ordering::Acquire)) {
+        if let Some(stream) = current.as_ref().filter(|stream| !stream.places.is_closed()) {
             return Ok(stream.clone());
         }
         let (requests, outgoing) = mpsc::channel(STREAM_OPEN_MAX);
@@ -275,16 +274,14 @@ impl EdgeClient {
         let opened = timeout(CALL_MAX, signer.sign_stream(ReceiverStream::new(outgoing))).await;
         let mut answers = opened.map_err(|_| Failure::Unanswered(late()))??.into_inner();
         let open = Open::default();
-        let broken = Arc::new(AtomicBool::new(false));
         let places = Arc::new(Semaphore::new(STREAM_OPEN_MAX));
-        let stream = Arc::new(Stream { requests, places: places.clone(), open: open.clone(), broken: broken.clone() });
+        let stream = Arc::new(Stream { requests, places: places.clone(), open: open.clone() });
         tokio::spawn(async move {
             while let Ok(Some(answer)) = answers.message().await {
                 if let Some(waiting) = open.lock().remove(&answer.id) {
                     let _ = waiting.send(answer);
                 }
             }
-            broken.store(true, Ordering::Release);
             places.close();
             // Dropping the senders ends the open requests.
             open.lock().clear();

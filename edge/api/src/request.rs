@@ -8,19 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::limits::{BUDGET_DEFAULT, BUDGET_MAX, INPUT_BYTES_MAX, SPKI_SHA256_BYTES, TRACEPARENT_BYTES};
+pub use crate::proto::sign_request::Input;
 use crate::rejection::{Rejection, RejectionCode};
 use crate::scheme::Scheme;
 use crate::{handshake, proto};
-
-/// Data to sign.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
-    /// The digest, made with the scheme's hash; its length is checked. It could be the digest of anything, so nodes
-    /// refuse it, except for a Keyless client.
-    Digest(Bytes),
-    /// A message that is hashed first; at most 16 KiB. Nodes sign it if it passes [`handshake::check`].
-    Message(Bytes),
-}
 
 impl Input {
     /// The message that a TLS 1.3 server signs for a transcript hash of 32 or 48 bytes.
@@ -42,7 +33,8 @@ pub struct SignRequest {
     pub spki_sha256: [u8; SPKI_SHA256_BYTES],
     /// The signature scheme.
     pub scheme: Scheme,
-    /// The data to sign.
+    /// The data to sign: a digest with the length of the scheme's hash, or a message of at most 16 KiB. Nodes sign a
+    /// digest only for a Keyless client, and a message if it passes [`handshake::check`].
     pub input: Input,
     /// Id of the Keyless client for which an edge node asks. Local services must leave it out.
     pub client: Option<String>,
@@ -73,20 +65,17 @@ fn bad_scheme(message: impl Into<String>) -> Rejection {
     Rejection::new(RejectionCode::BadScheme, message)
 }
 
-fn input(scheme: Scheme, input: Option<proto::sign_request::Input>) -> Result<Input, Rejection> {
-    match input {
-        Some(proto::sign_request::Input::Digest(digest)) => match scheme.hash().bytes() {
+fn input(scheme: Scheme, input: Option<Input>) -> Result<Input, Rejection> {
+    match input.ok_or_else(|| malformed("neither digest nor message"))? {
+        Input::Digest(digest) => match scheme.hash().bytes() {
             Some(bytes) if bytes == digest.len() => Ok(Input::Digest(digest)),
             Some(bytes) => Err(bad_scheme(format!("digest: {} bytes, {scheme} takes {bytes}", digest.len()))),
             None => Err(bad_scheme(format!("digest: {scheme} signs the message itself"))),
         },
-        Some(proto::sign_request::Input::Message(message)) if message.len() <= INPUT_BYTES_MAX => {
-            Ok(Input::Message(message))
-        }
-        Some(proto::sign_request::Input::Message(message)) => {
+        Input::Message(message) if message.len() <= INPUT_BYTES_MAX => Ok(Input::Message(message)),
+        Input::Message(message) => {
             Err(malformed(format!("message: {} bytes, at most {INPUT_BYTES_MAX}", message.len())))
         }
-        None => Err(malformed("neither digest nor message")),
     }
 }
 
@@ -130,17 +119,13 @@ impl TryFrom<proto::SignRequest> for SignRequest {
 
 impl From<SignRequest> for proto::SignRequest {
     fn from(request: SignRequest) -> Self {
-        let input = match request.input {
-            Input::Digest(digest) => proto::sign_request::Input::Digest(digest),
-            Input::Message(message) => proto::sign_request::Input::Message(message),
-        };
         Self {
             id: request.id,
             zone: request.zone,
             certificate: request.certificate,
             spki_sha256: Bytes::copy_from_slice(&request.spki_sha256),
             scheme: request.scheme.code().into(),
-            input: Some(input),
+            input: Some(request.input),
             relay: None,
             client: request.client.unwrap_or_default(),
             // At least 1: 0 would mean the default budget.

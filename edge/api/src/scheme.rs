@@ -6,16 +6,17 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 #[allow(missing_docs, reason = "the names are the RFC's")]
 #[display("{}", self.as_str())]
+#[repr(u16)]
 pub enum Scheme {
-    RsaPkcs1Sha256,
-    RsaPkcs1Sha384,
-    RsaPkcs1Sha512,
-    EcdsaSecp256r1Sha256,
-    EcdsaSecp384r1Sha384,
-    RsaPssRsaeSha256,
-    RsaPssRsaeSha384,
-    RsaPssRsaeSha512,
-    Ed25519,
+    RsaPkcs1Sha256 = 0x0401,
+    RsaPkcs1Sha384 = 0x0501,
+    RsaPkcs1Sha512 = 0x0601,
+    EcdsaSecp256r1Sha256 = 0x0403,
+    EcdsaSecp384r1Sha384 = 0x0503,
+    RsaPssRsaeSha256 = 0x0804,
+    RsaPssRsaeSha384 = 0x0805,
+    RsaPssRsaeSha512 = 0x0806,
+    Ed25519 = 0x0807,
 }
 
 /// Hash function of a scheme.
@@ -57,17 +58,7 @@ impl Scheme {
 
     /// The number in TLS.
     pub const fn code(self) -> u16 {
-        match self {
-            Self::RsaPkcs1Sha256 => 0x0401,
-            Self::RsaPkcs1Sha384 => 0x0501,
-            Self::RsaPkcs1Sha512 => 0x0601,
-            Self::EcdsaSecp256r1Sha256 => 0x0403,
-            Self::EcdsaSecp384r1Sha384 => 0x0503,
-            Self::RsaPssRsaeSha256 => 0x0804,
-            Self::RsaPssRsaeSha384 => 0x0805,
-            Self::RsaPssRsaeSha512 => 0x0806,
-            Self::Ed25519 => 0x0807,
-        }
+        self as u16
     }
 
     /// The scheme with this number; none if it is not supported.

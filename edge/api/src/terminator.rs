@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Duration;
 
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
@@ -218,11 +217,6 @@ impl TerminatorConfig {
         within("limits.idle_time", bounds.idle_time, limits::IDLE_TIME_MS_MIN, 24 * 3_600_000)?;
         let (least, most) = (limits::TICKET_KEY_LIFE_MS_MIN, limits::TICKET_KEY_LIFE_MS_MAX);
         within("limits.ticket_key_life", bounds.ticket_key_life, least, most)
-    }
-
-    /// The maximum time for a handshake.
-    pub fn handshake_time(&self) -> Duration {
-        self.limits.handshake_time.as_duration()
     }
 }
 

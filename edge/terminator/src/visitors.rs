@@ -156,7 +156,8 @@ impl Visitors {
         begun: Instant,
         greeting: Permit<Source>,
     ) -> Result<Accepted, Failed> {
-        let (time, hello_time) = (self.conf.handshake_time(), self.conf.limits.hello_time.as_duration());
+        let limits = &self.conf.limits;
+        let (time, hello_time) = (limits.handshake_time.as_duration(), limits.hello_time.as_duration());
         let hello = self.hello(&mut socket, begun + hello_time.min(time), greeting).await?;
         let permit = self.handshakes.admit(peer.ip().into());
         let _counted = Counted::new(&self.metrics.handshakes_open);
