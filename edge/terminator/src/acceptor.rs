@@ -212,23 +212,16 @@ impl TlsServer {
         deadline: Instant,
     ) -> Result<(Vec<u8>, SignedBy), HandshakeError> {
         let (certificate, asked) = (&site.certificates[wanted.certificate], self.env.clock.now());
-        let request = SignRequest {
-            id: 0,
-            zone: certificate.zone.clone(),
-            certificate: certificate.id.clone(),
-            spki_sha256: certificate.spki_sha256,
-            scheme: Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes"),
-            input: Input::Message(wanted.message.clone().into()),
-            budget: deadline.saturating_duration_since(asked),
-            client: None,
-            traceparent,
-        };
+        let scheme = Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes");
+        let (zone, id) = (certificate.zone.clone(), certificate.id.clone());
+        let input = Input::Message(wanted.message.clone().into());
+        let request = SignRequest::new(zone, id, certificate.spki_sha256, scheme, input);
+        let request = SignRequest { budget: deadline.saturating_duration_since(asked), traceparent, ..request };
         let answer = self.edge.sign_through_restarts(request).await;
         let waited = self.env.clock.now().saturating_duration_since(asked);
         self.metrics.sign_wait_seconds.record(waited);
         let answer = answer?;
-        let signed =
-            SignedBy { machine: answer.machine, data_center: answer.data_center, remote: answer.remote, waited };
+        let signed = SignedBy { machine: answer.machine, data_center: answer.data_center, waited };
         Ok((answer.signature.into(), signed))
     }
 }

@@ -54,11 +54,7 @@ pub fn run_process(mut conf: TerminatorConfig, version: &str, threads: usize) ->
         .map_err(|error| failed(format!("cannot start: {error}")))?;
     runtime.block_on(async {
         let listeners: Result<Vec<TcpListener>, _> = listeners.into_iter().map(TcpListener::from_std).collect();
-        let started = Terminator::start(conf, env, listeners.map_err(failed)?)?;
-        if changed {
-            tracing::info!(user, "dropped root privileges");
-        }
-        started.run(version).await
+        serve(conf, env, listeners.map_err(failed)?, user.filter(|_| changed), version).await
     })
 }
 
@@ -68,69 +64,63 @@ fn listen(conf: &TerminatorConfig) -> Result<Vec<TcpListener>, ProcessError> {
     conf.listen.iter().map(one).collect()
 }
 
-/// A terminator that listens.
-struct Terminator {
-    visitors: Arc<Visitors>,
-    edge: Arc<EdgeStatus>,
-    listeners: Vec<TcpListener>,
-    client: EdgeClient,
-    asked: Shutdown,
+/// Serves visitors until the shutdown. `user` is the user to which the process has changed from root.
+async fn serve(
     conf: TerminatorConfig,
-}
-
-impl Terminator {
-    fn start(conf: TerminatorConfig, env: Env, listeners: Vec<TcpListener>) -> Result<Self, ProcessError> {
-        telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
-        // This is done after the change of the user: the limit on locked memory of the earlier user would apply only
-        // until then.
-        memory::protect().log();
-        // Each visitor needs one connection here, and after the handshake a second one to the upstream.
-        let limits = &conf.limits;
-        descriptors::raise(limits.greetings + limits.handshakes + 2 * limits.connections);
-        let asked = Shutdown::from_signals().map_err(failed)?;
-        // Installed before anything is counted: earlier counts would be lost.
-        let prometheus = telemetry::install_metrics(&asked).map_err(failed)?;
-        let metrics = Metrics::new();
-        let client = EdgeClient::new(&conf.edge_socket);
-        let resolver = Resolver::new(limits, client.clone(), env.clone(), metrics.clone());
-        tokio::spawn(resolver.clone().watch());
-        let tickets = TicketKeys::new(env.clone(), limits.ticket_key_life.as_duration()).map_err(failed)?;
-        tokio::spawn(tickets.clone().rotate());
-        tokio::spawn(tickets.clone().follow(client.clone()));
-        let tls = TlsServer::new(&conf, client.clone(), env.clone(), metrics.clone(), resolver, tickets);
-        let edge = Arc::<EdgeStatus>::default();
-        let visitors = Visitors::new(conf.clone(), env.clone(), tls, metrics, edge.clone());
-        let health = Health::new(asked.clone());
-        let of_check = edge.clone();
-        health.check_ready("edge", move || of_check.check());
-        if let Some(address) = conf.admin_listen {
-            let admin = Admin::bind(address, &*env.net).map_err(config)?;
-            tokio::spawn(admin.serve(health::router(health.clone(), prometheus)));
-        }
-        // The ports are open already: visitors' connections wait there until they are accepted.
-        systemd::serving(health);
-        Ok(Self { visitors: Arc::new(visitors), edge, listeners, client, asked, conf })
+    env: Env,
+    listeners: Vec<TcpListener>,
+    user: Option<String>,
+    version: &str,
+) -> Result<(), ProcessError> {
+    telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
+    // This is done after the change of the user: the limit on locked memory of the earlier user would apply only
+    // until then.
+    memory::protect().log();
+    // Each visitor needs one connection here, and after the handshake a second one to the upstream.
+    let limits = &conf.limits;
+    descriptors::raise(limits.greetings + limits.handshakes + 2 * limits.connections);
+    let asked = Shutdown::from_signals().map_err(failed)?;
+    // Installed before anything is counted: earlier counts would be lost.
+    let prometheus = telemetry::install_metrics(&asked).map_err(failed)?;
+    let metrics = Metrics::new();
+    let client = EdgeClient::new(&conf.edge_socket);
+    let resolver = Resolver::new(limits, client.clone(), env.clone(), metrics.clone());
+    tokio::spawn(resolver.clone().watch());
+    let tickets = TicketKeys::new(env.clone(), limits.ticket_key_life.as_duration()).map_err(failed)?;
+    tokio::spawn(tickets.clone().rotate());
+    tokio::spawn(tickets.clone().follow(client.clone()));
+    let tls = TlsServer::new(&conf, client.clone(), env.clone(), metrics.clone(), resolver, tickets);
+    let edge = Arc::<EdgeStatus>::default();
+    let visitors = Arc::new(Visitors::new(conf.clone(), env.clone(), tls, metrics, edge.clone()));
+    let health = Health::new(asked.clone());
+    let of_check = edge.clone();
+    health.check_ready("edge", move || of_check.check());
+    if let Some(address) = conf.admin_listen {
+        let admin = Admin::bind(address, &*env.net).map_err(config)?;
+        tokio::spawn(admin.serve(health::router(health.clone(), prometheus)));
+    }
+    // The ports are open already: visitors' connections wait there until they are accepted.
+    systemd::serving(health);
+    if user.is_some() {
+        tracing::info!(user, "dropped root privileges");
     }
 
-    async fn run(self, version: &str) -> Result<(), ProcessError> {
-        let Self { visitors, edge, listeners, client, asked, conf } = self;
-        let mut accepting = Vec::new();
-        for listener in listeners {
-            let listening = listener.local_addr().map_err(failed)?;
-            tracing::info!(%listening, edge_socket = %conf.edge_socket.display(), version, "terminating TLS");
-            accepting.push(tokio::spawn(visitors.clone().accept(listener, listening, asked.clone())));
-        }
-        let outcome = tokio::select! {
-            () = asked.wait() => Ok(()),
-            refused = watch_edge_node(&edge, client, conf.demo_responder) => Err(refused),
-        };
-        asked.trigger();
-        for accepting in accepting {
-            accepting.await.map_err(failed)?;
-        }
-        if let Drained::TimedOut { left } = visitors.shutdown().drain().await {
-            tracing::warn!(left, "connections aborted at shutdown");
-        }
-        outcome
+    let mut accepting = Vec::new();
+    for listener in listeners {
+        let listening = listener.local_addr().map_err(failed)?;
+        tracing::info!(%listening, edge_socket = %conf.edge_socket.display(), version, "terminating TLS");
+        accepting.push(tokio::spawn(visitors.clone().accept(listener, listening, asked.clone())));
     }
+    let outcome = tokio::select! {
+        () = asked.wait() => Ok(()),
+        refused = watch_edge_node(&edge, client, conf.demo_responder) => Err(refused),
+    };
+    asked.trigger();
+    for accepting in accepting {
+        accepting.await.map_err(failed)?;
+    }
+    if let Drained::TimedOut { left } = visitors.shutdown().drain().await {
+        tracing::warn!(left, "connections aborted at shutdown");
+    }
+    outcome
 }

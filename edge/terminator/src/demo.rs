@@ -12,24 +12,15 @@ use tokio::time::timeout;
 use crate::handshake::Session;
 use crate::limits::{CLOSE_GRACE, DEMO_HEAD_BYTES_MAX};
 
-/// Location of this terminator.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Location {
-    /// The edge node's data center.
-    pub data_center: String,
-    /// Its machine.
-    pub machine: String,
-}
-
 /// Removes characters that a header must not contain, and shortens long text: names come from another process.
 fn plain(text: &str) -> String {
     text.chars().filter(|letter| letter.is_ascii_graphic()).take(128).collect()
 }
 
-fn answer(request: &str, place: &Location, session: &Session) -> String {
+fn answer(request: &str, data_center: &str, session: &Session) -> String {
     let (status, text) = match request.lines().next().map(|line| line.split(' ').collect::<Vec<_>>()).as_deref() {
         Some(["GET", "/", version]) if version.starts_with("HTTP/1.") => {
-            ("200 OK", format!("{} answers from {}\n", plain(&session.server_name), plain(&place.data_center)))
+            ("200 OK", format!("{} answers from {}\n", plain(&session.server_name), plain(data_center)))
         }
         Some(["GET", _, version]) if version.starts_with("HTTP/1.") => ("404 Not Found", "not here\n".to_owned()),
         Some([_, _, version]) if version.starts_with("HTTP/1.") => ("405 Method Not Allowed", "GET alone\n".to_owned()),
@@ -43,17 +34,17 @@ fn answer(request: &str, place: &Location, session: &Session) -> String {
         "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {}\r\nconnection: close\r\n\
          x-cinnabar-data-center: {}\r\nx-cinnabar-signed-by: {by}\r\nx-cinnabar-signature-us: {us}\r\n\r\n{text}",
         text.len(),
-        plain(&place.data_center),
+        plain(data_center),
     )
 }
 
-/// Answers one request, then waits a moment until the client has read the answer.
+/// Answers one request, then waits a moment until the client has read the answer. `data_center` is the edge node's.
 ///
 /// # Errors
 /// An error of the stream; [`io::ErrorKind::TimedOut`] if no request arrives within `idle`.
 pub async fn respond(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    place: &Location,
+    data_center: &str,
     session: &Session,
     idle: Duration,
 ) -> io::Result<()> {
@@ -72,7 +63,7 @@ pub async fn respond(
     if head.is_empty() {
         return Ok(());
     }
-    let answer = answer(&String::from_utf8_lossy(&head), place, session);
+    let answer = answer(&String::from_utf8_lossy(&head), data_center, session);
     let closing = async {
         stream.write_all(answer.as_bytes()).await?;
         stream.shutdown().await?;
@@ -101,18 +92,17 @@ mod tests {
 
     #[test]
     fn headers_name_the_signer() {
-        let place = Location { data_center: "us-1\r\nx: y".to_owned(), machine: "us-1-a".to_owned() };
+        let place = "us-1\r\nx: y";
         let signed = SignedBy {
             machine: "de-1-a".to_owned(),
             data_center: "de-1".to_owned(),
-            remote: true,
             waited: Duration::from_micros(9876),
         };
-        let full = answer("GET / HTTP/1.1\r\nhost: x\r\n\r\n", &place, &session(Some(signed)));
+        let full = answer("GET / HTTP/1.1\r\nhost: x\r\n\r\n", place, &session(Some(signed)));
         assert!(full.starts_with("HTTP/1.1 200 OK\r\n"), "{full}");
         assert!(full.contains("\r\nx-cinnabar-data-center: us-1x:y\r\n"), "no header is smuggled in: {full}");
         assert!(full.contains("\r\nx-cinnabar-signed-by: de-1/de-1-a\r\nx-cinnabar-signature-us: 9876\r\n"), "{full}");
-        let resumed = answer("GET / HTTP/1.1\r\n\r\n", &place, &session(None));
+        let resumed = answer("GET / HTTP/1.1\r\n\r\n", place, &session(None));
         assert!(resumed.contains("\r\nx-cinnabar-signed-by: resumed\r\nx-cinnabar-signature-us: 0\r\n"), "{resumed}");
     }
 
@@ -124,7 +114,7 @@ mod tests {
             ("PRI * HTTP/2.0\r\n\r\n", "400"),
             ("\u{0}", "400"),
         ] {
-            let answer = answer(request, &Location::default(), &session(None));
+            let answer = answer(request, "", &session(None));
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{request:?}: {answer}");
         }
     }

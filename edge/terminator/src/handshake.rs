@@ -29,8 +29,6 @@ pub struct SignedBy {
     pub machine: String,
     /// The data center of this machine.
     pub data_center: String,
-    /// Was it another machine than this one?
-    pub remote: bool,
     /// Time for which the handshake waited for the signature.
     pub waited: Duration,
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::acceptor::{Accepted, Plain, TlsServer};
 use crate::config::{TerminatorConfig, Upstream};
-use crate::demo::{self, Location};
+use crate::demo;
 use crate::edge_node::EdgeStatus;
 use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
@@ -226,8 +226,7 @@ impl Visitors {
         if !status.demo {
             return;
         }
-        let place = Location { data_center: status.data_center, machine: status.machine };
-        if let Err(error) = demo::respond(stream, &place, session, idle).await {
+        if let Err(error) = demo::respond(stream, &status.data_center, session, idle).await {
             tracing::debug!(%peer, %error, "cannot send the demo response");
         }
     }
