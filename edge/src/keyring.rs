@@ -294,7 +294,7 @@ impl Keyring {
         });
         let opened = opening.await?;
         shared.decryptions.fetch_add(1, Ordering::Relaxed);
-        metrics::policy_opened(opened.is_ok());
+        metrics::policies_opened(opened.is_ok()).increment(1);
         let opened = opened.map_err(rejected)?;
         if opened.public_key().as_bytes() != &policy.record.public_key {
             return Err(KeyUnavailable::Rejected(

@@ -1,6 +1,7 @@
 //! The edge node's metrics, by name. No label contains a customer's name.
 
 use cinnabar_authority_api::{Kind, RecordError};
+use cinnabar_runtime::telemetry::Counted;
 use metrics::{Counter, counter, gauge};
 
 cinnabar_runtime::metric_names! {
@@ -22,9 +23,9 @@ cinnabar_runtime::metric_names! {
     REPORTS = "cinnabar_edge_reports_total", describe_counter("Reports to the authority");
 }
 
-/// Counts a decryption of a policy's key.
-pub fn policy_opened(ok: bool) {
-    counter!(POLICIES_OPENED, "result" => if ok { "opened" } else { "refused" }).increment(1);
+/// The counter of decryptions of policies' keys.
+pub fn policies_opened(ok: bool) -> Counter {
+    counter!(POLICIES_OPENED, "result" => if ok { "opened" } else { "refused" })
 }
 
 /// Sets whether the attribute keys are stored unencrypted.
@@ -47,44 +48,19 @@ pub fn ticket_resets() -> Counter {
     counter!(TICKET_RESETS)
 }
 
-/// Result of a request to one address of a key server.
-#[derive(Debug, Clone, Copy)]
-#[allow(missing_docs, reason = "docs/metrics.md describes them")]
-pub enum KeyServerResult {
-    Signed,
-    Refused,
-    Invalid,
-    Unanswered,
+/// The counter of requests to one address of a key server: `signed`, `refused`, `invalid` or `unanswered`.
+pub fn key_server_requests(result: &'static str) -> Counter {
+    counter!(KEY_SERVER_REQUESTS, "result" => result)
 }
 
-const KEY_SERVER_RESULTS: [&str; 4] = ["signed", "refused", "invalid", "unanswered"];
-
-/// The counter of requests to key servers.
-pub fn key_server_answered(result: KeyServerResult) -> Counter {
-    counter!(KEY_SERVER_REQUESTS, "result" => KEY_SERVER_RESULTS[result as usize])
+/// Counts a connection to a key server until the returned value is dropped.
+pub fn key_server_connection() -> Counted {
+    Counted::new(&gauge!(KEY_SERVER_CONNECTIONS))
 }
 
-/// Counts a connection to a key server until it is dropped.
-#[derive(Debug)]
-pub struct KeyServerConnection(());
-
-impl KeyServerConnection {
-    /// Counts one more.
-    pub fn count() -> Self {
-        gauge!(KEY_SERVER_CONNECTIONS).increment(1);
-        Self(())
-    }
-}
-
-impl Drop for KeyServerConnection {
-    fn drop(&mut self) {
-        gauge!(KEY_SERVER_CONNECTIONS).decrement(1);
-    }
-}
-
-/// Counts a report.
-pub fn reported(ok: bool) {
-    counter!(REPORTS, "result" => if ok { "sent" } else { "failed" }).increment(1);
+/// The counter of reports.
+pub fn reports(ok: bool) -> Counter {
+    counter!(REPORTS, "result" => if ok { "sent" } else { "failed" })
 }
 
 /// Sets the gauges that are updated every second.
@@ -108,18 +84,14 @@ pub fn rejected(kind: &'static str, reason: &'static str) -> Counter {
 /// Describes all metrics, and starts every counter at zero.
 pub fn describe() {
     describe_names();
-    for counter in [ticket_fetches(true), ticket_fetches(false), ticket_resets()] {
-        counter.increment(0);
+    for counter in [ticket_fetches, reports, policies_opened] {
+        counter(true).increment(0);
+        counter(false).increment(0);
     }
-    for result in ["sent", "failed"] {
-        counter!(REPORTS, "result" => result).increment(0);
+    for result in ["signed", "refused", "invalid", "unanswered"] {
+        key_server_requests(result).increment(0);
     }
-    for result in ["opened", "refused"] {
-        counter!(POLICIES_OPENED, "result" => result).increment(0);
-    }
-    for result in KEY_SERVER_RESULTS {
-        counter!(KEY_SERVER_REQUESTS, "result" => result).increment(0);
-    }
+    ticket_resets().increment(0);
     gauge!(KEY_SERVER_CONNECTIONS).increment(0);
     for kind in Kind::ALL {
         for reason in RecordError::REASONS.iter().chain(&REASONS) {

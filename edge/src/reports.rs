@@ -87,7 +87,7 @@ impl Reports {
             let report = self.report();
             let generations = (report.generation, report.proven_generation);
             let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
-            metrics::reported(sent.is_ok());
+            metrics::reports(sent.is_ok()).increment(1);
             let earliest = if sent.is_ok() { POLL_INTERVAL } else { REPORT_AGAIN };
             if sent.is_ok() {
                 accepted = generations;

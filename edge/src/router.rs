@@ -43,7 +43,7 @@ use tokio::time::Instant;
 pub use self::candidates::Ranked;
 use self::hedge::Hedges;
 use self::latency::Latency;
-use self::metrics::Metrics;
+use self::metrics::{ATTEMPTS, Metrics, count};
 use self::owners::Owners;
 use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
 use self::relay::{Forward, Way, relayed};
@@ -134,7 +134,7 @@ impl Router {
         // These random choices need no secrecy. Without random bytes all routers start with the same choices, which
         // does no harm.
         let _ = env.rng.fill(&mut seed);
-        let pool = Pool::new(tls, env.net.clone(), me.clone(), metrics.clone());
+        let pool = Pool::new(tls, env.net.clone(), me.clone());
         let random = AtomicU64::new(u64::from_le_bytes(seed));
         let (retries, latency, surveys) = (RetryBudget::new(env.clock.now()), Latency::default(), Mutex::default());
         Arc::new(Self {
@@ -236,7 +236,7 @@ impl Router {
                     break;
                 }
                 if !self.retries.take(now) {
-                    self.metrics.retries_withheld.increment(1);
+                    self.counts.retries_withheld.increment(1);
                     return Err(Rejection { tried, ..rejection });
                 }
             }
@@ -308,7 +308,7 @@ impl Router {
         };
         let attempted = target.attempt(message, attempt_limit, &*self.env.clock).await;
         let result = attempted.answer.as_ref().map_or_else(|rejection| rejection.word(), |_| SIGNED);
-        self.metrics.attempt(result);
+        count(ATTEMPTS, result).increment(1);
         span.end(if attempted.answer.is_ok() { Ok(result) } else { Err(result) });
         let code = attempted.answer.as_ref().err().map(|rejection| rejection.code);
         // Neither a failed connection nor a visitor's short time limit measures the distance.
@@ -321,7 +321,7 @@ impl Router {
             tracing::warn!(peer = %target.machine, "a machine that should hold a key refused to sign");
         }
         if attempted.ejected {
-            self.metrics.ejections.increment(1);
+            self.counts.ejections.increment(1);
             tracing::warn!(peer = %target.machine, data_center = %target.data_center, result, "ejected a failing peer");
         }
         (attempted.answer, attempted.took)
@@ -416,12 +416,12 @@ impl Router {
         let expected = self.latency.round_trip(&target.data_center);
         match target.probe(expected, &*self.env.clock).await {
             Probed::Answered(took, routes) => {
-                self.metrics.probes_answered.increment(1);
+                self.counts.probes_answered.increment(1);
                 self.latency.probed(&target.data_center, took, self.env.clock.now());
                 self.learn(&target.machine, Some((took, routes)));
             }
             Probed::Failed => {
-                self.metrics.probes_failed.increment(1);
+                self.counts.probes_failed.increment(1);
                 self.learn(&target.machine, None);
             }
             Probed::UnderWay => {}

@@ -195,6 +195,23 @@ macro_rules! metric_handles {
     };
 }
 
+/// Raises a gauge by one as long as this value exists.
+pub struct Counted(metrics::Gauge);
+
+impl Counted {
+    /// Raises the gauge.
+    pub fn new(gauge: &metrics::Gauge) -> Self {
+        gauge.increment(1.0);
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
 fn prometheus() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
 }

@@ -28,7 +28,7 @@ use crate::limits::{
     KEY_SERVER_OPEN_PER_ZONE_MAX, LINK_AVOID, LINK_CONNECT_TIMEOUT, LINK_IDLE, LINK_NEXT_AFTER, LINK_NEXT_ROUND_TRIPS,
     LINK_PAUSE_FIRST, LINK_PAUSE_MAX, LINK_PING_INTERVAL, LINK_PING_TIMEOUT, LINK_REASON_CHARS_MAX,
 };
-use crate::metrics::{self, KeyServerResult};
+use crate::metrics;
 
 /// The state of the connection to one address.
 #[derive(Debug, Clone)]
@@ -108,7 +108,7 @@ impl Link {
                     Err(reason) => reasons[n] = Some(reason),
                 },
                 () = sleep_until(deadline) => {
-                    metrics::key_server_answered(KeyServerResult::Unanswered).increment(open.len() as u64);
+                    metrics::key_server_requests("unanswered").increment(open.len() as u64);
                     return Err(self.describe(reasons));
                 }
                 () = sleep_until(next_at), if has_next => {}
@@ -136,12 +136,12 @@ impl Link {
         is_valid: impl Fn(&[u8]) -> bool,
     ) -> Result<Bytes, String> {
         let (result, answer) = match answer {
-            Ok(signature) if is_valid(&signature) => (KeyServerResult::Signed, Ok(signature)),
-            Ok(_) => (KeyServerResult::Invalid, Err("its signature does not match the certificate".to_owned())),
-            Err(ClientError::Refused(code)) => (KeyServerResult::Refused, Err(code.to_string())),
-            Err(error) => (KeyServerResult::Unanswered, Err(error.to_string())),
+            Ok(signature) if is_valid(&signature) => ("signed", Ok(signature)),
+            Ok(_) => ("invalid", Err("its signature does not match the certificate".to_owned())),
+            Err(ClientError::Refused(code)) => ("refused", Err(code.to_string())),
+            Err(error) => ("unanswered", Err(error.to_string())),
         };
-        metrics::key_server_answered(result).increment(1);
+        metrics::key_server_requests(result).increment(1);
         answer.inspect_err(|_| self.avoid(n))
     }
 
@@ -232,7 +232,7 @@ impl Link {
             tls.connect(name, socket).await.map_err(|error| format!("TLS: {error}"))
         };
         let stream = timeout(LINK_CONNECT_TIMEOUT, connecting).await.map_err(|_| "no connection in time")??;
-        let _counted = metrics::KeyServerConnection::count();
+        let _counted = metrics::key_server_connection();
         // One more than a zone may have open: the ping.
         let (client, connection) = Client::new(stream, KEY_SERVER_OPEN_PER_ZONE_MAX + 1);
         let pings = async {

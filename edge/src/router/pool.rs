@@ -18,20 +18,20 @@ use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto::peer_client::PeerClient;
 use cinnabar_edge_api::proto::{ProbeRequest, ProbeResponse, Route, SignRequest, Signature};
 use cinnabar_edge_api::rejection::RejectionCode;
-use cinnabar_runtime::{Net, Role, Tls};
-use metrics::Histogram;
+use cinnabar_runtime::{Clock, Net, Role, Tls};
+use metrics::{Histogram, histogram};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::breaker::Breaker;
+use super::metrics::FORWARD_SECONDS;
 use super::pod::{NameHash, Pod};
 use crate::limits::{
     CONNECTION_LOADED, CONNECTIONS_PER_MACHINE, DIRECT_IDLE, NEAR_DATA_CENTERS, PROBE_FAILURES, PROBE_TIMEOUT,
     TARGET_IDLE, TARGETS_MAX, TARGETS_PER_DATA_CENTER, TARGETS_PROBED_MAX,
 };
 use crate::record_index::{Holder, Holders};
-use crate::signer::SignMetrics;
 
 /// One connection with its stream.
 struct Connection {
@@ -181,12 +181,7 @@ impl Target {
     }
 
     /// Requests a signature from the machine.
-    pub async fn attempt(
-        &self,
-        request: SignRequest,
-        attempt_limit: AttemptLimit,
-        clock: &dyn cinnabar_runtime::Clock,
-    ) -> Attempted {
+    pub async fn attempt(&self, request: SignRequest, attempt_limit: AttemptLimit, clock: &dyn Clock) -> Attempted {
         let start = clock.now();
         *self.asked.lock() = Some(start);
         let looked = self.breaker.lock().enter(start);
@@ -230,7 +225,7 @@ impl Target {
     /// Measures every connection that is open or needed, and opens its stream. Returns the shortest round trip.
     /// `expected` is the known round trip: a much longer time is measured again, since it may include the handshake of
     /// a new connection.
-    pub async fn probe(&self, expected: Option<Duration>, clock: &dyn cinnabar_runtime::Clock) -> Probed {
+    pub async fn probe(&self, expected: Option<Duration>, clock: &dyn Clock) -> Probed {
         if self.probing.swap(true, Ordering::AcqRel) {
             return Probed::UnderWay;
         }
@@ -286,17 +281,13 @@ impl Connection {
     async fn fastest(
         connections: &[&Self],
         expected: Option<Duration>,
-        clock: &dyn cinnabar_runtime::Clock,
+        clock: &dyn Clock,
     ) -> Option<(Duration, ProbeResponse)> {
         let probes: Vec<_> = connections.iter().map(|connection| connection.probe(expected, clock)).collect();
         futures::future::join_all(probes).await.into_iter().flatten().min_by_key(|(took, _)| *took)
     }
 
-    async fn probe(
-        &self,
-        expected: Option<Duration>,
-        clock: &dyn cinnabar_runtime::Clock,
-    ) -> Option<(Duration, ProbeResponse)> {
+    async fn probe(&self, expected: Option<Duration>, clock: &dyn Clock) -> Option<(Duration, ProbeResponse)> {
         let (first, answer) = self.once(clock).await?;
         // The stream is opened here, if it is new or broken, so that the next request does not have to wait for it.
         let opened = tokio::time::timeout(PROBE_TIMEOUT, self.client.open()).await;
@@ -309,7 +300,7 @@ impl Connection {
         Some((took, answer))
     }
 
-    async fn once(&self, clock: &dyn cinnabar_runtime::Clock) -> Option<(Duration, ProbeResponse)> {
+    async fn once(&self, clock: &dyn Clock) -> Option<(Duration, ProbeResponse)> {
         let mut client = PeerClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = clock.now();
         let answer = tokio::time::timeout(PROBE_TIMEOUT, client.probe(ProbeRequest {})).await;
@@ -330,14 +321,13 @@ pub struct Pool {
     tls: Arc<Tls>,
     net: Arc<dyn Net>,
     me: MachineId,
-    metrics: SignMetrics,
     targets: RwLock<HashMap<MachineId, Arc<Target>>>,
 }
 
 impl Pool {
     /// An empty pool, whose connections use these certificates.
-    pub fn new(tls: Arc<Tls>, net: Arc<dyn Net>, me: MachineId, metrics: SignMetrics) -> Self {
-        Self { tls, net, me, metrics, targets: RwLock::default() }
+    pub fn new(tls: Arc<Tls>, net: Arc<dyn Net>, me: MachineId) -> Self {
+        Self { tls, net, me, targets: RwLock::default() }
     }
 
     /// A machine, if it is connected.
@@ -367,7 +357,7 @@ impl Pool {
             signs: AtomicBool::new(true),
             probing: AtomicBool::new(false),
             asked: Mutex::default(),
-            seconds: self.metrics.forward(data_center.as_str()),
+            seconds: histogram!(FORWARD_SECONDS, "to_dc" => data_center.as_str().to_owned()),
         });
         let mut targets = self.targets.write();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&holder.machine) {
@@ -386,7 +376,7 @@ impl Pool {
     }
 
     /// The round trip to a machine, over a temporary connection.
-    pub async fn measure(&self, holder: &Holder, clock: &dyn cinnabar_runtime::Clock) -> Option<Duration> {
+    pub async fn measure(&self, holder: &Holder, clock: &dyn Clock) -> Option<Duration> {
         let connection = self.connection(holder)?;
         // The first time includes the handshakes.
         connection.once(clock).await?;

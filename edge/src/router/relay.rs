@@ -146,7 +146,7 @@ impl Router {
         let attempted = owner.target.attempt(message, attempt_limit, &*self.env.clock).await;
         span.end(attempted.answer.as_ref().map(|_| SIGNED).map_err(Rejection::word));
         if attempted.ejected {
-            self.metrics.ejections.increment(1);
+            self.counts.ejections.increment(1);
             tracing::warn!(peer = %owner.target.machine, data_center = %self.data_center, "ejected a failing peer");
         }
         let holder = match &attempted.answer {

@@ -50,7 +50,7 @@ use crate::limits::{
 };
 use crate::record_index::{CertRef, CertView, Holders, MachineView};
 use crate::router::Router;
-use crate::signer::metrics::{SIGNED, SignPath};
+use crate::signer::metrics::{PATHS, SIGNED, SignPath};
 use crate::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
 
 /// Access of the service to the records.
@@ -156,9 +156,8 @@ pub struct SignService {
     open_remote: Admission<ZoneId>,
     local_streams: Admission<Caller>,
     peer_streams: Admission<Caller>,
-    here: AtomicU64,
-    elsewhere: AtomicU64,
-    for_others: AtomicU64,
+    /// Signatures by [`SignPath`].
+    signed: [AtomicU64; PATHS.len()],
 }
 
 /// The caller, identified by the connection.
@@ -210,16 +209,14 @@ impl SignService {
             open_remote: Admission::new(REMOTE_OPEN_MAX, REMOTE_OPEN_PER_ZONE_MAX),
             local_streams: Admission::new(LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX),
             peer_streams: Admission::new(STREAMS_MAX, PEER_STREAMS_MAX),
-            here: AtomicU64::new(0),
-            elsewhere: AtomicU64::new(0),
-            for_others: AtomicU64::new(0),
+            signed: Default::default(),
         })
     }
 
     /// Number of signatures since the start.
     pub fn counts(&self) -> SignCounts {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        SignCounts { here: read(&self.here), elsewhere: read(&self.elsewhere), for_others: read(&self.for_others) }
+        let read = |path: SignPath| self.signed[path as usize].load(Ordering::Relaxed);
+        SignCounts { here: read(SignPath::Local), elsewhere: read(SignPath::Remote), for_others: read(SignPath::Peer) }
     }
 
     /// The caller at the other end of a request's connection.
@@ -304,13 +301,7 @@ impl SignService {
         );
         let mut signature = answer?;
         signature.elapsed_us = micros(took);
-        let count = match place {
-            SignPath::Local => &self.here,
-            SignPath::Remote => &self.elsewhere,
-            SignPath::Peer => &self.for_others,
-            SignPath::Relay => return Ok(signature),
-        };
-        count.fetch_add(1, Ordering::Relaxed);
+        self.signed[place as usize].fetch_add(1, Ordering::Relaxed);
         Ok(signature)
     }
 

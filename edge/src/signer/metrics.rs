@@ -1,5 +1,5 @@
-//! Metrics of signatures, on this machine and on others. Invariant: labels have fixed sets of values, except for data
-//! centers, which the authority names. No label contains a customer's name.
+//! Metrics of requests for signatures. Invariant: labels have fixed sets of values. No label contains a customer's
+//! name.
 
 use cinnabar_edge_api::Scheme;
 use cinnabar_edge_api::rejection::{CODES, RejectionCode, word};
@@ -13,13 +13,6 @@ cinnabar_runtime::metric_names! {
         describe_histogram(Seconds, "Signature request latency at the receiving node");
     QUEUE_SECONDS = "cinnabar_sign_queue_seconds",
         describe_histogram(Seconds, "Time that a signature waited for a worker");
-    FORWARD_SECONDS = "cinnabar_forward_rtt_seconds",
-        describe_histogram(Seconds, "Latency of a forwarded signing attempt, by the peer's data center");
-    EJECTIONS = "cinnabar_forward_ejections_total", describe_counter(Count, "Peers ejected after consecutive failures");
-    PROBES = "cinnabar_forward_probes_total", describe_counter(Count, "Probes of other machines by result");
-    ATTEMPTS = "cinnabar_forward_attempts_total", describe_counter(Count, "Forwarded signing attempts by result");
-    RETRIES_WITHHELD = "cinnabar_forward_retries_withheld_total",
-        describe_counter(Count, "Retries denied by the retry budget");
     DENIED = "cinnabar_edge_denied_total",
         describe_counter(Count, "Calls refused by the access table, by the caller's role");
     CLOSED = "cinnabar_edge_peer_connections_closed_total",
@@ -39,21 +32,8 @@ pub enum SignPath {
     Relay,
 }
 
-impl SignPath {
-    /// Every value.
-    pub const ALL: [Self; 4] = [Self::Local, Self::Remote, Self::Peer, Self::Relay];
-
-    /// The label's value.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Remote => "remote",
-            Self::Peer => "peer",
-            Self::Relay => "relay",
-        }
-    }
-}
-
+/// Label values of [`SignPath`], in its order.
+pub(crate) const PATHS: [&str; 4] = ["local", "remote", "peer", "relay"];
 /// Label value for an unknown scheme.
 const NO_SCHEME: &str = "none";
 /// Label value for a successful signature.
@@ -68,10 +48,6 @@ pub struct SignMetrics {
     cells: Vec<(Vec<Counter>, Histogram)>,
     pub(crate) rsa_queued: Histogram,
     pub(crate) ec_queued: Histogram,
-    pub(crate) ejections: Counter,
-    pub(crate) retries_withheld: Counter,
-    pub(crate) probes_answered: Counter,
-    pub(crate) probes_failed: Counter,
     pub(crate) closed: Counter,
     /// Begins the spans of sampled requests; off until it is replaced.
     pub(crate) tracer: Tracer,
@@ -82,19 +58,17 @@ impl SignMetrics {
     pub fn new() -> Self {
         describe();
         let mut cells = Vec::new();
-        for place in SignPath::ALL {
+        for place in PATHS {
             for scheme in Scheme::ALL.into_iter().map(Scheme::as_str).chain([NO_SCHEME]) {
                 let results = std::iter::once(SIGNED).chain(CODES.into_iter().map(word));
-                let count = |result| counter!(SIGN, "where" => place.as_str(), "scheme" => scheme, "result" => result);
+                let count = |result| counter!(SIGN, "where" => place, "scheme" => scheme, "result" => result);
                 let counters: Vec<Counter> = results.map(count).collect();
                 counters.iter().for_each(|counter| counter.increment(0));
-                let seconds = histogram!(SIGN_SECONDS, "where" => place.as_str(), "scheme" => scheme);
+                let seconds = histogram!(SIGN_SECONDS, "where" => place, "scheme" => scheme);
                 cells.push((counters, seconds));
             }
         }
-        for result in std::iter::once(SIGNED).chain(CODES.into_iter().map(word)) {
-            counter!(ATTEMPTS, "result" => result).increment(0);
-        }
+        counter!(CLOSED).increment(0);
         for role in ["none", "voter", "replica", "edge", "authority", "operator"] {
             counter!(DENIED, "role" => role).increment(0);
         }
@@ -102,11 +76,7 @@ impl SignMetrics {
             cells,
             rsa_queued: histogram!(QUEUE_SECONDS, "kind" => "rsa"),
             ec_queued: histogram!(QUEUE_SECONDS, "kind" => "ec"),
-            ejections: started(counter!(EJECTIONS)),
-            retries_withheld: started(counter!(RETRIES_WITHHELD)),
-            probes_answered: started(counter!(PROBES, "result" => "answered")),
-            probes_failed: started(counter!(PROBES, "result" => "failed")),
-            closed: started(counter!(CLOSED)),
+            closed: counter!(CLOSED),
             tracer: Tracer::default(),
         }
     }
@@ -124,16 +94,6 @@ impl SignMetrics {
         duration.record(seconds);
     }
 
-    /// The handle for the duration of attempts to a data center; the caller keeps it.
-    pub fn forward(&self, data_center: &str) -> Histogram {
-        histogram!(FORWARD_SECONDS, "to_dc" => data_center.to_owned())
-    }
-
-    /// Counts an attempt by its result.
-    pub fn attempt(&self, result: &'static str) {
-        counter!(ATTEMPTS, "result" => result).increment(1);
-    }
-
     /// Counts a call that the access table refused.
     pub fn denied(&self, role: &'static str) {
         counter!(DENIED, "role" => role).increment(1);
@@ -144,9 +104,4 @@ impl Default for SignMetrics {
     fn default() -> Self {
         Self::new()
     }
-}
-
-fn started(counter: Counter) -> Counter {
-    counter.increment(0);
-    counter
 }

@@ -83,20 +83,3 @@ fn count(result: &'static str, version: &'static str, resumed: bool, by: u64) {
     let resumed = if resumed { "yes" } else { "no" };
     counter!(HANDSHAKES, "result" => result, "version" => version, "resumed" => resumed).increment(by);
 }
-
-/// Raises a gauge by one as long as this value exists.
-pub struct Counted(Gauge);
-
-impl Counted {
-    /// Raises the gauge.
-    pub fn new(gauge: &Gauge) -> Self {
-        gauge.increment(1.0);
-        Self(gauge.clone())
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.decrement(1.0);
-    }
-}

@@ -14,6 +14,7 @@ use std::time::Duration;
 use cinnabar_runtime::accept::{ACCEPT_PAUSE, is_of_the_peer};
 use cinnabar_runtime::admission::{Admission, Permit, Source};
 use cinnabar_runtime::env::LISTEN_BACKLOG;
+use cinnabar_runtime::telemetry::Counted;
 use cinnabar_runtime::{Env, Shutdown};
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -28,7 +29,7 @@ use crate::edge_node::EdgeStatus;
 use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
 use crate::hello::{self, HelloError};
 use crate::limits::{ACCEPT_PAUSE_EVICTED, CLOSE_GRACE, LOG_INTERVAL, OPEN_PER_HANDSHAKE};
-use crate::metrics::{Counted, Metrics};
+use crate::metrics::Metrics;
 use crate::site::HTTP2;
 use crate::upstream;
 
