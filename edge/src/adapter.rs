@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
+use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Rejection, SignRequest};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::keyring::Keyring;
-use crate::keyserver_client::{KeyServerClient, Signed};
+use crate::keyserver_client::KeyServerClient;
 use crate::record_index::{CertRef, CertView, Holders, MachineView, RecordIndex, Staleness, Unusable};
 use crate::router::Peers;
 use crate::server::sign::{Keys, Records};
@@ -99,7 +100,7 @@ impl Keys for Adapter {
         cert: &'a CertRef,
         request: &'a SignRequest,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Signed, Rejection>> {
+    ) -> BoxFuture<'a, Result<Signature, Rejection>> {
         let absent = || Rejection::new(RejectionCode::NotPermitted, "this machine connects to no key server");
         Box::pin(async move { self.keyserver_client.as_ref().ok_or_else(absent)?.sign(cert, request, deadline).await })
     }

@@ -15,7 +15,7 @@ mod proof;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -99,6 +99,7 @@ struct Shared {
     decrypting: Threads,
     /// Threads for customers' keys, so that a first handshake does not wait for new policies.
     parsing: Threads,
+    /// Number of attribute-based decryptions since the start; tests read it.
     decryptions: AtomicU64,
     looked: AtomicBool,
     proof: Proof,
@@ -208,11 +209,6 @@ impl Keyring {
     /// The policies whose keys are in memory.
     pub fn opened(&self) -> Vec<PolicyRef> {
         self.shared.policies.iter().map(|((policy, _), _)| policy).collect()
-    }
-
-    /// Number of attribute-based decryptions since the start.
-    pub fn decryptions(&self) -> u64 {
-        self.shared.decryptions.load(Ordering::Relaxed)
     }
 
     /// The record of a policy whose key still decrypts, and which this machine satisfies.
@@ -396,14 +392,14 @@ impl Keyring {
 /// signatures must not wait for the opening of keys.
 struct Threads {
     free: Arc<Semaphore>,
-    waiting: AtomicUsize,
-    waiting_max: usize,
+    /// A permit for each caller, until it gets its answer or cancels its request.
+    waiting: Semaphore,
 }
 
 impl Threads {
     fn new(waiting_max: usize) -> Self {
         let count = threads::cores().div_ceil(2);
-        Self { free: Arc::new(Semaphore::new(count)), waiting: AtomicUsize::new(0), waiting_max }
+        Self { free: Arc::new(Semaphore::new(count)), waiting: Semaphore::new(waiting_max) }
     }
 
     /// Runs `work` on one of the threads.
@@ -411,26 +407,13 @@ impl Threads {
     /// # Errors
     /// [`KeyUnavailable::Busy`] if the queue is full.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, KeyUnavailable> {
-        let before = self.waiting.fetch_add(1, Ordering::AcqRel);
-        let _waiting = Waiting(&self.waiting);
-        if before >= self.waiting_max {
-            return Err(KeyUnavailable::Busy);
-        }
+        let _waiting = self.waiting.try_acquire().map_err(|_| KeyUnavailable::Busy)?;
         let thread = self.free.clone().acquire_owned().await.map_err(|_| KeyUnavailable::Busy)?;
         let done = blocking(move || {
             let _thread = thread;
             work()
         });
         done.await.map_err(|_| KeyUnavailable::Rejected("opening it failed".to_owned()))
-    }
-}
-
-/// Counts a caller until it gets its answer or cancels its request.
-struct Waiting<'a>(&'a AtomicUsize);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

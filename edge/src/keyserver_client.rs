@@ -16,9 +16,9 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::ZoneId;
+use cinnabar_edge_api::proto::Signature;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Rejection, SignRequest};
 use cinnabar_keyless::{Operation, Ski, verifies};
@@ -37,15 +37,6 @@ use crate::limits::{
     LINKS_PER_ZONE_MAX,
 };
 use crate::record_index::{CertRef, CertView, Holders, KeyServerView, RecordIndex};
-
-/// A verified signature of a key server.
-#[derive(Debug, Clone)]
-pub struct Signed {
-    /// The signature.
-    pub signature: Bytes,
-    /// The address that sent it.
-    pub address: String,
-}
 
 /// The holders of a policy, and those of them that dial.
 type Chosen = (Weak<Holders>, Arc<Holders>);
@@ -90,12 +81,12 @@ impl KeyServerClient {
         chosen
     }
 
-    /// Requests a signature from a certificate's key server, until `deadline`.
+    /// Requests a signature from a certificate's key server, until `deadline`. The answer names its address.
     ///
     /// # Errors
     /// `NOT_PERMITTED` if this machine is not one of [`KeyServerClient::dialers`]; `KEY_SERVER` with the reason of each
     /// address.
-    pub async fn sign(&self, cert: &CertRef, request: &SignRequest, deadline: Instant) -> Result<Signed, Rejection> {
+    pub async fn sign(&self, cert: &CertRef, request: &SignRequest, deadline: Instant) -> Result<Signature, Rejection> {
         self.keyring.could_open(&cert.cert.policy)?;
         let Some(server) = cert.key_server.as_deref().filter(|_| self.dials(cert)) else {
             return Err(Rejection::new(RejectionCode::NotPermitted, "other machines connect to this key server"));
@@ -110,7 +101,7 @@ impl KeyServerClient {
         tokio::select! {
             biased;
             answer = link.sign(ski, &operation, is_valid, deadline) => match answer {
-                Ok((signature, address)) => Ok(Signed { signature, address }),
+                Ok((signature, key_server)) => Ok(Signature { signature, key_server, ..Signature::default() }),
                 Err(why) => Err(failed(&why)),
             },
             () = permit.revoked() => Err(failed(BUSY)),

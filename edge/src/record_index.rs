@@ -58,7 +58,9 @@ use self::kept::{Kept, KeptFile};
 use self::standing::key_hash;
 pub use self::trust::{Staleness, Trust};
 pub use self::world::{MachineView, PolicyView};
-use crate::limits::{CERT_SHOWN, CERTS_CACHED_MAX, CERTS_SHOWN_MAX, HOLDERS_CACHED_MAX, NAMES_CACHED_MAX};
+use crate::limits::{
+    CERT_SHOWN, CERTS_CACHED_MAX, CERTS_SHOWN_MAX, HOLDERS_CACHED_MAX, NAMES_CACHED_MAX, ZONES_INDEXED_MAX,
+};
 
 /// A usable certificate.
 #[derive(Debug)]
@@ -204,7 +206,8 @@ pub struct RecordIndexParams {
 struct Caches {
     certs: Cache<(ZoneId, CertId), CertRef>,
     names: Cache<Hostname, Arc<Checked<Sni>>>,
-    skis: clients::Indexes,
+    /// The indexes of the zones that Keyless clients have used.
+    skis: Cache<ZoneId, Arc<clients::ZoneIndex>>,
     /// By policy, with the epoch in which they were computed.
     holders: Cache<PolicyId, (u64, Arc<Holders>)>,
 }
@@ -214,7 +217,7 @@ impl Default for Caches {
         Self {
             certs: Cache::new(CERTS_CACHED_MAX),
             names: Cache::new(NAMES_CACHED_MAX),
-            skis: clients::Indexes::default(),
+            skis: Cache::new(ZONES_INDEXED_MAX),
             holders: Cache::new(HOLDERS_CACHED_MAX),
         }
     }
@@ -345,13 +348,6 @@ impl RecordIndex {
         self.replace(change)
     }
 
-    /// As [`RecordIndex::change`], but never waits: does nothing if another change is in progress.
-    fn try_change(&self, change: impl FnOnce(&mut Inner)) {
-        if let Some(_changing) = self.shared.changing.try_lock() {
-            self.replace(change);
-        }
-    }
-
     fn replace<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let before = self.shared.inner.load();
         let mut next = Inner::clone(&before);
@@ -397,7 +393,8 @@ impl RecordIndex {
         found.live().ok_or(Unusable::Ended)
     }
 
-    /// Calls `look` for a key, and stores the rejection if the record is refused.
+    /// Calls `look` for a key, and stores the rejection if the record is refused. This never waits: if another change
+    /// is in progress, the next request for the record stores it.
     fn look_up<T>(
         &self,
         inner: &Inner,
@@ -407,10 +404,18 @@ impl RecordIndex {
         let found = look();
         if let Err(why) = &found
             && why.is_rejection()
+            && let Some(_changing) = self.shared.changing.try_lock()
         {
-            self.refuse_late(key, why, inner);
+            self.replace(|next| next.refuse_late(key, why, inner));
         }
         found
+    }
+
+    /// The current record of a kind that is not cached.
+    fn uncached<T: Content>(&self, key: &RecordKey) -> Result<Checked<T>, Unusable> {
+        self.check()?;
+        let inner = self.shared.inner.load();
+        self.look_up(&inner, key, || self.read::<T>(&inner, key))
     }
 
     /// The certificate with this id.
@@ -574,9 +579,7 @@ impl RecordIndex {
     /// Invariant: a challenge depends on no certificate, policy or key, so every machine has it. It is found only by
     /// its exact name, and only until it expires.
     pub fn challenge(&self, hostname: &Hostname) -> Option<[u8; 32]> {
-        self.check().ok()?;
-        let (key, inner) = (RecordKey::Challenge(hostname.clone()), self.shared.inner.load());
-        let found = self.look_up(&inner, &key, || self.read::<Challenge>(&inner, &key)).ok()?;
+        let found = self.uncached::<Challenge>(&RecordKey::Challenge(hostname.clone())).ok()?;
         (self.shared.clock.unix_ms() < found.until_ms).then_some(found.digest)
     }
 
@@ -585,10 +588,7 @@ impl RecordIndex {
     /// # Errors
     /// [`Unusable`].
     pub fn secret(&self, zone: &ZoneId, name: &SecretName) -> Result<Checked<Secret>, Unusable> {
-        self.check()?;
-        let key = RecordKey::Secret(zone.clone(), name.clone());
-        let inner = self.shared.inner.load();
-        self.look_up(&inner, &key, || self.read::<Secret>(&inner, &key))
+        self.uncached(&RecordKey::Secret(zone.clone(), name.clone()))
     }
 
     /// The private half of a policy key, encrypted under one generation.
@@ -600,10 +600,7 @@ impl RecordIndex {
         policy: &PolicyRef,
         generation: Generation,
     ) -> Result<Checked<PolicyCiphertext>, Unusable> {
-        self.check()?;
-        let key = RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation);
-        let inner = self.shared.inner.load();
-        self.look_up(&inner, &key, || self.read::<PolicyCiphertext>(&inner, &key))
+        self.uncached(&RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation))
     }
 
     /// One version of a policy's key.

@@ -6,7 +6,7 @@
 //! copied. This replaces the files, and works while its edge node runs. Invariant: the private key never leaves this
 //! machine. An answer is accepted only if it comes from the CA that the token names, for this machine and this key.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
@@ -17,7 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{InMemory, Pins, Sealing, TLS_PURPOSE};
+use super::{IdentityError, InMemory, Pins, Sealing, TLS_PURPOSE};
 use crate::config::EdgeConfig;
 use crate::record_index::forget_signers;
 
@@ -35,13 +35,8 @@ pub enum EnrolError {
     #[error("the authority's answer: {0}")]
     Answer(String),
     /// A file cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The error of the system.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] IdentityError),
     /// A cryptographic library failed.
     #[error("{0}")]
     Failed(String),
@@ -146,14 +141,14 @@ impl Enrolment {
         written?;
         // Keys that were learnt after an earlier enrolment are not needed: the token's key leads to the newest one.
         let directory = &conf.replica.data_dir;
-        forget_signers(directory).map_err(|source| EnrolError::File { path: directory.clone(), source })?;
+        forget_signers(directory).map_err(|source| IdentityError::File { path: directory.clone(), source })?;
         Ok(pins)
     }
 }
 
 fn write_all(files: &[(&Path, &[u8])], again: bool) -> Result<(), EnrolError> {
     for (path, bytes) in files {
-        let failed = |source| EnrolError::File { path: path.to_path_buf(), source };
+        let failed = |source| IdentityError::File { path: path.to_path_buf(), source };
         if let Some(directory) = path.parent() {
             cinnabar_kv::files::create_dir(directory).map_err(failed)?;
         }

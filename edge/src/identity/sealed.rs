@@ -46,11 +46,11 @@ impl Sealing {
     /// # Errors
     /// [`IdentityError`], with the name of the file.
     pub fn load(path: &Path) -> Result<Self, IdentityError> {
-        let content = |problem: String| IdentityError::Content { path: path.to_owned(), problem };
         let bytes = file::read_private(path, IDENTITY_FILE_BYTES_MAX);
         let bytes = bytes.map_err(|source| IdentityError::File { path: path.to_owned(), source })?;
         let text = SecretBytes::new(bytes.trim_ascii_end().to_vec());
-        let key = OperatorSecretKey::from_text(&text).map_err(|error| content(format!("no sealing key: {error}")))?;
+        let key = OperatorSecretKey::from_text(&text);
+        let key = key.map_err(|error| IdentityError::content(path, format!("no sealing key: {error}")))?;
         Ok(Self::Key(Arc::new(key)))
     }
 
@@ -59,9 +59,8 @@ impl Sealing {
     /// # Errors
     /// [`IdentityError`], with the name of the file.
     pub fn load_or_make(path: &Path, rng: &dyn Rng) -> Result<Self, IdentityError> {
-        let content = |problem: String| IdentityError::Content { path: path.to_owned(), problem };
         if !path.exists() {
-            let mut random = random::generator(rng).map_err(|error| content(error.to_string()))?;
+            let mut random = random::generator(rng).map_err(|error| IdentityError::content(path, error))?;
             let key = OperatorSecretKey::generate(&mut random);
             let text = key.to_text();
             file::write_synced(path, text.expose(), file::PRIVATE, false)

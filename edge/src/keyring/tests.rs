@@ -3,12 +3,19 @@
 mod rotation;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
 
 use cinnabar_authority_api::records::{Cert, Machine, Mode};
 use cinnabar_edge_api::{Input, Scheme};
 
 use super::*;
 use crate::fixture::{World, generation, rng};
+
+impl Keyring {
+    fn decryptions(&self) -> u64 {
+        self.shared.decryptions.load(Ordering::Relaxed)
+    }
+}
 
 fn keys(world: &World, country: &str) -> MachineKeys {
     let keys = MachineKeys::default();

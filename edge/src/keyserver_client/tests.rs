@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cinnabar_abe::envelope;
 use cinnabar_authority_api::records::{Cert, Content, KeyServer, Mode};
 use cinnabar_edge_api::{Input, Scheme};
@@ -162,7 +163,7 @@ impl Fixture {
     }
 }
 
-async fn sign(keyserver_client: &KeyServerClient, cert: &Cert, wait: Duration) -> Result<Signed, Rejection> {
+async fn sign(keyserver_client: &KeyServerClient, cert: &Cert, wait: Duration) -> Result<Signature, Rejection> {
     let request = SignRequest {
         id: 0,
         zone: cert.zone.to_string(),
@@ -221,7 +222,7 @@ async fn a_wrong_signature_or_silence_leads_to_the_next_address() {
         [("lies", liar), ("waits", silent)].map(|(zone, at)| fixture.register(zone, &[at], None));
     let keyserver_client = fixture.keyserver_client(true);
     for _ in 0..3 {
-        assert_eq!(sign(&keyserver_client, &all, LONG).await.unwrap().address, good);
+        assert_eq!(sign(&keyserver_client, &all, LONG).await.unwrap().key_server, good);
     }
     let refused = sign(&keyserver_client, &lies, LONG).await.unwrap_err();
     assert!(refused.message.ends_with("its signature does not match the certificate"), "{refused}");

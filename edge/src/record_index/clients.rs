@@ -15,35 +15,24 @@ use cinnabar_keyless::Ski;
 use cinnabar_kv::replica::Reader;
 use cinnabar_runtime::threads::blocking;
 use parking_lot::Mutex;
-use quick_cache::sync::Cache;
 
 use super::{RecordIndex, Unusable};
-use crate::limits::{CERTS_PER_SKI_MAX, ZONES_INDEXED_MAX};
+use crate::limits::CERTS_PER_SKI_MAX;
 
-/// The indexes of the zones that clients have used.
-pub(super) struct Indexes(Cache<ZoneId, Arc<ZoneIndex>>);
-
-impl Default for Indexes {
-    fn default() -> Self {
-        Self(Cache::new(ZONES_INDEXED_MAX))
-    }
-}
-
-impl Indexes {
-    /// Notes that a certificate's record has changed. Call it after readers can see the change.
-    pub(super) fn changed(&self, zone: &ZoneId, id: &CertId) {
-        if let Some(index) = self.0.peek(zone) {
-            index.unread.lock().insert(id.clone());
-        }
-    }
-}
-
+/// The certificates of one zone, by their keys.
 #[derive(Default)]
-struct ZoneIndex {
+pub(super) struct ZoneIndex {
     /// Certificates that must be read before the next look-up.
     unread: Mutex<BTreeSet<CertId>>,
     /// Locked while records are read: requests for this zone wait, and `follow` does not.
     keys: Arc<tokio::sync::Mutex<Keys>>,
+}
+
+impl ZoneIndex {
+    /// Notes that a certificate's record has changed. Call it after readers can see the change.
+    pub(super) fn changed(&self, id: &CertId) {
+        self.unread.lock().insert(id.clone());
+    }
 }
 
 #[derive(Default)]
@@ -85,7 +74,7 @@ impl RecordIndex {
     pub async fn certs_with_key(&self, zone: &ZoneId, ski: Ski) -> Result<Vec<CertId>, Unusable> {
         self.check()?;
         let caches = self.shared.inner.load().caches.clone();
-        let Ok(index) = caches.skis.0.get_or_insert_with(zone, || Ok::<_, Infallible>(Arc::default()));
+        let Ok(index) = caches.skis.get_or_insert_with(zone, || Ok::<_, Infallible>(Arc::default()));
         let mut keys = index.keys.clone().lock_owned().await;
         if !keys.listed || !index.unread.lock().is_empty() {
             let (record_index, zone) = (self.clone(), zone.clone());

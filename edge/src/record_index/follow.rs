@@ -250,7 +250,9 @@ impl RecordIndex {
         let caches = &self.shared.inner.load().caches;
         match key {
             RecordKey::Cert(zone, id) | RecordKey::KeyServer(zone, id) => {
-                caches.skis.changed(zone, id);
+                if let Some(index) = caches.skis.peek(zone) {
+                    index.changed(id);
+                }
                 if let Some((_, view)) = caches.certs.remove(&(zone.clone(), id.clone())) {
                     self.keep_shown(&view);
                 }
@@ -357,12 +359,6 @@ impl RecordIndex {
         *place = Position { index, read: true, unverified };
         true
     }
-
-    /// Stores the rejection of a requested record. If this would have to wait, the next request for the record stores
-    /// it.
-    pub(super) fn refuse_late(&self, key: &RecordKey, why: &Unusable, seen: &Inner) {
-        self.try_change(|inner| inner.refuse_late(key, why, seen));
-    }
 }
 
 impl Inner {
@@ -439,7 +435,7 @@ impl Inner {
 
     /// Refuses a record that failed verification when it was needed, unless another record has arrived since the state
     /// `seen`.
-    fn refuse_late(&mut self, key: &RecordKey, why: &Unusable, seen: &Self) {
+    pub(super) fn refuse_late(&mut self, key: &RecordKey, why: &Unusable, seen: &Self) {
         let hash = key_hash(&key.to_bytes());
         let is_same = self.standings.get(&hash) == seen.standings.get(&hash);
         if is_same && Arc::ptr_eq(&self.copy, &seen.copy) && self.standings.refused(&hash).is_none() {

@@ -56,8 +56,6 @@ pub struct Trust {
     pub revoked: bool,
     /// Is the system a demonstration, by its signed record?
     pub demo: bool,
-    /// The generation that encrypts; 0 for none.
-    pub generation: u32,
 }
 
 impl Trust {
@@ -129,7 +127,6 @@ impl RecordIndex {
             overrun: gate == OVERRUN,
             revoked: gate == REVOKED,
             demo: inner.world.mode() == Some(Mode::Demo),
-            generation: inner.world.active_generation(),
         }
     }
 

@@ -43,7 +43,6 @@ use super::answers::{Answers, answers};
 use super::connections::PeerPermit;
 use super::local::check_user;
 use super::rates::Rates;
-use crate::keyserver_client::Signed;
 use crate::limits::{
     ANSWERS_QUEUED_MAX, LOCAL_STREAMS_MAX, LOCAL_STREAMS_PER_USER_MAX, PEER_REQUESTS_OPEN_MAX, PEER_STREAMS_MAX,
     REMOTE_OPEN_MAX, REMOTE_OPEN_PER_ZONE_MAX, REQUESTS_OPEN_MAX, STREAMS_MAX,
@@ -111,7 +110,7 @@ pub trait Keys: Send + Sync + 'static {
         _cert: &'a CertRef,
         _request: &'a SignRequest,
         _deadline: Instant,
-    ) -> BoxFuture<'a, Result<Signed, Rejection>> {
+    ) -> BoxFuture<'a, Result<Signature, Rejection>> {
         Box::pin(async { refuse(RejectionCode::NotPermitted, "this machine connects to no key server") })
     }
 }
@@ -449,10 +448,8 @@ impl SignService {
         if self.params.records.is_revoked(peer) {
             return refuse(RejectionCode::NotPermitted, format!("{peer} is revoked"));
         }
-        match self.params.records.machine(peer) {
-            Some(machine) => Ok(machine),
-            None => refuse(RejectionCode::NotPermitted, format!("there is no machine {peer}")),
-        }
+        let unknown = || Rejection::new(RejectionCode::NotPermitted, format!("there is no machine {peer}"));
+        self.params.records.machine(peer).ok_or_else(unknown)
     }
 
     /// Do the machine's attributes in its newest generation satisfy the certificate's `served_by`?
@@ -505,14 +502,7 @@ impl SignService {
     ) -> Result<Signature, Rejection> {
         // The last third is for the way back to a peer, or for other machines' attempts.
         let deadline = arrived + request.budget * 2 / 3;
-        let signed = self.params.keys.ask_key_server(cert, request, deadline).await?;
-        Ok(Signature {
-            signature: signed.signature,
-            machine: self.params.me.to_string(),
-            data_center: self.params.data_center.to_string(),
-            key_server: signed.address,
-            ..Signature::default()
-        })
+        Ok(self.attributed(self.params.keys.ask_key_server(cert, request, deadline).await?))
     }
 
     async fn sign_here(
@@ -525,12 +515,12 @@ impl SignService {
         let SignRequest { scheme, input, budget, .. } = request;
         let work = Work { key, scheme, input, deadline: arrived + budget, lane };
         let signature = self.params.signer.sign(work).await?;
-        Ok(Signature {
-            signature: signature.into(),
-            machine: self.params.me.to_string(),
-            data_center: self.params.data_center.to_string(),
-            ..Signature::default()
-        })
+        Ok(self.attributed(Signature { signature: signature.into(), ..Signature::default() }))
+    }
+
+    /// Names this machine as the one that signed.
+    fn attributed(&self, signature: Signature) -> Signature {
+        Signature { machine: self.params.me.to_string(), data_center: self.params.data_center.to_string(), ..signature }
     }
 }
 

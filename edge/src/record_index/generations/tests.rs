@@ -119,7 +119,7 @@ fn a_deleted_generation_counts_until_a_restart_and_then_nothing_does() {
     let record_index = world.store.record_index(Some(directory.path()));
     world.store.delete_raw(&RecordKey::System(generation(2)));
     record_index.catch_up();
-    assert_eq!((record_index.trust().generation, record_index.refused()), (2, 1));
+    assert_eq!((record_index.active_generation().unwrap().get(), record_index.refused()), (2, 1));
     usable(&record_index, "a.example").unwrap();
     world.store.local.make_durable().unwrap();
     record_index.catch_up();
