@@ -87,15 +87,6 @@ impl Default for RouterConfig {
     }
 }
 
-/// Health of a data center, as seen by this node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Health {
-    /// Number of connected machines.
-    pub connected: usize,
-    /// Number of connected machines that accept requests.
-    pub healthy: usize,
-}
-
 /// Requests signatures from other machines.
 #[derive(derive_more::Debug)]
 #[debug("Router {{ me: {me:?}, .. }}")]
@@ -156,34 +147,12 @@ impl Router {
         })
     }
 
-    /// The data centers that hold a key, in the order of requests.
-    pub fn order(&self, holders: &Holders) -> Vec<Ranked> {
-        let now = self.env.clock.now();
-        let mut order = candidates::order(holders, &self.me, &self.data_center, &self.pool, &self.latency, now);
-        for ranked in order.iter_mut().filter(|ranked| self.is_down_for_owners(&ranked.data_center, now)) {
-            ranked.healthy = 0;
-        }
-        order.sort_by_key(|ranked| ranked.healthy == 0);
-        order
-    }
-
     /// Round trips to other data centers that this node measures itself, in microseconds, at least 1.
     pub fn round_trips(&self) -> BTreeMap<DataCenterId, u32> {
         let (peers, shared) = (self.peers.all_peers(), self.shared());
         let others = peers.data_centers.keys().filter(|name| **name != self.data_center && !shared.contains(*name));
         let measured = |name: &DataCenterId| Some((name.clone(), micros(self.latency.round_trip(name)?).max(1)));
         others.filter_map(measured).collect()
-    }
-
-    /// Health of a data center.
-    pub fn health(&self, data_center: &DataCenterId) -> Health {
-        let now = self.env.clock.now();
-        let mut health = Health::default();
-        for target in self.pool.all().iter().filter(|target| target.data_center == *data_center) {
-            health.connected += 1;
-            health.healthy += usize::from(target.is_usable(now));
-        }
-        health
     }
 
     /// Requests a signature from another machine, until `deadline` or the configured deadline.

@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_authority_api::{DataCenterId, MachineId};
-use tokio::time::Instant;
+use cinnabar_authority_api::DataCenterId;
+use cinnabar_edge_api::rejection::Attempt;
 
-use super::latency::Latency;
-use super::pool::{Pool, Target};
+use super::Router;
+use super::pool::Target;
 use crate::limits::TARGETS_PER_DATA_CENTER;
 use crate::record_index::{Holder, Holders};
 
@@ -26,37 +26,68 @@ pub struct Ranked {
     pub round_trip: Option<Duration>,
 }
 
-/// The data centers that hold a key. Those with a machine that accepts requests come first; then this machine's own
-/// data center, then the others by latency, then by name.
-pub fn order(
-    holders: &Holders,
-    me: &MachineId,
-    own: &DataCenterId,
-    pool: &Pool,
-    latency: &Latency,
-    now: Instant,
-) -> Vec<Ranked> {
-    let mut found = Vec::with_capacity(holders.data_centers.len());
-    for (data_center, machines) in &holders.data_centers {
-        let others = machines.iter().filter(|holder| holder.machine != *me);
-        let count = others.clone().count();
-        let usable: Vec<bool> = others.filter_map(|holder| Some(pool.get(holder)?.is_usable(now))).collect();
-        let unusable = usable.iter().filter(|usable| !**usable).count();
-        // If no known machine of a data center answers, the others are assumed to be down, too.
-        let is_down = unusable > 0 && unusable == usable.len();
-        let ranked = Ranked {
-            data_center: data_center.clone(),
-            machines: count,
-            healthy: if is_down { 0 } else { count - unusable },
-            round_trip: latency.round_trip(data_center),
-        };
-        let place = if data_center == own { 0.0 } else { latency.place(data_center, now) };
-        if ranked.machines > 0 {
-            found.push((place, ranked));
+impl Router {
+    /// The data centers that hold a key, in the order of requests. Those with a machine that accepts requests come
+    /// first; then this machine's own data center, then the others by latency, then by name.
+    pub fn order(&self, holders: &Holders) -> Vec<Ranked> {
+        let now = self.env.clock.now();
+        let mut found = Vec::with_capacity(holders.data_centers.len());
+        for (data_center, machines) in &holders.data_centers {
+            let others = machines.iter().filter(|holder| holder.machine != self.me);
+            let count = others.clone().count();
+            let usable: Vec<bool> = others.filter_map(|holder| Some(self.pool.get(holder)?.is_usable(now))).collect();
+            let unusable = usable.iter().filter(|usable| !**usable).count();
+            // If no known machine of a data center answers, the others are assumed to be down, too.
+            let is_down = unusable > 0 && unusable == usable.len();
+            let ranked = Ranked {
+                data_center: data_center.clone(),
+                machines: count,
+                healthy: if is_down { 0 } else { count - unusable },
+                round_trip: self.latency.round_trip(data_center),
+            };
+            let place = if *data_center == self.data_center { 0.0 } else { self.latency.place(data_center, now) };
+            if ranked.machines > 0 {
+                found.push((place, ranked));
+            }
         }
+        found.sort_by(|(a, one), (b, other)| rank(*a, one, *b, other));
+        let mut order: Vec<Ranked> = found.into_iter().map(|(_, ranked)| ranked).collect();
+        for ranked in order.iter_mut().filter(|ranked| self.is_down_for_owners(&ranked.data_center, now)) {
+            ranked.healthy = 0;
+        }
+        order.sort_by_key(|ranked| ranked.healthy == 0);
+        order
     }
-    found.sort_by(|(a, one), (b, other)| rank(*a, one, *b, other));
-    found.into_iter().map(|(_, ranked)| ranked).collect()
+
+    /// A machine of a data center that was not tried yet: the less loaded of two random ones that are connected and
+    /// accept requests. If there is none, the first machines in this node's own order are connected. Each node has a
+    /// different order, so that the load spreads over the data center. Machines that did not answer come last.
+    pub(super) fn pick(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Arc<Target>> {
+        let (random, now) = (self.draw(), self.env.clock.now());
+        let was_tried = |holder: &Holder| tried.iter().any(|attempt| attempt.machine == holder.machine.as_str());
+        let machines = holders.data_centers.get(data_center)?;
+        let left: Vec<(&Holder, Option<Arc<Target>>)> = machines
+            .iter()
+            .filter(|holder| holder.machine != self.me && !was_tried(holder))
+            .map(|holder| (holder, self.pool.get(holder)))
+            .collect();
+        let among = |keep: &dyn Fn(&Option<Arc<Target>>) -> bool| {
+            let kept: Vec<&Holder> =
+                left.iter().filter(|(_, target)| keep(target)).map(|(holder, _)| *holder).collect();
+            (!kept.is_empty()).then_some(kept)
+        };
+        let connected = |target: &Option<Arc<Target>>| target.as_ref().is_some_and(|target| target.is_usable(now));
+        let unknown = || {
+            let mut unknown = among(&Option::is_none)?;
+            unknown.sort_by_cached_key(|holder| self.pool.draw(&holder.machine));
+            unknown.truncate(TARGETS_PER_DATA_CENTER);
+            Some(unknown)
+        };
+        let kept = among(&connected).or_else(unknown).or_else(|| among(&|_| true))?;
+        let two = draw_two(kept.len(), random);
+        let targets = two.into_iter().filter_map(|n| self.pool.connect(data_center, kept[n]));
+        targets.min_by_key(|target| target.pending())
+    }
 }
 
 /// Compares two data centers, each with its latency in microseconds. The simulator uses the same rule.
@@ -64,41 +95,6 @@ pub fn rank(a: f64, one: &Ranked, b: f64, other: &Ranked) -> Ordering {
     let health = (one.healthy == 0).cmp(&(other.healthy == 0));
     let distance = a.partial_cmp(&b).unwrap_or(Ordering::Equal);
     health.then(distance).then_with(|| one.data_center.cmp(&other.data_center))
-}
-
-/// A machine of a data center that was not tried yet: the less loaded of two random ones that are connected and accept
-/// requests. If there is none, the first machines in this node's own order are connected. Each node has a different
-/// order, so that the load spreads over the data center. Machines that did not answer come last.
-pub fn pick(
-    holders: &Holders,
-    data_center: &DataCenterId,
-    me: &MachineId,
-    asked: &[MachineId],
-    pool: &Pool,
-    random: u64,
-    now: Instant,
-) -> Option<Arc<Target>> {
-    let machines = holders.data_centers.get(data_center)?;
-    let left: Vec<(&Holder, Option<Arc<Target>>)> = machines
-        .iter()
-        .filter(|holder| holder.machine != *me && !asked.contains(&holder.machine))
-        .map(|holder| (holder, pool.get(holder)))
-        .collect();
-    let among = |keep: &dyn Fn(&Option<Arc<Target>>) -> bool| {
-        let kept: Vec<&Holder> = left.iter().filter(|(_, target)| keep(target)).map(|(holder, _)| *holder).collect();
-        (!kept.is_empty()).then_some(kept)
-    };
-    let connected = |target: &Option<Arc<Target>>| target.as_ref().is_some_and(|target| target.is_usable(now));
-    let unknown = || {
-        let mut unknown = among(&Option::is_none)?;
-        unknown.sort_by_cached_key(|holder| pool.draw(&holder.machine));
-        unknown.truncate(TARGETS_PER_DATA_CENTER);
-        Some(unknown)
-    };
-    let kept = among(&connected).or_else(unknown).or_else(|| among(&|_| true))?;
-    let two = draw_two(kept.len(), random);
-    let targets = two.into_iter().filter_map(|n| pool.connect(data_center, kept[n]));
-    targets.min_by_key(|target| target.pending())
 }
 
 /// Two different numbers below `count`; the same number twice if `count` is 1.

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::owners::Owner;
 use super::pool::{AttemptLimit, Target};
-use super::{Ranked, Router, another_may_differ, candidates};
+use super::{Ranked, Router, another_may_differ};
 use crate::limits::OWNER_MARGIN;
 use crate::record_index::Holders;
 use crate::signer::metrics::SIGNED;
@@ -82,11 +82,6 @@ impl Router {
         let direct = if owners.is_empty() { Some(self.pick(holders, data_center, tried)?) } else { None };
         let is_usable = !is_down && direct.as_ref().is_none_or(|target| target.is_usable(now));
         Some(Way { data_center: data_center.clone(), is_usable, owners, direct })
-    }
-
-    fn pick(&self, holders: &Holders, data_center: &DataCenterId, tried: &[Attempt]) -> Option<Arc<Target>> {
-        let asked: Vec<MachineId> = tried.iter().filter_map(|attempt| attempt.machine.parse().ok()).collect();
-        candidates::pick(holders, data_center, &self.me, &asked, &self.pool, self.draw(), self.env.clock.now())
     }
 
     /// Makes one attempt after the earlier ones. A rejection lists the owners that did not answer, and the holder.

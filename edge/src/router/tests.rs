@@ -19,6 +19,23 @@ use crate::testing::{Cluster, EC, Node, RSA, holders, verify_ec};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Health of a data center, as seen by a node.
+#[derive(Debug, PartialEq, Eq)]
+struct Health {
+    /// Number of connected machines.
+    connected: usize,
+    /// Number of connected machines that accept requests.
+    healthy: usize,
+}
+
+impl Router {
+    fn health(&self, data_center: &DataCenterId) -> Health {
+        let (now, mut there) = (self.env.clock.now(), self.pool.all());
+        there.retain(|target| target.data_center == *data_center);
+        Health { connected: there.len(), healthy: there.iter().filter(|target| target.is_usable(now)).count() }
+    }
+}
+
 /// A node without keys, at simulated distances from holders in three data centers.
 struct World {
     cluster: Cluster,

@@ -199,7 +199,7 @@ impl Inside {
                 let trip = self.router.round_trips().get(&data_center).copied();
                 // Measurements from before the change of the distance lose their weight over time.
                 let near = trip.is_some_and(|trip| trip.abs_diff(round_trip_us) < 5_000 + round_trip_us / 5);
-                if near && self.router.health(&data_center).healthy > 0 {
+                if near && self.router.order(&self.facts.all_peers()).iter().any(|ranked| ranked.healthy > 0) {
                     return;
                 }
             }
