@@ -349,47 +349,42 @@ impl SigningSetup {
         listener: Option<Listeners>,
     ) -> Result<(), ProcessError> {
         let Some(data_center) = self.placed().await? else { return Ok(()) };
+        let Self { conf, env, record_index, tls, shutdown, .. } = &self;
         let mut metrics = SignMetrics::new();
-        let traced = Service { name: "cinnabar-edge", machine: Some(self.record_index.me().to_string()) };
-        metrics.tracer = Tracer::start(self.conf.trace_collector, traced, &self.env);
+        let traced = Service { name: "cinnabar-edge", machine: Some(record_index.me().to_string()) };
+        metrics.tracer = Tracer::start(conf.trace_collector, traced, env);
         let (router, service) = self.signer(data_center.clone(), &metrics)?;
-        self.shutdown.spawn(router.clone().run(self.shutdown.clone()));
+        shutdown.spawn(router.clone().run(shutdown.clone()));
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
         self.probe_canaries(service.clone());
         let agent = AgentService {
-            record_index: self.record_index.clone(),
+            record_index: record_index.clone(),
             keyring: self.keyring.clone(),
             router,
             sign: service.clone(),
             distances: self.distances.clone(),
             replica: self.replica.clone(),
-            secret_uids: users(&self.conf.local.secret_uids),
-            staleness: self.conf.staleness(),
-            insecure: self.conf.machine.insecure_machine_key,
+            secret_uids: users(&conf.local.secret_uids),
+            staleness: conf.staleness(),
+            insecure: conf.machine.insecure_machine_key,
             version: self.version.clone(),
-            shutdown: self.shutdown.clone(),
+            shutdown: shutdown.clone(),
         };
         if let Some(listeners) = listener {
-            let listener = KeylessListener::new(
-                self.record_index.clone(),
-                data_center.clone(),
-                service.clone(),
-                self.env.clock.clone(),
-            );
-            self.shutdown.spawn(listener.run(listeners, self.shutdown.clone()));
+            let listener =
+                KeylessListener::new(record_index.clone(), data_center.clone(), service.clone(), env.clock.clone());
+            shutdown.spawn(listener.run(listeners, shutdown.clone()));
         }
-        let tickets =
-            Tickets::new(self.record_index.clone(), self.conf.staleness(), self.tls.clone(), self.env.clone());
-        self.shutdown.spawn(tickets.clone().run(self.shutdown.clone()));
-        let tickets = TicketService::server(tickets, users(&self.conf.local.allow_uids), self.shutdown.clone());
+        let tickets = Tickets::new(record_index.clone(), conf.staleness(), tls.clone(), env.clone());
+        shutdown.spawn(tickets.clone().run(shutdown.clone()));
+        let tickets = TicketService::server(tickets, users(&conf.local.allow_uids), shutdown.clone());
         let grpc = Grpc::new(signer(service.clone())).add_service(agent.into_server()).add_service(tickets.clone());
-        tracing::info!(machine = %self.record_index.me(), %data_center, "signing");
-        let stop = self.shutdown.clone();
-        let listed = [users(&self.conf.local.allow_uids), users(&self.conf.local.secret_uids)].concat();
+        tracing::info!(machine = %record_index.me(), %data_center, "signing");
+        let stop = shutdown.clone();
+        let listed = [users(&conf.local.allow_uids), users(&conf.local.secret_uids)].concat();
         let local = serve_local(grpc, local, listed, metrics.clone(), stop.clone());
-        let peers =
-            serve_peers(Grpc::new(tickets), service, self.tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
+        let peers = serve_peers(Grpc::new(tickets), service, tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
         let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)
     }
@@ -433,32 +428,22 @@ impl SigningSetup {
         data_center: DataCenterId,
         metrics: &SignMetrics,
     ) -> Result<(Arc<Router>, Arc<SignService>), ProcessError> {
-        let clock = self.env.clock.clone();
-        let env = match &self.distances {
-            Some(distances) => {
-                let net = DistantNet::new(self.env.net.clone(), distances.clone(), clock.clone());
-                Env { net: Arc::new(net), ..self.env.clone() }
-            }
-            None => self.env.clone(),
-        };
-        let adapter = Adapter::new(self.record_index.clone(), self.keyring.clone(), self.conf.staleness());
+        let Self { conf, record_index, keyring, tls, .. } = self;
+        let (clock, mut env) = (self.env.clock.clone(), self.env.clone());
+        if let Some(distances) = &self.distances {
+            env.net = Arc::new(DistantNet::new(env.net.clone(), distances.clone(), clock.clone()));
+        }
+        let adapter = Adapter::new(record_index.clone(), keyring.clone(), conf.staleness());
         let adapter = Arc::new(adapter.with_keyserver_client(self.keyserver_client()));
         let times = RouterConfig {
-            deadline: self.conf.router.deadline.as_duration(),
-            attempt_timeout: self.conf.router.attempt.as_duration(),
-            pod_size: self.conf.router.pod_size,
+            deadline: conf.router.deadline.as_duration(),
+            attempt_timeout: conf.router.attempt.as_duration(),
+            pod_size: conf.router.pod_size,
             ..RouterConfig::default()
         };
-        let me = self.record_index.me().clone();
-        let router = Router::new(
-            times,
-            me.clone(),
-            data_center.clone(),
-            self.tls.clone(),
-            env,
-            adapter.clone(),
-            metrics.clone(),
-        );
+        let me = record_index.me().clone();
+        let router =
+            Router::new(times, me.clone(), data_center.clone(), tls.clone(), env, adapter.clone(), metrics.clone());
         let cores = threads::cores();
         let service = SignService::new(SignParams {
             me,

@@ -71,20 +71,6 @@ struct Table {
     addresses: HashMap<String, DataCenterId>,
 }
 
-impl Table {
-    fn check(&self) -> Result<(), DistanceError> {
-        if self.round_trip_us.len() > DISTANCES_MAX || self.addresses.len() > DISTANCES_MAX {
-            return Err(DistanceError::TooMany);
-        }
-        match self.round_trip_us.iter().find(|(_, micros)| Duration::from_micros(u64::from(**micros)) > DISTANCE_MAX) {
-            Some((data_center, micros)) => {
-                Err(DistanceError::TooFar { data_center: data_center.clone(), micros: *micros })
-            }
-            None => Ok(()),
-        }
-    }
-}
-
 /// Simulated round trips by address. This node's own data center has no entry.
 #[derive(Debug, Default)]
 pub struct Distances {
@@ -100,8 +86,10 @@ impl Distances {
         let bytes = file::read_bounded(path, DISTANCE_FILE_BYTES_MAX)?;
         let text = std::str::from_utf8(&bytes).map_err(|error| DistanceError::Malformed(error.to_string()))?;
         let table: Table = toml::from_str(text).map_err(|error| DistanceError::Malformed(error.to_string()))?;
-        table.check()?;
-        Ok(Self { table: RwLock::new(table) })
+        let distances = Self::default();
+        table.round_trip_us.into_iter().try_for_each(|(data_center, micros)| distances.set(data_center, micros))?;
+        table.addresses.into_iter().try_for_each(|(address, data_center)| distances.place(&address, data_center))?;
+        Ok(distances)
     }
 
     /// Sets the round trip to a data center, in microseconds; also applies to open connections.
@@ -142,6 +130,7 @@ impl Distances {
 }
 
 /// A network with simulated distances for outgoing connections; incoming ones are not delayed.
+#[derive(Clone)]
 pub struct DistantNet {
     inner: Arc<dyn Net>,
     distances: Arc<Distances>,
@@ -162,19 +151,13 @@ impl Net for DistantNet {
             // The TCP handshake takes one round trip, too.
             tokio::time::sleep(self.distances.one_way(address) * 2).await;
             let (near, far) = tokio::io::duplex(DISTANT_PIECE_BYTES);
-            let way = Direction {
-                address: address.to_owned(),
-                distances: self.distances.clone(),
-                clock: self.clock.clone(),
-                room: Arc::new(Semaphore::new(DISTANT_BYTES_MAX)),
-            };
-            let back = Direction { room: Arc::new(Semaphore::new(DISTANT_BYTES_MAX)), ..way.clone() };
+            let (net, address) = (self.clone(), address.to_owned());
             let ((far_in, far_out), (stream_in, stream_out)) = (tokio::io::split(far), tokio::io::split(stream));
             tokio::spawn(async move {
-                let mut back = pin!(back.carry(stream_in, far_out));
+                let mut back = pin!(net.carry(&address, stream_in, far_out));
                 tokio::select! {
                     // The other side may still send data after this side has finished.
-                    () = way.carry(far_in, stream_out) => drop(tokio::time::timeout(LINGER, back).await),
+                    () = net.carry(&address, far_in, stream_out) => drop(tokio::time::timeout(LINGER, back).await),
                     () = &mut back => {}
                 }
             });
@@ -187,15 +170,6 @@ impl Net for DistantNet {
     }
 }
 
-/// One direction of a connection.
-#[derive(Clone)]
-struct Direction {
-    address: String,
-    distances: Arc<Distances>,
-    clock: Arc<dyn Clock>,
-    room: Arc<Semaphore>,
-}
-
 /// Data in transit, with its share of the limit.
 struct Piece {
     due: Instant,
@@ -203,22 +177,23 @@ struct Piece {
     _room: OwnedSemaphorePermit,
 }
 
-impl Direction {
-    /// Copies everything from one side to the other until the end of the data.
-    async fn carry(self, from: impl AsyncRead + Unpin, to: impl AsyncWrite + Unpin) {
+impl DistantNet {
+    /// Copies one direction of a connection to `address`, until the end of the data.
+    async fn carry(&self, address: &str, from: impl AsyncRead + Unpin, to: impl AsyncWrite + Unpin) {
         let (pieces, arriving) = mpsc::channel(PIECES_MAX);
-        tokio::join!(self.take(from, pieces), deliver(arriving, to));
+        tokio::join!(self.take(address, from, pieces), deliver(arriving, to));
     }
 
-    async fn take(&self, mut from: impl AsyncRead + Unpin, pieces: mpsc::Sender<Piece>) {
+    async fn take(&self, address: &str, mut from: impl AsyncRead + Unpin, pieces: mpsc::Sender<Piece>) {
+        let in_transit = Arc::new(Semaphore::new(DISTANT_BYTES_MAX));
         let mut buffer = vec![0; DISTANT_PIECE_BYTES];
         let mut last = self.clock.now();
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
             // A piece is smaller than 4 GiB, and the semaphore is never closed.
             let count_u32 = u32::try_from(count).unwrap_or(u32::MAX);
-            let Ok(room) = self.room.clone().acquire_many_owned(count_u32).await else { return };
+            let Ok(room) = in_transit.clone().acquire_many_owned(count_u32).await else { return };
             // Never earlier than the previous piece, even if the round trip became shorter.
-            last = last.max(self.clock.now() + self.distances.one_way(&self.address));
+            last = last.max(self.clock.now() + self.distances.one_way(address));
             let piece = Piece { due: last, bytes: buffer[..count].to_vec(), _room: room };
             if pieces.send(piece).await.is_err() {
                 return;
