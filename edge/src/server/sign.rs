@@ -11,8 +11,6 @@
 //! streams and its unanswered requests are counted for the machine, not for the connection. Requests that wait for
 //! another machine are counted separately: a data center that does not answer does not block local keys.
 
-#[cfg(test)]
-mod attacks;
 mod clients;
 mod relay;
 mod stream;

@@ -171,12 +171,6 @@ impl Pool {
         Worker::start(name, move |wait| pool.turn(wait))
     }
 
-    #[cfg(test)]
-    fn waiting(&self) -> usize {
-        let lanes = self.lanes.lock();
-        lanes.local.len() + lanes.forwarded.len()
-    }
-
     fn push(&self, job: Job) -> Result<(), Rejection> {
         let mut lanes = self.lanes.lock();
         let lane = match job.work.lane {

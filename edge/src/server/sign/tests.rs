@@ -1,5 +1,7 @@
 //! Requests over real connections: a Unix socket, and mutual TLS between machines of one authority.
 
+mod attacks;
+
 use std::time::Duration;
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, RSA_PSS_2048_8192_SHA256, UnparsedPublicKey};

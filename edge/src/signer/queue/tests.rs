@@ -210,3 +210,10 @@ fn a_key_that_cannot_sign_is_no_fault_of_the_machine() {
     let work = Work { key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
     assert_eq!(work.sign().unwrap_err().code, RejectionCode::UnknownCertificate);
 }
+
+impl Pool {
+    fn waiting(&self) -> usize {
+        let lanes = self.lanes.lock();
+        lanes.local.len() + lanes.forwarded.len()
+    }
+}
