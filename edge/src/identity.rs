@@ -16,7 +16,6 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_abe::signature::RecordVerifyingKey;
@@ -33,9 +32,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use self::sealed::{InMemory, KeyFile, Sealing, TLS_PURPOSE, TlsKey};
 use crate::keyring::MachineKeys;
-use crate::limits::{
-    IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_MS_FIRST, IDENTITY_PAUSE_MS_MAX, IDENTITY_POLL_INTERVAL_MS,
-};
+use crate::limits::{IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_FIRST, IDENTITY_PAUSE_MAX, IDENTITY_POLL_INTERVAL};
 use crate::record_index::RecordIndex;
 
 /// A certificate is renewed after this fraction of its lifetime: one seventh.
@@ -224,8 +221,7 @@ impl Identity {
     }
 
     fn backoff(&self) -> Backoff {
-        let pauses = (Duration::from_millis(IDENTITY_PAUSE_MS_FIRST), Duration::from_millis(IDENTITY_PAUSE_MS_MAX));
-        Backoff::new(pauses.0, pauses.1, self.env.rng.clone())
+        Backoff::new(IDENTITY_PAUSE_FIRST, IDENTITY_PAUSE_MAX, self.env.rng.clone())
     }
 
     async fn keep_certificate(&self) {
@@ -234,7 +230,7 @@ impl Identity {
             let pause = match self.renew_if_due().await {
                 Ok(()) => {
                     backoff.reset();
-                    Duration::from_millis(IDENTITY_POLL_INTERVAL_MS)
+                    IDENTITY_POLL_INTERVAL
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot renew this machine's certificate; retrying");

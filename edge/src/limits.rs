@@ -79,13 +79,13 @@ pub const DEADLINE_MS_MAX: u64 = 10_000;
 pub const IDENTITY_FILE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of the file with the attribute keys, in bytes: the largest sealed secret, and space for its recipient.
 pub const KEY_FILE_BYTES_MAX: usize = cinnabar_abe::limits::SEALED_SECRET_BYTES_MAX + 4096;
-/// Maximum time between two checks of keys and certificate, in milliseconds.
-pub const IDENTITY_POLL_INTERVAL_MS: u64 = 60_000;
-/// First pause after the authority did not answer, in milliseconds.
-pub const IDENTITY_PAUSE_MS_FIRST: u64 = 500;
-/// Maximum pause after the authority did not answer, in milliseconds.
-pub const IDENTITY_PAUSE_MS_MAX: u64 = 30_000;
-const _: () = assert!(IDENTITY_PAUSE_MS_MAX < IDENTITY_POLL_INTERVAL_MS);
+/// Maximum time between two checks of keys and certificate.
+pub const IDENTITY_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// First pause after the authority did not answer.
+pub const IDENTITY_PAUSE_FIRST: Duration = Duration::from_millis(500);
+/// Maximum pause after the authority did not answer.
+pub const IDENTITY_PAUSE_MAX: Duration = Duration::from_secs(30);
+const _: () = assert!(IDENTITY_PAUSE_MAX.as_millis() < IDENTITY_POLL_INTERVAL.as_millis());
 /// Machines that can already open policies spread their requests for new attribute keys over a period. This is its
 /// length per machine of the system: an authority with one core makes the two keys of a machine in about this time.
 pub const KEYS_SPREAD_PER_MACHINE: Duration = Duration::from_millis(20);

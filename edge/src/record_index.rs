@@ -42,6 +42,7 @@ use cinnabar_authority_api::{
     CertId, Checked, DataCenterId, Generation, Hostname, MachineId, RecordError, RecordKey, Schema, SchemaVersion,
     SecretName, Verifier, ZoneId,
 };
+use cinnabar_edge_api::proto::CertificatesChanged;
 use cinnabar_edge_api::rejection::{Rejection, RejectionCode};
 use cinnabar_kv::local::Local;
 use cinnabar_kv::state::{Record, State as StoreState};
@@ -49,7 +50,7 @@ use cinnabar_kv_api::ChainHead;
 use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -59,7 +60,8 @@ use self::standing::key_hash;
 pub use self::trust::{Staleness, Trust};
 pub use self::world::{MachineView, PolicyView};
 use crate::limits::{
-    CERT_SHOWN, CERTS_CACHED_MAX, CERTS_SHOWN_MAX, HOLDERS_CACHED_MAX, NAMES_CACHED_MAX, ZONES_INDEXED_MAX,
+    CERT_SHOWN, CERTS_CACHED_MAX, CERTS_SHOWN_MAX, HOLDERS_CACHED_MAX, NAMES_CACHED_MAX, NOTICES_QUEUED_MAX,
+    ZONES_INDEXED_MAX,
 };
 
 /// A usable certificate.
@@ -268,7 +270,7 @@ struct Shared {
     /// Replaced certificates with the time of their replacement.
     replaced: Cache<(ZoneId, CertId), (Instant, CertRef)>,
     changed: watch::Sender<u64>,
-    notices: notices::Notices,
+    notices: broadcast::Sender<CertificatesChanged>,
 }
 
 /// The verified records of this machine's copy of the store. Clones share everything.
@@ -286,7 +288,7 @@ impl RecordIndex {
     /// An I/O error if the saved data cannot be read.
     pub fn open(params: RecordIndexParams) -> std::io::Result<Self> {
         let RecordIndexParams { verifier, local, chain, clock, me, dir } = params;
-        let file = KeptFile::new(dir);
+        let file = KeptFile { dir };
         let kept = file.load()?;
         let cluster = verifier.cluster().clone();
         let verifier = ArcSwap::from_pointee(file.load_signers(&verifier)?);
@@ -323,7 +325,7 @@ impl RecordIndex {
                 gate: AtomicU8::new(trust::SHUT),
                 replaced: Cache::new(CERTS_SHOWN_MAX),
                 changed: watch::Sender::new(0),
-                notices: notices::Notices::default(),
+                notices: broadcast::Sender::new(NOTICES_QUEUED_MAX),
             }),
         };
         record_index.catch_up();

@@ -35,6 +35,7 @@ use parking_lot::RwLock;
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
@@ -260,6 +261,10 @@ impl Records for TestRecords {
         found.cloned().ok_or_else(|| Rejection::new(RejectionCode::UnknownCertificate, "none"))
     }
 
+    fn cert_shown(&self, zone: &ZoneId, id: &CertId, _: &[u8; 32]) -> Result<CertRef, Rejection> {
+        self.cert(zone, id)
+    }
+
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
         self.machines.read().get(id).cloned()
     }
@@ -321,6 +326,15 @@ impl TestKeys {
 }
 
 impl Keys for TestKeys {
+    fn ask_key_server<'a>(
+        &'a self,
+        _: &'a CertRef,
+        _: &'a SignRequest,
+        _: Instant,
+    ) -> BoxFuture<'a, Result<Signature, Rejection>> {
+        Box::pin(async { Err(Rejection::new(RejectionCode::NotPermitted, "this machine connects to no key server")) })
+    }
+
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Rejection>> {
         self.opened.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {

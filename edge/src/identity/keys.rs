@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::Identity;
 use crate::limits::{
-    IDENTITY_POLL_INTERVAL_MS, KEYS_AGAIN, KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, STARTUP_POLL_INTERVAL,
+    IDENTITY_POLL_INTERVAL, KEYS_AGAIN, KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, STARTUP_POLL_INTERVAL,
 };
 use crate::metrics;
 
@@ -107,7 +107,7 @@ impl Identity {
     /// Does the tasks that are due; returns the time until the next check.
     async fn look(&self, plan: &mut Plan) -> Result<Duration, String> {
         metrics::insecure_machine_key(self.file.is_plain());
-        let pause = Duration::from_millis(IDENTITY_POLL_INTERVAL_MS);
+        let pause = IDENTITY_POLL_INTERVAL;
         if self.may_keep() != Some(true) {
             return Ok(pause);
         }

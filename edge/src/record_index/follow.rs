@@ -218,7 +218,7 @@ impl RecordIndex {
         });
         // The caches are cleared only after the change: see `RecordIndex::is_current`.
         changed.iter().for_each(|key| self.forget(key));
-        changed.iter().for_each(|key| self.shared.notices.record_changed(key));
+        changed.iter().for_each(|key| self.record_changed(key));
         if one_decides {
             self.shared.changed.send_modify(|count| *count += 1);
         }
@@ -355,7 +355,7 @@ impl RecordIndex {
             inner.throttles = throttles;
         });
         self.shared.changed.send_modify(|count| *count += 1);
-        self.shared.notices.everything_changed();
+        self.everything_changed();
         *place = Position { index, read: true, unverified };
         true
     }

@@ -68,14 +68,10 @@ pub(crate) fn forget_signers(dir: &Path) -> io::Result<()> {
 /// The file; without a directory, nothing is stored.
 #[derive(Debug)]
 pub(super) struct KeptFile {
-    dir: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
 }
 
 impl KeptFile {
-    pub(super) fn new(dir: Option<PathBuf>) -> Self {
-        Self { dir }
-    }
-
     pub(super) fn load(&self) -> io::Result<Kept> {
         let Some(dir) = &self.dir else { return Ok(Kept::default()) };
         let path = dir.join(FILE);

@@ -6,45 +6,32 @@
 use cinnabar_authority_api::RecordKey;
 use cinnabar_edge_api::proto::CertificatesChanged;
 use futures::{Stream, StreamExt, stream};
-use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::RecordIndex;
-use crate::limits::NOTICES_QUEUED_MAX;
 
-/// The sender of notices.
-pub(super) struct Notices(broadcast::Sender<CertificatesChanged>);
-
-impl Default for Notices {
-    fn default() -> Self {
-        Self(broadcast::Sender::new(NOTICES_QUEUED_MAX))
+impl RecordIndex {
+    /// Changes of the answers of [`RecordIndex::serving`], from now on. The first notice is for everything.
+    pub fn notices(&self) -> impl Stream<Item = CertificatesChanged> + use<> {
+        let later = BroadcastStream::new(self.shared.notices.subscribe()).map(Result::unwrap_or_default);
+        stream::iter([CertificatesChanged::default()]).chain(later)
     }
-}
 
-impl Notices {
     pub(super) fn record_changed(&self, key: &RecordKey) {
         match key {
-            RecordKey::Cert(_, id) => self.send(id.to_string()),
-            RecordKey::Sni(hostname) => self.send(hostname.to_string()),
+            RecordKey::Cert(_, id) => self.notify(id.to_string()),
+            RecordKey::Sni(hostname) => self.notify(hostname.to_string()),
             RecordKey::Policy(..) => self.everything_changed(),
             _ => {}
         }
     }
 
     pub(super) fn everything_changed(&self) {
-        self.send(String::new());
+        self.notify(String::new());
     }
 
-    fn send(&self, name: String) {
+    fn notify(&self, name: String) {
         // An error means that nobody listens.
-        let _ = self.0.send(CertificatesChanged { name });
-    }
-}
-
-impl RecordIndex {
-    /// Changes of the answers of [`RecordIndex::serving`], from now on. The first notice is for everything.
-    pub fn notices(&self) -> impl Stream<Item = CertificatesChanged> + use<> {
-        let later = BroadcastStream::new(self.shared.notices.0.subscribe()).map(Result::unwrap_or_default);
-        stream::iter([CertificatesChanged::default()]).chain(later)
+        let _ = self.shared.notices.send(CertificatesChanged { name });
     }
 }

@@ -183,7 +183,7 @@ impl RecordIndex {
         if before == gate {
             return;
         }
-        self.shared.notices.everything_changed();
+        self.everything_changed();
         match gate {
             OPEN => tracing::info!(applied, "records may be used"),
             REVOKED => tracing::error!(machine = %self.shared.me, "this machine is revoked: it signs nothing any more"),

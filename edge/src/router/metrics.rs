@@ -42,7 +42,7 @@ cinnabar_runtime::metric_handles! {
 fn describe() {
     describe_names();
     for result in CODES.map(word).into_iter().chain([SIGNED]) {
-        count(ATTEMPTS, result);
+        counter!(ATTEMPTS, "result" => result).increment(0);
     }
     counter!(EJECTIONS).increment(0);
     counter!(RETRIES_WITHHELD).increment(0);

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use cinnabar_authority_api::{DataCenterId, MachineId};
@@ -37,7 +37,8 @@ use crate::record_index::{Holder, Holders};
 struct Connection {
     client: EdgeClient,
     channel: Channel,
-    pending: AtomicUsize,
+    /// Each open request holds a clone.
+    pending: Arc<()>,
     answered: AtomicU64,
     stalled: AtomicBool,
     /// Has it received an answer, and not failed since?
@@ -61,22 +62,6 @@ pub struct Target {
     /// Time of the last request; none if there were only probes.
     asked: Mutex<Option<Instant>>,
     seconds: Histogram,
-}
-
-/// Counts a request while it is open.
-struct Pending<'a>(&'a AtomicUsize);
-
-impl<'a> Pending<'a> {
-    fn new(pending: &'a AtomicUsize) -> Self {
-        pending.fetch_add(1, Ordering::Relaxed);
-        Self(pending)
-    }
-}
-
-impl Drop for Pending<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// Releases the trial slot of the breaker if the request is cancelled.
@@ -147,7 +132,7 @@ impl Target {
 
     /// Number of open requests.
     pub fn pending(&self) -> usize {
-        self.connections.iter().map(|connection| connection.pending.load(Ordering::Relaxed)).sum()
+        self.connections.iter().map(Connection::pending).sum()
     }
 
     /// Number of open connections.
@@ -173,10 +158,7 @@ impl Target {
     /// number of connections to the peer's port is limited.
     fn connection(&self) -> &Connection {
         let [first, rest @ ..] = &self.connections;
-        let burden = |connection: &Connection| {
-            let pending = connection.pending.load(Ordering::Relaxed);
-            (connection.stalled.load(Ordering::Relaxed), pending / CONNECTION_LOADED)
-        };
+        let burden = |of: &Connection| (of.stalled.load(Ordering::Relaxed), of.pending() / CONNECTION_LOADED);
         rest.iter().fold(first, |best, other| if burden(other) < burden(best) { other } else { best })
     }
 
@@ -187,7 +169,7 @@ impl Target {
         let looked = self.breaker.lock().enter(start);
         let mut entered = TrialGuard { target: self, looked, now: start, settled: false };
         let connection = self.connection();
-        let _pending = Pending::new(&connection.pending);
+        let _pending = connection.pending.clone();
         let answered = connection.answered.load(Ordering::Relaxed);
         let answer = tokio::time::timeout(attempt_limit.timeout, connection.client.sign_message(request)).await.ok();
         let now = clock.now();
@@ -270,11 +252,15 @@ impl Connection {
         Self {
             client: EdgeClient::over(channel.clone()),
             channel,
-            pending: AtomicUsize::new(0),
+            pending: Arc::default(),
             answered: AtomicU64::new(0),
             stalled: AtomicBool::new(false),
             open: AtomicBool::new(false),
         }
+    }
+
+    fn pending(&self) -> usize {
+        Arc::strong_count(&self.pending) - 1
     }
 
     /// Probes these connections at once; returns the fastest answer.

@@ -25,6 +25,7 @@ use crate::distance::Distances;
 use crate::keyring::Keyring;
 use crate::record_index::{CertRef, CertView, RecordIndex, Staleness};
 use crate::router::Router;
+use crate::signer::metrics::SignPath;
 
 /// Serves certificates, secrets and status to the services of this machine.
 #[allow(missing_docs, reason = "the names are the types'")]
@@ -207,7 +208,6 @@ impl Agent for AgentService {
         if refused > 0 {
             alarms.push(format!("{refused} records are refused: their names are not served"));
         }
-        let counts = self.sign.counts();
         let fed_by = self.replica.path().last().cloned();
         Ok(Response::new(proto::StatusResponse {
             machine: self.record_index.me().to_string(),
@@ -223,9 +223,9 @@ impl Agent for AgentService {
             fed_by: fed_by.unwrap_or_default(),
             demo: trust.demo,
             insecure_machine_key: self.insecure,
-            signed_here: counts.here,
-            signed_elsewhere: counts.elsewhere,
-            signed_for_others: counts.for_others,
+            signed_here: self.sign.signed(SignPath::Local),
+            signed_elsewhere: self.sign.signed(SignPath::Remote),
+            signed_for_others: self.sign.signed(SignPath::Peer),
             records_refused: u64::try_from(refused).unwrap_or(u64::MAX),
             proven_generation: self.keyring.proven_generation(),
         }))

@@ -62,21 +62,15 @@ pub trait Records: Send + Sync + 'static {
     ///
     /// # Errors
     /// `UNKNOWN_CERTIFICATE`.
-    fn cert_shown(&self, zone: &ZoneId, id: &CertId, _spki_sha256: &[u8; 32]) -> Result<CertRef, Rejection> {
-        self.cert(zone, id)
-    }
+    fn cert_shown(&self, zone: &ZoneId, id: &CertId, spki_sha256: &[u8; 32]) -> Result<CertRef, Rejection>;
     /// A machine that has a record and is not revoked.
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>>;
     /// A Keyless client that has a record and has not expired.
-    fn client(&self, _id: &CertId) -> Option<Arc<Client>> {
-        None
-    }
+    fn client(&self, id: &CertId) -> Option<Arc<Client>>;
     /// Has this machine been revoked?
     fn is_revoked(&self, id: &MachineId) -> bool;
     /// Signatures per second that an operator allows for a zone on this node; none if the zone is not throttled.
-    fn throttle(&self, _zone: &ZoneId) -> Option<u32> {
-        None
-    }
+    fn throttle(&self, zone: &ZoneId) -> Option<u32>;
     /// Holders of a certificate's key.
     fn holders(&self, cert: &CertView) -> Arc<Holders>;
     /// May this node sign for its own services?
@@ -105,12 +99,10 @@ pub trait Keys: Send + Sync + 'static {
     /// `NOT_PERMITTED` if this machine does not connect to that server; `KEY_SERVER`.
     fn ask_key_server<'a>(
         &'a self,
-        _cert: &'a CertRef,
-        _request: &'a SignRequest,
-        _deadline: Instant,
-    ) -> BoxFuture<'a, Result<Signature, Rejection>> {
-        Box::pin(async { refuse(RejectionCode::NotPermitted, "this machine connects to no key server") })
-    }
+        cert: &'a CertRef,
+        request: &'a SignRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Signature, Rejection>>;
 }
 
 /// Parameters of a [`SignService`].
@@ -128,17 +120,6 @@ pub struct SignParams {
     pub clock: Arc<dyn Clock>,
     pub metrics: SignMetrics,
     pub shutdown: Shutdown,
-}
-
-/// Number of signatures since the start.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SignCounts {
-    /// Requested by this machine's services, made by this machine.
-    pub here: u64,
-    /// Requested by this machine's services, made by other machines.
-    pub elsewhere: u64,
-    /// Made for other machines.
-    pub for_others: u64,
 }
 
 /// Serves requests for signatures.
@@ -210,10 +191,9 @@ impl SignService {
         })
     }
 
-    /// Number of signatures since the start.
-    pub fn counts(&self) -> SignCounts {
-        let read = |path: SignPath| self.signed[path as usize].load(Ordering::Relaxed);
-        SignCounts { here: read(SignPath::Local), elsewhere: read(SignPath::Remote), for_others: read(SignPath::Peer) }
+    /// Number of signatures on this path since the start.
+    pub fn signed(&self, path: SignPath) -> u64 {
+        self.signed[path as usize].load(Ordering::Relaxed)
     }
 
     /// The caller at the other end of a request's connection.

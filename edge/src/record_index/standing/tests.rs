@@ -237,6 +237,6 @@ fn a_file_of_another_layout_or_format_is_refused() {
         [(encode(1, &short), false), (encode(2, &Kept::default()), false), (encode(1, &Kept::default()), true)]
     {
         std::fs::write(directory.path().join("record-index"), cinnabar_kv::files::with_checksum(&body)).unwrap();
-        assert_eq!(KeptFile::new(Some(directory.path().to_owned())).load().is_ok(), is_read);
+        assert_eq!(KeptFile { dir: Some(directory.path().to_owned()) }.load().is_ok(), is_read);
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::limits::{OWNER_SLOW, RELAYS_OPEN_PER_MACHINE_MAX};
+use crate::signer::metrics::SignPath;
 
 const IAD_US: u32 = 30_000;
 
@@ -116,7 +117,7 @@ async fn a_member_signs_and_learns_distance_and_health_through_its_owners() {
     verify_ec(&pod.cluster, &signature);
     assert!(signature.remote && signature.machine == "iad-1" && signature.data_center == "iad", "{signature:?}");
     assert!(!pod.is_direct());
-    assert_eq!(pod.all().map(|node| node.service.counts().for_others), [0, 0, 0, 1]);
+    assert_eq!(pod.all().map(|node| node.service.signed(SignPath::Peer)), [0, 0, 0, 1]);
 
     let ranked = |pod: &Pod3| pod.requester.router.order(&holders(&[&pod.holder])).remove(0);
     pod.slow_down(&pod.holder, Duration::from_millis(200));
@@ -177,7 +178,7 @@ async fn the_holder_checks_owner_and_requester() {
     records.revoke("fra-3");
     assert_refused(pod.send("fra-3", holder, requester("fra-1")).await, NotPermitted, "fra-3 is revoked");
     assert_refused(pod.send("fra-3", &pod.owners[0], to("iad")).await, NotPermitted, "fra-3 is revoked");
-    assert_eq!(holder.service.counts().for_others, 1);
+    assert_eq!(holder.service.signed(SignPath::Peer), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

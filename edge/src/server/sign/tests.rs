@@ -51,7 +51,7 @@ async fn a_local_service_gets_signatures_of_both_kinds_by_call_and_by_stream() {
             }
         }
     }
-    assert_eq!(node.service.counts(), SignCounts { here: 4, elsewhere: 0, for_others: 0 });
+    assert_eq!([SignPath::Local, SignPath::Remote, SignPath::Peer].map(|path| node.service.signed(path)), [4, 0, 0]);
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn every_wrong_request_of_a_local_service_is_refused_for_its_reason() {
     assert_eq!(node.keys_opened(), opened);
     node.records.stale.store(true, Ordering::SeqCst);
     assert_eq!(refused(good.clone()).await, both(RejectionCode::Stale));
-    assert_eq!(node.service.counts().here, 1);
+    assert_eq!(node.service.signed(SignPath::Local), 1);
 }
 
 #[test]
@@ -127,7 +127,7 @@ async fn a_peer_gets_signatures_and_every_other_caller_is_refused() {
     let peer = cluster.peer("spiffe://acme/edge/ams-1", &node);
     let signature = peer.sign(request.clone()).await.unwrap();
     verify_ec(&cluster, &signature);
-    assert_eq!(node.service.counts().for_others, 1);
+    assert_eq!(node.service.signed(SignPath::Peer), 1);
 
     for identity in ["voter/v1", "replica/r1", "operator/o1", "authority/a1"] {
         let other = cluster.peer(&format!("spiffe://acme/{identity}"), &node);
@@ -196,8 +196,8 @@ async fn a_peers_request_is_never_forwarded() {
     verify_ec(&cluster, &signature);
     let peer = cluster.peer("spiffe://acme/edge/ams-1", &middle);
     assert_eq!(code(peer.sign(request).await), RejectionCode::NotPermitted);
-    assert_eq!(holder.service.counts().for_others, 1);
-    assert_eq!(middle.service.counts(), SignCounts { here: 0, elsewhere: 1, for_others: 0 });
+    assert_eq!(holder.service.signed(SignPath::Peer), 1);
+    assert_eq!([SignPath::Local, SignPath::Remote, SignPath::Peer].map(|path| middle.service.signed(path)), [0, 1, 0]);
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use cinnabar_authority_api::records::Client;
 use cinnabar_authority_api::{CertId, MachineId, ZoneId};
 use cinnabar_edge::distance::{Distances, DistantNet};
 use cinnabar_edge::limits::PEER_CONNECTIONS_MAX;
@@ -18,11 +19,11 @@ use cinnabar_edge::server::rates::{Rates, SignRates};
 use cinnabar_edge::server::sign::{Keys, Records, SignParams, SignService};
 use cinnabar_edge::server::{serve_local, serve_peers, signer};
 use cinnabar_edge::signer::{SignMetrics, Signer, SigningKey};
-use cinnabar_edge_api::Rejection;
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
 use cinnabar_edge_api::proto::{self, Certificate, CertificatesRequest, CertificatesResponse};
 use cinnabar_edge_api::rejection::RejectionCode;
+use cinnabar_edge_api::{Rejection, SignRequest};
 use cinnabar_harness::helper::Helper;
 use cinnabar_harness::machine::cpus;
 use cinnabar_runtime::{Env, Shutdown, telemetry};
@@ -32,6 +33,7 @@ use futures::stream::{self, BoxStream};
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -221,6 +223,18 @@ impl Records for Facts {
         self.certs.get(id).cloned().ok_or_else(|| Rejection::new(RejectionCode::UnknownCertificate, "none"))
     }
 
+    fn cert_shown(&self, zone: &ZoneId, id: &CertId, _: &[u8; 32]) -> Result<CertRef, Rejection> {
+        self.cert(zone, id)
+    }
+
+    fn client(&self, _: &CertId) -> Option<Arc<Client>> {
+        None
+    }
+
+    fn throttle(&self, _: &ZoneId) -> Option<u32> {
+        None
+    }
+
     fn machine(&self, id: &MachineId) -> Option<Arc<MachineView>> {
         self.machines.get(id).cloned()
     }
@@ -249,6 +263,15 @@ impl Peers for Facts {
 }
 
 impl Keys for Facts {
+    fn ask_key_server<'a>(
+        &'a self,
+        _: &'a CertRef,
+        _: &'a SignRequest,
+        _: Instant,
+    ) -> BoxFuture<'a, Result<proto::Signature, Rejection>> {
+        Box::pin(async { Err(Rejection::new(RejectionCode::NotPermitted, "this machine connects to no key server")) })
+    }
+
     fn key<'a>(&'a self, cert: &'a CertRef) -> BoxFuture<'a, Result<Arc<SigningKey>, Rejection>> {
         let held = self.keys.get(&cert.cert.id).cloned();
         Box::pin(async { held.ok_or_else(|| Rejection::new(RejectionCode::NotPermitted, "not held here")) })
