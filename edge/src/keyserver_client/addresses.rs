@@ -6,7 +6,6 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 use std::sync::{Arc, LazyLock};
 
 use cinnabar_authority_api::ZoneId;
@@ -37,23 +36,15 @@ impl Network {
     }
 }
 
-impl FromStr for Network {
-    type Err = String;
+impl TryFrom<String> for Network {
+    type Error = String;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, String> {
         let parsed = text
             .split_once('/')
             .and_then(|(address, bits)| Some(Self { address: address.parse().ok()?, bits: bits.parse().ok()? }));
         let fits = |network: &Self| network.bits <= if network.address.is_ipv4() { 32 } else { 128 };
         parsed.filter(fits).ok_or_else(|| format!("`{text}` is not a network: write ADDRESS/BITS, such as 10.1.0.0/16"))
-    }
-}
-
-impl TryFrom<String> for Network {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
     }
 }
 
@@ -64,7 +55,7 @@ impl From<Network> for String {
 }
 
 fn networks(list: &str) -> Vec<Network> {
-    list.split_whitespace().map(|text| text.parse().expect("our own lists have only networks")).collect()
+    list.split_whitespace().map(|text| text.to_owned().try_into().expect("our own lists have only networks")).collect()
 }
 
 /// Addresses that are not public. Of IPv6 only 2000::/3 is; Teredo and 6to4 inside it can lead to private IPv4.

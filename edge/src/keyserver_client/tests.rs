@@ -19,7 +19,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
-use super::addresses::Resolver;
+use super::addresses::{Network, Resolver};
 use super::*;
 use crate::fixture::{MadePolicy, World, generation, rng};
 use crate::keyring::MachineKeys;
@@ -196,7 +196,7 @@ async fn a_private_address_is_not_dialed_even_behind_a_name() {
 
 #[test]
 fn only_public_addresses_and_the_operators_networks_are_permitted() {
-    let allowed = ["10.1.0.0/16".parse().unwrap()];
+    let allowed = [Network::try_from("10.1.0.0/16".to_owned()).unwrap()];
     let sockets = Sockets::new(Env::system(), addresses::system_resolver(), &allowed, false);
     for address in "1.1.1.1 100.128.0.1 172.32.0.1 223.255.255.254 2a00:1450::1 ::ffff:8.8.8.8 10.1.255.1".split(' ') {
         assert!(sockets.permits(address.parse().unwrap()), "{address}");
@@ -207,7 +207,12 @@ fn only_public_addresses_and_the_operators_networks_are_permitted() {
     for address in refused.split(' ') {
         assert!(!sockets.permits(address.parse().unwrap()), "{address}");
     }
-    assert!(["10.0.0.0", "10.0.0.0/33", "name/8"].iter().all(|text| text.parse::<addresses::Network>().is_err()));
+    assert!(
+        ["10.0.0.0", "10.0.0.0/33", "name/8"]
+            .map(String::from)
+            .into_iter()
+            .all(|text| Network::try_from(text).is_err())
+    );
 }
 
 #[tokio::test]

@@ -252,7 +252,7 @@ impl Connection {
         Self {
             client: EdgeClient::over(channel.clone()),
             channel,
-            pending: Arc::default(),
+            pending: Arc::new(()),
             answered: AtomicU64::new(0),
             stalled: AtomicBool::new(false),
             open: AtomicBool::new(false),
