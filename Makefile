@@ -45,7 +45,7 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
-.PHONY: packages test-packages protos check ci ci-full test-tools sim-faults
+.PHONY: build test-attacks packages test-packages protos check ci ci-full test-tools sim-faults
 .PHONY: help setup demo demo-down demo-abe test test-docs constant-time verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
@@ -73,6 +73,12 @@ demo-abe: setup ## only the encryption: a policy, a machine that may open and on
 
 test: setup ## all tests; FILTER=TEXT selects them by name
 	@CARGO="$(CARGO)" scripts/test $(PACKAGES)
+
+build: ## every program, test, example and benchmark, for debugging
+	$(CARGO) build $(PACKAGES) --all-targets
+
+test-attacks: ## the attacks on the encryption, with more random policies: make test-attacks POLICIES=2000
+	POLICIES=$(or $(POLICIES),2000) $(CARGO) test $(PACKAGES) --lib --quiet attacks::random_policies
 
 ci: ## what CI runs; records the green suites in .ci/green
 	@bash .ci/run --record

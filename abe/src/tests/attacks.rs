@@ -12,8 +12,8 @@ use cinnabar_abe::danger;
 use cinnabar_abe::{AttributeKey, Attributes, Ciphertext, Error, Policy, PublicKey, SystemSecretKey, Verdict, setup};
 
 const SECRET: &[u8] = b"the plaintext that no attack may see";
-/// Number of random policies that are attacked with keys which do not satisfy them.
-const RANDOM_POLICIES: usize = 2_000;
+/// Number of random policies that are attacked with keys which do not satisfy them, unless `POLICIES` is set.
+const RANDOM_POLICIES: usize = 300;
 
 struct Authority {
     public: PublicKey,
@@ -195,7 +195,8 @@ fn random_policies_never_open_for_keys_that_do_not_satisfy() {
         keys.push(authority.key(&pairs));
     }
     let (mut attacked, mut opened) = (0, 0);
-    while attacked < RANDOM_POLICIES {
+    let policies = std::env::var("POLICIES").map_or(RANDOM_POLICIES, |count| count.parse().unwrap());
+    while attacked < policies {
         let depth = 1 + below(&mut authority.rng, 2);
         let policy = random_policy(&mut authority.rng, depth);
         let ciphertext = authority.encrypt(&policy);
@@ -219,7 +220,7 @@ fn random_policies_never_open_for_keys_that_do_not_satisfy() {
             }
         }
     }
-    assert!(opened >= RANDOM_POLICIES / 4, "only {opened} policies opened for anybody: the test lost its contrast");
+    assert!(opened >= policies / 4, "only {opened} policies opened for anybody: the test lost its contrast");
 }
 
 // === Collusion ===
