@@ -94,16 +94,16 @@ tests:
   - name: signatures from afar take twice as long as they did all day
     interval: 1m
     input_series:
-      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_dc="sin",le="0.1"}', values: "0+60x600 36000x60" }
-      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_dc="sin",le="0.4"}', values: "0+60x660" }
-      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_dc="sin",le="+Inf"}', values: "0+60x660" }
-      - { series: 'cinnabar_forward_rtt_seconds_count{instance="x",to_dc="sin"}', values: "0+60x660" }
+      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_data_center="sin",le="0.1"}', values: "0+60x600 36000x60" }
+      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_data_center="sin",le="0.4"}', values: "0+60x660" }
+      - { series: 'cinnabar_forward_rtt_seconds_bucket{instance="x",to_data_center="sin",le="+Inf"}', values: "0+60x660" }
+      - { series: 'cinnabar_forward_rtt_seconds_count{instance="x",to_data_center="sin"}', values: "0+60x660" }
     alert_rule_test:
       - { alertname: CinnabarRemoteSignaturesSlow, eval_time: 9h, exp_alerts: [] }
       - alertname: CinnabarRemoteSignaturesSlow
         eval_time: 10h40m
         exp_alerts:
-          - exp_labels: { severity: ticket, instance: x, to_dc: sin }
+          - exp_labels: { severity: ticket, instance: x, to_data_center: sin }
             exp_annotations:
               summary: Signatures from sin take x twice as long as usual.
               action: Look at the network between them and at the processors there.

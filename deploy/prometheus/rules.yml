@@ -94,13 +94,13 @@ groups:
       - alert: CinnabarRemoteSignaturesSlow
         # An attempt should take a round trip and little more. The median of the day stands for the round trip.
         expr: >
-          histogram_quantile(0.5, sum by (instance, to_dc, le) (rate(cinnabar_forward_rtt_seconds_bucket[10m])))
-          > 2 * histogram_quantile(0.5, sum by (instance, to_dc, le) (rate(cinnabar_forward_rtt_seconds_bucket[1d])))
-          and sum by (instance, to_dc) (rate(cinnabar_forward_rtt_seconds_count[10m])) > 0.1
+          histogram_quantile(0.5, sum by (instance, to_data_center, le) (rate(cinnabar_forward_rtt_seconds_bucket[10m])))
+          > 2 * histogram_quantile(0.5, sum by (instance, to_data_center, le) (rate(cinnabar_forward_rtt_seconds_bucket[1d])))
+          and sum by (instance, to_data_center) (rate(cinnabar_forward_rtt_seconds_count[10m])) > 0.1
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "Signatures from {{ $labels.to_dc }} take {{ $labels.instance }} twice as long as usual."
+          summary: "Signatures from {{ $labels.to_data_center }} take {{ $labels.instance }} twice as long as usual."
           action: Look at the network between them and at the processors there.
 
       - alert: CinnabarRecordsRefused

@@ -33,7 +33,7 @@ pub fn start(profile: Profile) {
 pub fn signed(profile: Profile, by: Option<&DataCenterId>, took: Duration) {
     let by = by.map(ToString::to_string).unwrap_or_default();
     counter!(PROBES, "profile" => profile.as_str(), "result" => SIGNED).increment(1);
-    counter!(SIGNERS, "profile" => profile.as_str(), "by_dc" => by).increment(1);
+    counter!(SIGNERS, "profile" => profile.as_str(), "by_data_center" => by).increment(1);
     histogram!(SECONDS, "profile" => profile.as_str()).record(took.as_secs_f64());
 }
 

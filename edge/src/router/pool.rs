@@ -343,7 +343,7 @@ impl Pool {
             signs: AtomicBool::new(true),
             probing: AtomicBool::new(false),
             asked: Mutex::default(),
-            seconds: histogram!(FORWARD_SECONDS, "to_dc" => data_center.as_str().to_owned()),
+            seconds: histogram!(FORWARD_SECONDS, "to_data_center" => data_center.as_str().to_owned()),
         });
         let mut targets = self.targets.write();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&holder.machine) {

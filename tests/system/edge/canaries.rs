@@ -31,7 +31,8 @@ fn every_machine_probes_every_profile_and_the_worst_data_center_is_named() {
     all.upload("shop", &["shop.example"], false, "not country: DE");
     for edge in &all.edges {
         for (profile, holder) in HOLDERS {
-            let signed = format!("cinnabar_canary_signatures_total{{profile=\"{profile}\",by_dc=\"{holder}\"}}");
+            let signed =
+                format!("cinnabar_canary_signatures_total{{profile=\"{profile}\",by_data_center=\"{holder}\"}}");
             eventually(READY_MAX, &format!("{} has {signed}", edge.id), || (edge.metric(&signed) > 0.0).then_some(()));
         }
         assert!(edge.metric("cinnabar_canary_duration_seconds_count") >= 4.0);
