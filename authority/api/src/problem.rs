@@ -308,7 +308,7 @@ pub fn internal(what: &'static str, error: &dyn std::fmt::Display) -> Problem {
 
 /// `not-found`: the same answer for an object that does not exist and for one of another customer.
 pub fn not_found(what: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("There is no {what}, or it is not yours."))
+    Problem::new(Code::NotFound, format!("There is no such {what}, or it is not yours."))
 }
 
 #[cfg(test)]
