@@ -45,7 +45,7 @@ HISTORIES ?= 500
 SECONDS ?=
 SIM = $(or $(BIN),target/debug/cinnabar-sim)
 
-.PHONY: build test-attacks packages test-packages protos check ci ci-full test-tools sim-faults
+.PHONY: build check-shipped test-attacks packages test-packages protos check ci ci-full test-tools sim-faults
 .PHONY: help setup demo demo-down demo-abe test test-docs constant-time verify fmt-check lint docs deny tidy fix bench bench-kv bench-authority bench-edge bench-rotate fuzz powercut storm siege sim sim-planted advisories
 
 help: ## list the targets
@@ -76,6 +76,9 @@ test: setup ## all tests; FILTER=TEXT selects them by name
 
 build: ## every program, test, example and benchmark, for debugging
 	$(CARGO) build $(PACKAGES) --all-targets
+
+check-shipped: ## the programs compile as they are shipped: without assertions and the features of tests
+	$(CARGO) clippy --profile demo --locked $(SHIPPED) --package cinnabar-demo --bins -- -D warnings
 
 test-attacks: ## the attacks on the encryption, with more random policies: make test-attacks POLICIES=2000
 	POLICIES=$(or $(POLICIES),2000) $(CARGO) test $(PACKAGES) --lib --quiet attacks::random_policies
