@@ -352,7 +352,7 @@ async fn a_process_that_does_not_know_an_order_leaves_none_behind() {
     });
     deleted.await.unwrap();
     assert_eq!(run_due(&acme).await, 1);
-    assert!(problem_of(&world, &id).await.contains("no certificate"));
+    assert!(problem_of(&world, &id).await.contains("no such certificate"));
 }
 
 #[tokio::test]

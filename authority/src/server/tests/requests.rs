@@ -112,7 +112,7 @@ async fn bad_requests_name_their_field_and_change_nothing() {
         (json!({ "hostnames": [NAME], "policy": "country: DE" }), "/policy", "Only 1"),
         (json!({ "hostnames": [NAME, "*.shop.example"], "acme": true }), "/hostnames/1", "tls-alpn-01"),
         (json!({ "hostnames": [NAME], "acme": true }), "/acme", "no ACME CA"),
-        (json!({ "replaces": "0".repeat(32) }), "/replaces", "no certificate"),
+        (json!({ "replaces": "0".repeat(32) }), "/replaces", "no such certificate"),
     ] {
         let refused = world.shop("POST", "requests", &body).await;
         assert!(refused.json()["pointer"] == pointer && refused.text.contains(words), "{refused:?}");
