@@ -10,6 +10,7 @@ mod own_writes;
 mod process;
 mod renewal;
 mod restore;
+mod revoked;
 mod sdk;
 mod upload;
 

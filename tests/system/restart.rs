@@ -53,10 +53,13 @@ fn a_backup_of_a_later_term_is_restored_as_another_store() {
     let mut cluster = Cluster::running(1, 2);
     cluster.restart("voter1");
     cluster.await_leader(None);
+    // The voter keeps this snapshot, which lacks the next write.
+    cluster.operate("voter1", ["kv", "backup", "--out", cluster.place("earlier.snap").to_str().unwrap()]).unwrap();
     let index = cluster.operate("voter1", ["kv", "put", "operator/key", "kept"]).unwrap()["index"].as_u64().unwrap();
     assert!(term(&cluster, "voter1") > 1);
     let backup = cluster.place("backup.snap");
     let made = cluster.operate("voter1", ["kv", "backup", "--out", backup.to_str().unwrap()]).unwrap();
+    assert!(made["index"].as_u64().unwrap() >= index, "it lacks a write that was acknowledged before: {made}");
     assert_eq!(cluster.stop("voter1"), Some(0));
 
     cluster.add_restored("restored", &backup);

@@ -201,6 +201,37 @@ mod tests {
         assert_eq!(rejection(&[&good[..], &[0]].concat()), "bytes are left over");
     }
 
+    /// A key that writes its point in another form.
+    struct Recoded<'a>(&'a KeyPair, Vec<u8>);
+
+    impl PublicKeyData for Recoded<'_> {
+        fn der_bytes(&self) -> &[u8] {
+            &self.1
+        }
+
+        fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+            &PKCS_ECDSA_P256_SHA256
+        }
+    }
+
+    impl rcgen::SigningKey for Recoded<'_> {
+        fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+            rcgen::SigningKey::sign(self.0, message)
+        }
+    }
+
+    #[test]
+    fn a_key_has_only_one_encoding() {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let (point, is_odd) = (key.der_bytes(), key.der_bytes()[64] & 1);
+        // The compressed and the hybrid form of SEC 1.
+        for (form, rest) in [(2, &point[1..33]), (6, &point[1..])] {
+            let recoded = Recoded(&key, [&[form + is_odd][..], rest].concat());
+            let request = CertificateParams::default().serialize_request(&recoded).unwrap();
+            assert_eq!(rejection(request.der()), "the key is not an uncompressed point");
+        }
+    }
+
     #[test]
     fn anything_but_one_request_is_refused() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();

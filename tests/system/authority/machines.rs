@@ -90,7 +90,9 @@ fn a_machine_gets_the_attributes_of_the_inventory_and_only_while_the_keys_are_op
     super::operators::lists(&fixture);
     super::operators::reload(&mut fixture, &machine);
     assert!(fixture.operate(&["machine", "token", "nobody-1"]).is_err(), "not in the inventory");
-    let revoked = fixture.operate(&["machine", "revoke", "fra-1", "--reason", "stolen"]).unwrap();
+    let machine = super::revoked::enrols_again(&fixture, machine, "fra-1");
+    let revoke = || fixture.operate(&["machine", "revoke", "fra-1", "--reason", "stolen"]).unwrap();
+    let revoked = super::revoked::is_cut_off_by(&fixture, &machine, revoke);
     assert_eq!(revoked["machines"][0], "fra-1");
     let refused = machine.keys(&fixture).unwrap_err();
     assert!(refused.contains("[machine-revoked]"), "{refused}");

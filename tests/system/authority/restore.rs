@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 
 use super::fixture::{Fixture, READY_MAX};
 use super::machines::Machine;
+use super::revoked::{await_refused, stolen};
 use super::upload::{Customer, certificate, customer, find, read};
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::deadline::eventually;
@@ -72,6 +73,9 @@ fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     fixture.cluster.operate("voter1", ["cluster", "revoke", "operator/bob"]).unwrap();
     let late = Machine::enrol(&fixture, "cdg-1");
     late.keys(&fixture).unwrap();
+    let [fra, ams] = machines;
+    let former = [stolen(fra, "first"), stolen(Machine::enrol(&fixture, "fra-1"), "second")];
+    let machines = [Machine::enrol(&fixture, "fra-1"), ams];
     upload(&fixture, &us, "lost.shop.example").unwrap();
     await_remembered(&fixture, "operator/bob");
 
@@ -90,7 +94,7 @@ fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     let taken = restore(&fixture, &backup, true);
     assert_eq!(taken["written_back"]["revoked_machines"], json!(["ams-1"]), "{taken}");
     assert_eq!(taken["written_back"]["revoked_certificates"], json!(["operator/bob"]), "{taken}");
-    assert_eq!(taken["written_back"]["enrolled_machines"], json!(["cdg-1"]), "{taken}");
+    assert_eq!(taken["written_back"]["enrolled_machines"], json!(["cdg-1", "fra-1"]), "{taken}");
     let lost: Vec<&str> = taken["lost"].as_array().unwrap().iter().filter_map(|lost| lost["names"].as_str()).collect();
     assert_eq!(lost, ["lost.shop.example"], "{taken}");
 
@@ -105,6 +109,7 @@ fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     let ended = RecordKey::Token(token["id"].as_str().unwrap().parse().unwrap());
     assert!(find::<Token>(&fixture, fra, &ended).is_none(), "a revoked token stays so");
     assert!(fixture.record("cluster/revoked/operator/bob").is_some(), "so does a revoked certificate");
+    former.iter().chain([&machines[1]]).for_each(|machine| await_refused(&fixture, machine));
 
     // From here on it works as before, without a restart, and edge nodes can distinguish its records from those of the
     // old store.

@@ -1,6 +1,7 @@
 //! Tests of the service with a store in this process: the order of its writes, and its answers when a write fails.
 
 mod addresses;
+mod again;
 mod provisioner;
 mod replaced;
 
