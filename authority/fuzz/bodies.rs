@@ -85,6 +85,7 @@ pub fn record(data: &[u8]) -> bool {
         Machine,
         PastIssued,
         Revoked,
+        RevokedKey,
         Enrolled,
         Token,
         Maker,

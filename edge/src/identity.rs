@@ -21,7 +21,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::client::MachineClient;
-use cinnabar_runtime::mtls::WATCH_INTERVAL;
 use cinnabar_runtime::pki::NewKey;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{AuthoritiesCheck, Backoff, ClusterId, Env, Shutdown, Tls, TlsFiles, file};
@@ -32,7 +31,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use self::sealed::{InMemory, KeyFile, Sealing, TLS_PURPOSE, TlsKey};
 use crate::keyring::MachineKeys;
-use crate::limits::{IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_FIRST, IDENTITY_PAUSE_MAX, IDENTITY_POLL_INTERVAL};
+use crate::limits::{
+    IDENTITY_FILE_BYTES_MAX, IDENTITY_PAUSE_FIRST, IDENTITY_PAUSE_MAX, IDENTITY_POLL_INTERVAL, POLL_INTERVAL,
+};
 use crate::record_index::RecordIndex;
 
 /// A certificate is renewed after this fraction of its lifetime: one seventh.
@@ -171,7 +172,7 @@ pub fn pin(trust: &Path, added: &[Vec<u8>], removed: &[Vec<u8>]) -> Result<(), S
 /// Loads the key that another enrolment of this machine writes, until the shutdown. `tls` reads the certificate itself.
 pub async fn follow_enrolment(key: Arc<TlsKey>, tls: Arc<Tls>, shutdown: Shutdown) {
     let mut logged = String::new();
-    while shutdown.run_or_stop(tokio::time::sleep(WATCH_INTERVAL)).await.is_some() {
+    while shutdown.run_or_stop(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         let (key, tls) = (key.clone(), tls.clone());
         let looked = blocking(move || {
             let is_new = key.refresh().map_err(|error| error.to_string())?;

@@ -294,11 +294,15 @@ impl RecordIndex {
         let verifier = ArcSwap::from_pointee(file.load_signers(&verifier)?);
         let mut standings = standing::Standings::default();
         standings.restore(&kept.refused);
+        let mut world = world::World::default();
+        if file.is_revoked()? {
+            world.revoke(me.clone());
+        }
         let inner = Inner {
             copy: local.state(),
             caches: Arc::default(),
             standings,
-            world: world::World::default(),
+            world,
             throttles: throttles::Throttles::default(),
             head_to_check: kept.head,
             head_came: clock.now(),

@@ -1,16 +1,18 @@
 //! This machine's reports to the authority: every ten seconds, and when a rotation may be waiting for one.
 //!
-//! Invariant: a report changes nothing on this machine. If the authority is unavailable, reports are not queued: the
-//! next one has the newest facts.
+//! Invariant: a report changes nothing on this machine, unless the answer is that the machine is revoked. If the
+//! authority is unavailable, reports are not queued: the next one has the newest facts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::client::{ClientError, MachineClient};
+use cinnabar_authority_api::problem::Code;
 use cinnabar_authority_api::records::FORMAT;
 use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX};
 use cinnabar_authority_api::{DataCenterId, proto};
+use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Clock, NodeName, Shutdown};
 
 use crate::canary::history::History;
@@ -91,6 +93,11 @@ impl Reports {
             let earliest = if sent.is_ok() { POLL_INTERVAL } else { REPORT_AGAIN };
             if sent.is_ok() {
                 accepted = generations;
+            }
+            if matches!(&sent, Err(ClientError::Refused { code, .. }) if code == Code::MachineRevoked.as_str()) {
+                let record_index = self.record_index.clone();
+                // After a failure, the next report gets the same answer.
+                let _ = blocking(move || record_index.learn_revoked()).await;
             }
             if let Some(error) = news(&mut logged, sent) {
                 tracing::warn!(%error, "the authority did not accept all of a report");

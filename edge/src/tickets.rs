@@ -3,8 +3,8 @@
 //! Flow: each node creates a random key for each hour (`keys`), and merges the keys of a random sibling with its own:
 //! often after a change, seldom otherwise. `server/tickets.rs` passes them to siblings and to the terminator.
 //! Invariant: keys are in memory only. Two nodes exchange them only while both know the same machines and revocations
-//! in their data center (`roster`). A node drops all keys when one of these machines is revoked or leaves. So a sibling
-//! that has not seen the revocation yet cannot bring an old key back, and gets no new one.
+//! in their data center (`roster`). A node drops all keys when one of these machines is revoked, enrols again or
+//! leaves. So a sibling that has not seen the revocation yet cannot bring an old key back, and gets no new one.
 
 mod keys;
 mod roster;

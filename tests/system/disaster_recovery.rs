@@ -175,7 +175,8 @@ fn restore(desk: &mut Workstation) {
     let machines = desk.fixture.core.operate(&["machine", "list"]).unwrap();
     let spare = machines["machines"].as_array().unwrap().iter().find(|machine| machine["id"] == format!("{SPARE}-1"));
     assert_eq!(spare.unwrap()["state"], "revoked", "{machines}");
-    let refused = desk.fixture.visitor().visit(HOST, desk.fixture.edge(SPARE).visitors).unwrap_err();
+    let visit = || desk.fixture.visitor().visit(HOST, desk.fixture.edge(SPARE).visitors);
+    let refused = eventually(READY_MAX, "the revoked machine serves nothing", || visit().err());
     assert!(refused.contains("alert"), "{refused}");
 }
 

@@ -20,6 +20,7 @@
 //! | `machine/<machine>` | [`crate::records::Machine`] |
 //! | `issued/<machine>/<generation>` | [`crate::records::PastIssued`] |
 //! | `revoked/<machine>` | [`crate::records::Revoked`] |
+//! | `revoked-key/<machine>/<SHA-256>` | [`crate::records::RevokedKey`] |
 //! | `enrolled/<machine>` | [`crate::records::Enrolled`] |
 //! | `token/<token id>` | [`crate::records::Token`] |
 //! | `maker/<token id>` | [`crate::records::Maker`] |
@@ -127,6 +128,8 @@ kinds! {
     PastIssued(MachineId, Generation) = "issued", "issued/";
     /// A revoked machine.
     Revoked(MachineId) = "revoked", "revoked/";
+    /// A key that a machine had before it enrolled again.
+    RevokedKey(MachineId, [u8; 32]) = "revoked_key", "revoked-key/";
     /// The key that a machine enrolled with last.
     Enrolled(MachineId) = "enrolled", "enrolled/";
     /// A token's digest and scope.
@@ -210,6 +213,7 @@ impl RecordKey {
             ["machine", id] => Self::Machine(id.parse()?),
             ["issued", id, generation] => Self::PastIssued(id.parse()?, Generation(number(generation, "generation")?)),
             ["revoked", id] => Self::Revoked(id.parse()?),
+            ["revoked-key", id, key] => Self::RevokedKey(id.parse()?, digest(key).ok_or_else(unknown)?),
             ["enrolled", id] => Self::Enrolled(id.parse()?),
             ["token", id] => Self::Token(id.parse()?),
             ["maker", id] => Self::Maker(id.parse()?),
@@ -232,10 +236,14 @@ fn number(part: &str) -> Option<NonZeroU32> {
 }
 
 fn policy_id(part: &str) -> Option<PolicyId> {
+    digest(part).map(PolicyId::from_bytes)
+}
+
+fn digest(part: &str) -> Option<[u8; 32]> {
     let mut bytes = [0; 32];
     hex::decode_to_slice(part, &mut bytes).ok()?;
     let is_lower = !part.bytes().any(|byte| byte.is_ascii_uppercase());
-    is_lower.then(|| PolicyId::from_bytes(bytes))
+    is_lower.then_some(bytes)
 }
 
 impl fmt::Display for RecordKey {
@@ -257,6 +265,7 @@ impl fmt::Display for RecordKey {
             Self::Sni(hostname) | Self::Challenge(hostname) => write!(f, "{hostname}"),
             Self::PastIssued(id, generation) => write!(f, "{id}/{:0WIDTH$}", generation.get()),
             Self::Machine(id) | Self::Revoked(id) | Self::Enrolled(id) => write!(f, "{id}"),
+            Self::RevokedKey(id, key) => write!(f, "{id}/{}", hex::encode(key)),
             Self::Token(id) | Self::Maker(id) | Self::Client(id) => write!(f, "{id}"),
             Self::Narrowed(id) => write!(f, "{id}"),
             Self::Signers | Self::Ca | Self::Restriction | Self::Head | Self::History => Ok(()),
@@ -292,6 +301,7 @@ mod tests {
             RecordKey::Machine("fra-1".parse().unwrap()),
             RecordKey::PastIssued("fra-1".parse().unwrap(), generation),
             RecordKey::Revoked("fra-1".parse().unwrap()),
+            RecordKey::RevokedKey("fra-1".parse().unwrap(), [0xab; 32]),
             RecordKey::Enrolled("fra-1".parse().unwrap()),
             RecordKey::Token("00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Maker("00112233445566778899aabbccddeeff".parse().unwrap()),

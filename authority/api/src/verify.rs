@@ -17,7 +17,7 @@ use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
     Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History,
     KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord, Restriction,
-    Revoked, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
+    Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
 /// The reason why a record is not used.
@@ -189,7 +189,8 @@ contents! {
     Signers(Signers), Ca(CaChange), System(System), Schema(SchemaRecord), Zone(Zone), Policy(PolicyRecord),
     PolicyCiphertext(PolicyCiphertext), Cert(Cert), Secret(Secret), Request(CertRequest), Order(Order),
     Challenge(Challenge), Undo(Undo), KeyServer(KeyServer), Sni(Sni), Machine(Machine), PastIssued(PastIssued),
-    Revoked(Revoked), Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), Minted(Minted),
+    Revoked(Revoked), RevokedKey(RevokedKey),
+    Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), Minted(Minted),
     Accepted(Accepted), Rotation(Rotation), Restriction(Restriction), Narrowed(Narrowed), Head(Head),
     History(History),
 }

@@ -27,7 +27,7 @@ use cinnabar_authority_api::client::{Certificate, MachineKey};
 use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::http::{ActiveOn, Drained, Effect, MachineToken, MachineView, Revocation};
 use cinnabar_authority_api::limits::REASON_BYTES_MAX;
-use cinnabar_authority_api::records::{Content, Enrolled, MachineState, Revoked, Token, TokenScope};
+use cinnabar_authority_api::records::{Content, Enrolled, MachineState, Revoked, RevokedKey, Token, TokenScope};
 use cinnabar_authority_api::report::Report;
 use cinnabar_authority_api::{CertId, DataCenterId, Generation, MachineId, RecordKey, ZoneId};
 use cinnabar_runtime::Env;
@@ -200,7 +200,8 @@ impl Machines {
     }
 
     /// Enrols the machine that a token is for, once: returns its id and a certificate. `token` is the secret of the
-    /// enrolment token, `request` a signing request, PEM or DER, of which only the key is used.
+    /// enrolment token, `request` a signing request, PEM or DER, of which only the key is used. The same log entry
+    /// revokes the key of the machine's previous enrolment.
     ///
     /// # Errors
     /// `unauthenticated`, `forbidden`, `certificate-request`, `machine-unknown`, `machine-revoked`, `unavailable`.
@@ -215,6 +216,11 @@ impl Machines {
         };
         let machine = admit(&self.record_index())?.id;
         let key_sha256 = sha256(&read_request(request)?.public_key_der());
+        let admit = |record_index: &RecordIndex| {
+            let record = admit(record_index)?;
+            check_new_key(record_index, &record.id, key_sha256).map(|()| record)
+        };
+        admit(&self.record_index())?;
         // The certificate is made before the token ends, so that an error here does not use up the token. It is
         // returned afterwards.
         let (certificate, identity) = self.certify(&machine, request).await?;
@@ -228,6 +234,9 @@ impl Machines {
             plan.rest_on(RecordKey::Revoked(machine.clone()));
             tokens::end(&mut plan, record_index, presented.id());
             plan.put(record);
+            if let Some(before) = record_index.enrolled(&machine) {
+                plan.put(RevokedKey { id: machine.clone(), key_sha256: before.key_sha256 });
+            }
             plan.put(Enrolled { id: machine.clone(), key_sha256, at_ms: now_ms });
             Ok::<_, Problem>((plan, ()))
         });
@@ -604,6 +613,16 @@ fn check_newcomer(
     // Either record shows it, also if the store has lost the other.
     if record_index.enrolled(machine).is_some() || record_index.machines().contains_key(machine) {
         return refused(format!("Machine {machine} enrolled before."));
+    }
+    Ok(())
+}
+
+/// Refuses a key that the machine has or had: an enrolment revokes all of them.
+fn check_new_key(record_index: &RecordIndex, machine: &MachineId, key_sha256: [u8; 32]) -> Result<(), Problem> {
+    let is_present = record_index.enrolled(machine).is_some_and(|enrolled| enrolled.key_sha256 == key_sha256);
+    if is_present || record_index.revoked_key(machine, key_sha256).is_some() {
+        let problem = Problem::new(Code::RequestUnusable, format!("Machine {machine} enrolled with this key before."));
+        return Err(problem.at("/certificate_request").hint("Create a new key: `cinnabar edge enrol --again` does."));
     }
     Ok(())
 }

@@ -141,6 +141,7 @@ impl Restore {
             plan.put(revoked.clone());
         })
         .await?;
+        self.revoke_keys(actions).await?;
         let ended: Vec<CertId> = {
             let record_index = record_index.read();
             // An enrolment token may have been used after the backup.
@@ -205,6 +206,16 @@ impl Restore {
             written.await?;
         }
         Ok(())
+    }
+
+    /// Revokes again the keys that machines had before they enrolled again. Call it before their newest keys are
+    /// written, which replace the records of those in the backup.
+    async fn revoke_keys(&self, actions: &Actions) -> Result<(), Problem> {
+        let keys = machines::replaced_keys(&self.app.publisher.record_index().read(), actions);
+        self.put(&keys, MACHINES_AT_ONCE, |_, plan, key| {
+            plan.put(key.clone());
+        })
+        .await
     }
 
     /// Revokes again the certificates that are valid according to the backup.

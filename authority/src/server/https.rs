@@ -38,14 +38,18 @@ use tokio_rustls::LazyConfigAcceptor;
 use tower::ServiceExt;
 
 use super::connections::{Authentication, ConnectionSlot, Connections};
+use super::machine_service::status;
 use super::metrics::{OpenConnection, count_handshake};
 use crate::digest::sha256;
 use crate::limits::{
     CONNECTION_END_S_MAX, CONNECTION_LIFE_S_MAX, HEADER_BYTES_MAX, HEADER_TIMEOUT_S, SILENT_END_S_MAX, STREAMS_MAX,
 };
+use crate::machines::issue::revoked;
 
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a connection of a revoked machine takes requests. It is closed after twice this time.
+const REVOKED_LIFE: Duration = Duration::from_secs(2);
 /// Idle time after which an HTTP/2 peer gets a ping, and the longest wait for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Maximum number of streams that a peer has reset and that are not cleaned up yet (CVE-2023-44487).
@@ -286,8 +290,19 @@ pub async fn serve_members(
     while let Some(Some(next)) = shutdown.run_or_stop(incoming.next()).await {
         let Ok(stream) = next else { continue };
         let (peer, router, ends) = (stream.peer().clone(), router.clone(), shutdown.clone());
-        shutdown.spawn(async move { serve(stream, peer, router, true, (None, life), ends).await });
+        if stream.is_revoked_machine() {
+            let refused = serve(stream, peer, Router::new().fallback(refuse), true, (None, REVOKED_LIFE), ends);
+            shutdown.spawn(async move { drop(timeout(2 * REVOKED_LIFE, refused).await) });
+        } else {
+            shutdown.spawn(async move { serve(stream, peer, router, true, (None, life), ends).await });
+        }
     }
+}
+
+/// Answers any request of a revoked machine. The store refuses the machine, so it learns of its revocation here.
+async fn refuse(Extension(peer): Extension<PeerInfo>) -> axum::response::Response {
+    let name = peer.identity.as_ref().map_or("", |identity| identity.name.as_str());
+    status(&revoked(name)).into_http::<Body>()
 }
 
 /// Serves one connection. After `life` it takes no new requests. Customers' connections have a place, which they can

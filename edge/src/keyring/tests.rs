@@ -102,6 +102,21 @@ async fn new_keys_are_opened_eagerly_and_dropped_when_this_machine_is_revoked() 
 }
 
 #[tokio::test]
+async fn a_machine_that_only_the_authority_told_of_its_revocation_opens_nothing_also_after_a_restart() {
+    let (mut world, directory) = (World::new(Mode::Production), tempfile::tempdir().unwrap());
+    world.policy("country: DE");
+    world.store.cover();
+    let record_index = world.store.record_index(Some(directory.path()));
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    keyring.open_all().await;
+    assert_eq!(keyring.open_policies(), 1);
+    record_index.learn_revoked();
+    keyring.open_all().await;
+    assert_eq!((keyring.open_policies(), record_index.trust().revoked), (0, true));
+    assert!(world.store.record_index(Some(directory.path())).trust().revoked);
+}
+
+#[tokio::test]
 async fn a_policy_key_that_was_made_again_after_a_restore_is_opened_at_once() {
     let mut world = World::new(Mode::Production);
     world.policy("country: DE");

@@ -86,6 +86,7 @@ fn is_used(kind: Kind) -> bool {
             | Kind::Order
             | Kind::Undo
             | Kind::PastIssued
+            | Kind::RevokedKey
             | Kind::Enrolled
             | Kind::Token
             | Kind::Maker

@@ -19,6 +19,8 @@ use crate::limits::REFUSED_MAX;
 const FILE: &str = "record-index";
 /// File with the unchanged record that names the record-signing keys.
 const SIGNERS_FILE: &str = "signers";
+/// Empty file that exists once the authority has answered that this machine is revoked.
+const REVOKED_FILE: &str = "revoked";
 const FORMAT: u8 = 1;
 /// Maximum size of the file, in bytes: all rejections, and space for the rest.
 const FILE_BYTES_MAX: usize = 30 * REFUSED_MAX + 4096;
@@ -98,6 +100,15 @@ impl KeptFile {
 
     pub(super) fn save_signers(&self, record: &[u8]) -> io::Result<()> {
         self.dir.as_ref().map_or(Ok(()), |dir| files::replace_file(dir, SIGNERS_FILE, record))
+    }
+
+    pub(super) fn is_revoked(&self) -> io::Result<bool> {
+        let Some(dir) = &self.dir else { return Ok(false) };
+        Ok(files::read_if_there(&dir.join(REVOKED_FILE))?.is_some())
+    }
+
+    pub(super) fn save_revoked(&self) -> io::Result<()> {
+        self.dir.as_ref().map_or(Ok(()), |dir| files::replace_file(dir, REVOKED_FILE, &[]))
     }
 
     pub(super) fn save(&self, kept: &Kept) -> io::Result<()> {

@@ -130,6 +130,24 @@ impl RecordIndex {
         }
     }
 
+    /// Acts on the authority's answer that this machine is revoked, as on the record: the store may have refused the
+    /// machine before the record arrived. Blocks.
+    pub fn learn_revoked(&self) {
+        let _place = self.shared.place.lock();
+        if self.is_revoked(&self.shared.me) {
+            return;
+        }
+        self.change(|inner| {
+            inner.world.revoke(self.shared.me.clone());
+            inner.epoch += 1;
+        });
+        self.shared.changed.send_modify(|count| *count += 1);
+        self.evaluate_and_save();
+        if let Err(error) = self.shared.file.save_revoked() {
+            tracing::error!(%error, "cannot save that this machine is revoked: a restart would forget it");
+        }
+    }
+
     /// Is the store's record of this machine refused? Without this record the machine requests no keys, so it must
     /// report this to the authority.
     pub fn refuses_own_record(&self) -> bool {

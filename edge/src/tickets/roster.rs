@@ -16,7 +16,8 @@ const REVOKED: u64 = u64::MAX;
 pub struct Roster {
     data_center: DataCenterId,
     /// For each machine, the time before which its certificates are revoked, in milliseconds since 1970; 0 for none.
-    machines: BTreeMap<MachineId, u64>,
+    /// And the number of its revoked keys: the disk or memory that had such a key may also have had ticket keys.
+    machines: BTreeMap<MachineId, (u64, usize)>,
 }
 
 impl Roster {
@@ -26,7 +27,8 @@ impl Roster {
         let machines = record_index.machines_in(&data_center).into_iter().map(|(id, is_revoked)| {
             let certificates = || revocations.issued_before_ms(Role::Edge, &id.as_str().parse().ok()?);
             let revoked_ms = if is_revoked { REVOKED } else { certificates().unwrap_or(0) };
-            (id, revoked_ms)
+            let keys = revocations.revoked_keys(id.as_str());
+            (id, (revoked_ms, keys))
         });
         Some(Self { machines: machines.collect(), data_center })
     }
@@ -36,12 +38,12 @@ impl Roster {
     pub fn only_adds_to(&self, before: &Self) -> bool {
         self.data_center == before.data_center
             && before.machines.keys().all(|id| self.machines.contains_key(id))
-            && self.machines.iter().all(|(id, revoked_ms)| before.machines.get(id).unwrap_or(&0) == revoked_ms)
+            && self.machines.iter().all(|(id, revoked)| before.machines.get(id).unwrap_or(&(0, 0)) == revoked)
     }
 
     /// Is this a machine of the data center that is not revoked?
     pub fn admits(&self, machine: &MachineId) -> bool {
-        self.machines.get(machine).is_some_and(|revoked_ms| *revoked_ms != REVOKED)
+        self.machines.get(machine).is_some_and(|(revoked_ms, _)| *revoked_ms != REVOKED)
     }
 
     /// The machines that are not revoked, including this one.
@@ -51,7 +53,7 @@ impl Roster {
 
     /// The hash by which two nodes compare their rosters. Names contain no space and no line break.
     pub fn sha256(&self) -> Vec<u8> {
-        let lines = self.machines.iter().map(|(id, revoked_ms)| format!("{id} {revoked_ms}\n"));
+        let lines = self.machines.iter().map(|(id, (revoked_ms, keys))| format!("{id} {revoked_ms} {keys}\n"));
         let text = format!("cinnabar ticket roster 1\n{}\n{}", self.data_center, lines.collect::<String>());
         digest(&SHA256, text.as_bytes()).as_ref().to_vec()
     }

@@ -232,6 +232,9 @@ async fn keys_are_dropped_whenever_somebody_who_may_know_them_is_no_longer_trust
     assert!(drops(&|network| network.place("fra-2", "ams", "")), "a sibling moved away");
     let certificates = Revocation { role: Role::Edge, name: "fra-3".parse().unwrap(), issued_before_ms: 7 };
     assert!(drops(&|_| assert!(node.tickets.tls.revocations().replace([certificates.clone()]))), "its certificates");
+    for key in [[1; 32], [2; 32]] {
+        assert!(drops(&|_| node.tickets.tls.revocations().revoke_machine("fra-3", Some(key))), "it enrolled again");
+    }
     let came_and_went = |network: &mut Network| {
         network.place("fra-5", "fra", "");
         network.world.revoke("fra-5");

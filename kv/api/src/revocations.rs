@@ -3,6 +3,8 @@
 //! Flow: the leader writes a record when an operator asks for it (`Cluster/Revoke`). Nodes of the store read the
 //! prefix from their copies; a process without a copy asks for them ([`scan_committed`]). Both fill the
 //! [`Revocations`](cinnabar_runtime::Revocations) of their process.
+//! Nodes of the store also obey the keys of two kinds of the authority's records ([`read_machine`]). So the entry that
+//! revokes an edge machine, or enrols it again, is the one that ends its access.
 //! Invariant: a record that cannot be read revokes every certificate of its identity, never none.
 
 use bytes::Bytes;
@@ -14,6 +16,8 @@ use crate::{Client, ClientError, Error, Key, codec};
 
 /// Prefix of the records.
 pub const PREFIX: &str = "cluster/revoked/";
+/// Common prefix of the keys that [`read_machine`] reads.
+pub const MACHINES_PREFIX: &str = "revoked";
 /// Format of a record's value: milliseconds since 1970.
 const FORMAT: u8 = 1;
 
@@ -47,6 +51,19 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Revocation, Error> {
         u64::MAX
     });
     Ok(Revocation { role, name, issued_before_ms })
+}
+
+/// Reads the key of a record that revokes an edge machine (`revoked/NAME`) or one of its keys
+/// (`revoked-key/NAME/SHA256`); none for any other key. The record's value does not matter.
+pub fn read_machine(key: &[u8]) -> Option<(&str, Option<[u8; 32]>)> {
+    let key = std::str::from_utf8(key).ok()?;
+    if let Some(name) = key.strip_prefix("revoked/") {
+        return Some((name, None));
+    }
+    let (name, digits) = key.strip_prefix("revoked-key/")?.split_once('/')?;
+    let mut key_sha256 = [0; 32];
+    hex::decode_to_slice(digits, &mut key_sha256).ok()?;
+    Some((name, Some(key_sha256)))
 }
 
 /// Reads the records of a whole prefix; a key that names no identity is logged and left out.

@@ -48,6 +48,8 @@ pub const CONNECTIONS_MAX: usize = 4096;
 pub const CORE_CONNECTIONS_MAX: usize = 512;
 /// Open connections of one identity.
 pub const CONNECTIONS_PER_IDENTITY_MAX: usize = 64;
+/// Open connections of revoked machines at the authority's port, in addition to all others.
+const REVOKED_CONNECTIONS: MemberLimits = MemberLimits { others_max: 256, core_max: 1, per_caller_max: 4 };
 /// First bytes of every HTTP/2 connection (RFC 9113 section 3.4).
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Finished connections that wait to be polled.
@@ -122,7 +124,8 @@ impl Acceptor {
         Self::start(listener, tls, Port::Members, limits)
     }
 
-    /// The same for the authority, which provisioners call, too.
+    /// The same for the authority, which provisioners call, too. It also yields connections of revoked machines: see
+    /// [`TlsIo::is_revoked_machine`].
     #[must_use]
     pub fn for_authority(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
         Self::start(listener, tls, Port::Authority, limits)
@@ -144,6 +147,7 @@ impl Acceptor {
             waiting: Admission::new(limits.handshakes_max, limits.handshakes_per_source_max),
             queued: watch::Sender::new(0),
             connections: Members::new(limits.connections),
+            revoked: Members::new(REVOKED_CONNECTIONS),
             queue,
             logged: Mutex::new(None),
         });
@@ -176,6 +180,8 @@ struct Handshaker {
     /// Those of them that wait for a turn.
     queued: watch::Sender<usize>,
     connections: Members,
+    /// Connections of revoked machines.
+    revoked: Members,
     queue: mpsc::Sender<TlsIo>,
     logged: Mutex<Option<Instant>>,
 }
@@ -248,14 +254,20 @@ impl Handshaker {
         let stream = stream.map_err(|error| (handshake_result(&error), reason(&error)))?;
         let peer = peer_of(stream.get_ref().1).map_err(|error| (error.reason(), error.to_string()))?;
         let (identity, certificate) = (peer.0, Arc::from(peer.1));
-        let opened = self.tls.revocations.open(&identity, &certificate);
-        let opened = opened.and_then(|opened| self.tls.check_again(&trusted, &certificate).map(|()| opened));
-        let opened = opened.map_err(|error| (error.reason(), format!("{identity}: {error}")))?;
-        let place = self.connections.try_admit(Caller::Member(identity.clone()));
+        let is_revoked_machine = self.port == Port::Authority && self.tls.revocations.is_revoked_machine(&identity);
+        let (opened, slots) = if is_revoked_machine {
+            (self.tls.revocations.open_revoked(), &self.revoked)
+        } else {
+            let opened = self.tls.revocations.open(&identity, &certificate);
+            let opened = opened.and_then(|opened| self.tls.check_again(&trusted, &certificate).map(|()| opened));
+            (opened.map_err(|error| (error.reason(), format!("{identity}: {error}")))?, &self.connections)
+        };
+        let place = slots.try_admit(Caller::Member(identity.clone()));
         let place = place.map_err(|full| ("full", format!("{identity}: {full}")))?;
         let info = PeerInfo { identity: Some(identity), peer_addr: Some(peer_addr), certificate: Some(certificate) };
         let unread: &[u8] = if self.port == Port::Scrapers { &[] } else { PREFACE };
-        Ok(TlsIo { stream: RevocableIo::new(stream, opened, None), info, unread, _open: OpenConnection::new(place) })
+        let stream = RevocableIo::new(stream, opened, None);
+        Ok(TlsIo { stream, info, is_revoked_machine, unread, _open: OpenConnection::new(place) })
     }
 
     /// Runs a future that computes between its waits: each step takes a turn, and returns it before the next wait. Of

@@ -39,6 +39,7 @@ impl PeerInfo {
 pub struct TlsIo {
     pub(super) stream: RevocableIo<TlsStream<BoxIo>>,
     pub(super) info: PeerInfo,
+    pub(super) is_revoked_machine: bool,
     /// Bytes that the acceptor read and its user has not read yet: the rest of the HTTP/2 preface.
     pub(super) unread: &'static [u8],
     pub(super) _open: OpenConnection,
@@ -49,6 +50,13 @@ impl TlsIo {
     #[must_use]
     pub fn peer(&self) -> &PeerInfo {
         &self.info
+    }
+
+    /// Is the peer a revoked machine? Only the authority's port accepts one. Tell it so, serve nothing else, and close
+    /// the connection.
+    #[must_use]
+    pub fn is_revoked_machine(&self) -> bool {
+        self.is_revoked_machine
     }
 }
 

@@ -1,7 +1,7 @@
 //! The certificate verifier that rustls calls in a handshake, on both sides.
 //!
 //! Flow: [`PeerVerifier`] checks the chain, then role and name, then revocations. At the authority's port it also
-//! accepts known machines of a [`ReplacedCa`].
+//! accepts known machines of a [`ReplacedCa`], and revoked machines, which are only told that they are revoked.
 
 use std::sync::Arc;
 
@@ -60,6 +60,10 @@ impl PeerVerifier {
     ) -> Result<(), rustls::Error> {
         let identity = self.roots.verify(leaf, intermediates, purpose, now)?;
         self.accept.check(&identity)?;
+        let is_authority_port = self.returning.is_some();
+        if is_authority_port && self.revocations.is_revoked_machine(&identity) {
+            return Ok(());
+        }
         Ok(self.revocations.check(&identity, leaf)?)
     }
 }

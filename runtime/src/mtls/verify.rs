@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::{CertificateError, CommonState, OtherError};
@@ -339,6 +340,12 @@ pub(super) fn peer_of(connection: &CommonState) -> Result<(Identity, &[u8]), Ver
 pub fn issued_ms(leaf: &[u8]) -> Result<u64, VerifyError> {
     let (not_before_s, _) = certificate_validity_s(leaf)?;
     Ok(not_before_s.saturating_add(BACKDATE_S).saturating_mul(1000))
+}
+
+/// SHA-256 of the SubjectPublicKeyInfo of a certificate, DER.
+pub(super) fn key_sha256(leaf: &[u8]) -> Result<[u8; 32], VerifyError> {
+    let hash = digest(&SHA256, parse(leaf)?.public_key().raw);
+    Ok(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
 
 /// First and last second in which a certificate, DER, is valid, since 1970; a time before 1970 reads as 0.

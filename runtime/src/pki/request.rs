@@ -33,7 +33,7 @@ impl CertificateRequest {
     /// Reads a request, PEM or DER, and verifies its signature.
     ///
     /// # Errors
-    /// [`PkiError::Request`]: no request, another key than ECDSA P-256, or an invalid signature.
+    /// [`PkiError::Request`]: no request, another key than an uncompressed ECDSA P-256 one, or an invalid signature.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, PkiError> {
         if bytes.len() > REQUEST_BYTES_MAX {
             return Err(PkiError::Request("larger than 8 KiB"));
@@ -59,6 +59,10 @@ impl CertificateRequest {
             .map_err(|_| PkiError::Request("the key is not ECDSA P-256"))?;
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
             return Err(PkiError::Request("the key is not ECDSA P-256"));
+        }
+        // Keys are revoked by the hash of their encoding, so a key must have only one (RFC 5480 section 2.2).
+        if !matches!(key.der_bytes(), [4, coordinates @ ..] if coordinates.len() == 64) {
+            return Err(PkiError::Request("the key is not an uncompressed point"));
         }
         if request.signature_algorithm.algorithm.to_id_string() != ECDSA_WITH_SHA256 {
             return Err(PkiError::Request("it is not signed with ECDSA and SHA-256"));

@@ -71,7 +71,7 @@ pub fn enrols_again(fixture: &Fixture, machine: Machine, id: &str) -> Machine {
     backup(fixture, &first).unwrap();
     let second = is_cut_off_by(fixture, &first, || stolen(Machine::enrol(fixture, id), "second"));
     let newest = Machine::enrol(fixture, id);
-    ask(fixture, &newest, &["kv", "get", "head"]).unwrap();
+    ask(fixture, &newest, &["cluster", "revocations"]).unwrap();
     for old in [&first, &second] {
         await_refused(fixture, old);
         // Refused in the handshake: it takes none of the machine's connections, and gets no error code.

@@ -182,10 +182,9 @@ pub fn by_a_revoked_machine(fixture: &EdgeFixture) {
     visitor.visit(SOUND, edge.visitors).unwrap();
     assert!(visitor.visit(SOUND, edge.visitors).unwrap().is_resumed());
     fixture.core.operate(&["machine", "revoke", "cdg-1", "--reason", "left the network"]).unwrap();
-    let refused = eventually(READY_MAX, "cdg is refused", || edge.ask(&sign).err());
-    // Refused by its own node, or by a peer that received the revocation first.
-    let reasons = ["not_permitted: this machine is revoked", "not_permitted: cdg-1 is revoked"];
-    assert!(reasons.iter().any(|reason| refused.stderr.contains(reason)), "{refused:?}");
+    // Its peers may refuse it before it knows why.
+    let reason = "not_permitted: this machine is revoked";
+    eventually(READY_MAX, "cdg is refused", || edge.ask(&sign).err().filter(|failed| failed.stderr.contains(reason)));
     assert!(fixture.visitor().visit(SOUND, edge.visitors).unwrap_err().contains("alert"));
     let printed = "this machine is revoked: it signs nothing any more";
     eventually(READY_MAX, "its log says that it is revoked", || edge.log().contains(printed).then_some(()));

@@ -79,7 +79,9 @@ fn a_ticket_works_in_its_whole_data_center_until_a_machine_there_is_revoked() {
         eventually(READY_MAX, &format!("{id} has dropped its keys"), || is_new().then_some(()));
         while is_resumed_at(&fixture, id) {}
     }
-    assert_eq!(fetch_as(&fixture, &sibling), Code::PermissionDenied);
+    // Refused in the handshake, before the service could answer.
+    let is_cut_off = || !matches!(fetch_as(&fixture, &sibling), Code::Ok | Code::PermissionDenied);
+    eventually(READY_MAX, "fra refuses the connection", || is_cut_off().then_some(()));
     let new = await_shared(&fixture, &["fra", "fra-2"]);
     assert_in_no_file(fixture.core.directory.path(), &[old, new].concat());
 }

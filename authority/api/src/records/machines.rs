@@ -112,6 +112,24 @@ impl Content for Revoked {
     }
 }
 
+/// A key that a machine had before it enrolled again: nobody accepts a certificate of the machine for it. This is
+/// final.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RevokedKey {
+    /// Id of the machine.
+    pub id: MachineId,
+    /// SHA-256 of the key's SubjectPublicKeyInfo, DER.
+    pub key_sha256: [u8; 32],
+}
+
+impl Content for RevokedKey {
+    stored_as!(ends: false, |this| RevokedKey(this.id.clone(), this.key_sha256));
+
+    fn check(&self, _: &ClusterId) -> Result<(), String> {
+        Ok(())
+    }
+}
+
 /// The key that a machine enrolled with last: the authority answers no certificate of another one. A separate record,
 /// since older readers skip kinds that they do not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

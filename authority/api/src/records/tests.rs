@@ -95,6 +95,7 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
         Machine,
         PastIssued,
         Revoked,
+        RevokedKey,
         Enrolled,
         Token,
         Maker,

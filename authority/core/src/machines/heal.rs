@@ -270,6 +270,7 @@ impl Healer {
             }
             RecordKey::PastIssued(id, generation) => put(plan, record_index.past_issued(id, *generation).as_ref()),
             RecordKey::Revoked(id) => put(plan, record_index.revoked().get(id)),
+            RecordKey::RevokedKey(id, key_sha256) => put(plan, record_index.revoked_key(id, *key_sha256)),
             RecordKey::Enrolled(id) => put(plan, record_index.enrolled(id)),
             RecordKey::Token(id) => put_or_end::<Token>(plan, key, record_index.token(id)),
             RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, record_index.maker(id)),

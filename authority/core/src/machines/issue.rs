@@ -51,8 +51,7 @@ impl<'a> World<'a> {
     /// `machine-revoked`, `machine-unknown`.
     pub fn facts(self, id: &MachineId) -> Result<&'a Facts, Problem> {
         if self.record_index.revoked().contains_key(id) {
-            let detail = format!("Machine {id} was revoked.");
-            return Err(Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it again."));
+            return Err(revoked(id.as_str()));
         }
         self.inventory.machine(id).ok_or_else(|| {
             let detail = format!("There is no machine {id} in the inventory.");
@@ -218,6 +217,12 @@ impl<'a> World<'a> {
         rests_on.extend(self.record_index.schema().map(|(version, _)| RecordKey::Schema(version)));
         Ok(Issue { changed: record != known.record(id), keys, past: past.collect(), record, rests_on })
     }
+}
+
+/// The answer to every request of a revoked machine.
+pub fn revoked(id: &str) -> Problem {
+    let detail = format!("Machine {id} was revoked.");
+    Problem::new(Code::MachineRevoked, detail).hint("Give it another id and enrol it again.")
 }
 
 /// Reads the text that [`Issue::attributes`] wrote; none for any other text.

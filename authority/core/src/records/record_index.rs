@@ -20,7 +20,7 @@ use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
     Accepted, CaChange, Cert, Client, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked,
-    Signers, Sni, State, System, TlsOptions, Token, Zone,
+    RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
@@ -132,6 +132,7 @@ pub struct RecordIndex {
     machines: BTreeMap<MachineId, MachineInfo>,
     past_issued: HashMap<MachineId, BTreeMap<Generation, (AttributePairs, Arc<Attributes>)>>,
     revoked: BTreeMap<MachineId, Revoked>,
+    revoked_keys: BTreeSet<RevokedKey>,
     enrolled: HashMap<MachineId, Enrolled>,
     tokens: HashMap<CertId, Token>,
     makers: HashMap<CertId, Maker>,
@@ -193,6 +194,7 @@ impl RecordIndex {
             machines: BTreeMap::new(),
             past_issued: HashMap::new(),
             revoked: BTreeMap::new(),
+            revoked_keys: BTreeSet::new(),
             enrolled: HashMap::new(),
             tokens: HashMap::new(),
             makers: HashMap::new(),
@@ -219,7 +221,7 @@ impl RecordIndex {
         }
     }
 
-    /// The same record index, with these revocations of certificates.
+    /// The same record index, with these revocations of certificates. It adds revoked machines and keys to them.
     #[must_use]
     pub fn obeying(self, revocations: Arc<Revocations>) -> Self {
         Self { revocations, ..self }
@@ -370,7 +372,8 @@ impl RecordIndex {
                     self.past_issued.entry(past.machine).or_default().insert(past.issued.generation, shared);
                 }
             }
-            Some(AnyContent::Revoked(revoked)) => drop(self.revoked.insert(revoked.id.clone(), revoked)),
+            Some(AnyContent::Revoked(revoked)) => self.put_revoked(revoked),
+            Some(AnyContent::RevokedKey(revoked)) => self.put_revoked_key(revoked),
             Some(AnyContent::Enrolled(enrolled)) => drop(self.enrolled.insert(enrolled.id.clone(), enrolled)),
             Some(AnyContent::Token(token)) => drop(self.tokens.insert(token.id.clone(), token)),
             Some(AnyContent::Maker(maker)) => drop(self.makers.insert(maker.token.clone(), maker)),
@@ -480,6 +483,7 @@ impl RecordIndex {
             | RecordKey::PolicyCiphertext(..)
             | RecordKey::PastIssued(..)
             | RecordKey::Revoked(_)
+            | RecordKey::RevokedKey(..)
             | RecordKey::Enrolled(_)
             | RecordKey::Minted(_)
             | RecordKey::Accepted(..)

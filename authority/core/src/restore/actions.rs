@@ -4,11 +4,11 @@
 //! Invariant: a revoked machine, token or client stays revoked, whatever the backup contains. A change that was logged
 //! and then failed counts as done here: to revoke one machine or token too many is the safe mistake.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
 use cinnabar_authority_api::http::LostChange;
-use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, Token, TokenScope};
+use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, RevokedKey, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
@@ -52,6 +52,8 @@ pub struct Actions {
     pub revoked: BTreeMap<MachineId, Revoked>,
     /// The last key that a machine enrolled with, if that was after the backup.
     pub enrolled: BTreeMap<MachineId, Enrolled>,
+    /// The other keys that machines enrolled with after the backup.
+    pub replaced_keys: BTreeSet<RevokedKey>,
     /// The attributes in the keys that machines got after the backup; the last ones in each generation.
     pub issued: BTreeMap<MachineId, BTreeMap<Generation, Pairs>>,
     /// Tokens that were ever used up or revoked.
@@ -94,7 +96,7 @@ impl Actions {
                 let mut key_sha256 = [0; 32];
                 let key = hex::decode_to_slice(detail("key"), &mut key_sha256);
                 if let (Some(id), true, Ok(())) = (machine(), is_new, key) {
-                    self.enrolled.insert(id.clone(), Enrolled { id, key_sha256, at_ms: action.time_ms });
+                    self.enrol(Enrolled { id, key_sha256, at_ms: action.time_ms });
                 }
             }
             "issue machine keys" => {
@@ -133,6 +135,15 @@ impl Actions {
         if is_new && CHANGES.contains(&action.action.as_str()) {
             self.changes.insert(action.subject.clone(), action);
         }
+    }
+
+    /// Notes a machine's newest key. A repeated attempt has the same key as an earlier line.
+    pub(super) fn enrol(&mut self, enrolled: Enrolled) {
+        let newest = RevokedKey { id: enrolled.id.clone(), key_sha256: enrolled.key_sha256 };
+        if let Some(Enrolled { id, key_sha256, .. }) = self.enrolled.insert(enrolled.id.clone(), enrolled) {
+            self.replaced_keys.insert(RevokedKey { id, key_sha256 });
+        }
+        self.replaced_keys.remove(&newest);
     }
 
     /// The Keyless clients of the store that were removed after their records were signed.

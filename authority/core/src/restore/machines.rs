@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cinnabar_authority_api::records::{Enrolled, Issued, Machine, PastIssued, State};
+use cinnabar_authority_api::records::{Enrolled, Issued, Machine, PastIssued, RevokedKey, State};
 use cinnabar_authority_api::{Generation, MachineId};
 use cinnabar_key_storage::calls::Pairs;
 
@@ -60,9 +60,20 @@ pub fn is_new(record_index: &RecordIndex, past: &PastIssued) -> bool {
     record_index.past_issued(&past.machine, past.issued.generation).as_ref() != Some(past)
 }
 
-/// Did the machine enrol with a key that differs from the one in the store?
+/// Did the machine enrol with a key that the store does not know? A key that the store has revoked is an older one.
 pub fn is_new_key(record_index: &RecordIndex, enrolled: &Enrolled) -> bool {
     record_index.enrolled(&enrolled.id).is_none_or(|known| known.key_sha256 != enrolled.key_sha256)
+        && record_index.revoked_key(&enrolled.id, enrolled.key_sha256).is_none()
+}
+
+/// Keys that enrolments after the backup have replaced, and that the store has not revoked: the key in the backup, and
+/// those of enrolments in between.
+pub fn replaced_keys(record_index: &RecordIndex, actions: &Actions) -> Vec<RevokedKey> {
+    let again = actions.enrolled.values().filter(|newest| is_new_key(record_index, newest));
+    let in_backup = again.filter_map(|newest| record_index.enrolled(&newest.id));
+    let mut keys = actions.replaced_keys.clone();
+    keys.extend(in_backup.map(|old| RevokedKey { id: old.id.clone(), key_sha256: old.key_sha256 }));
+    keys.into_iter().filter(|key| record_index.revoked_key(&key.id, key.key_sha256).is_none()).collect()
 }
 
 #[cfg(test)]
@@ -74,6 +85,24 @@ mod tests {
 
     fn said(fixture: &Fixture, id: &MachineId) -> Vec<Issued> {
         fixture.record_index.machines()[id].record(id).issued
+    }
+
+    #[test]
+    fn every_key_but_the_newest_is_revoked_after_a_restore() {
+        let (mut fixture, mut actions) = (Fixture::issued(), Actions::default());
+        let enrolled = |key: u8| Enrolled { id: id("fra-1"), key_sha256: [key; 32], at_ms: 1 };
+        fixture.put(enrolled(1));
+        // The last enrolment needed two attempts.
+        for key in [2, 3, 4, 4] {
+            actions.enrol(enrolled(key));
+        }
+        let keys = replaced_keys(&fixture.record_index, &actions);
+        assert_eq!(keys.iter().map(|key| key.key_sha256[0]).collect::<Vec<_>>(), [1, 2, 3]);
+        for key in keys {
+            fixture.put(key);
+        }
+        assert!(replaced_keys(&fixture.record_index, &actions).is_empty());
+        assert!(!is_new_key(&fixture.record_index, &enrolled(3)), "a revoked key does not return");
     }
 
     #[test]

@@ -237,7 +237,7 @@ impl Members {
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let server = certified(&authority, directory.path(), "authority");
-        let incoming = Acceptor::new(listener, server.clone(), AcceptorLimits::default());
+        let incoming = Acceptor::for_authority(listener, server.clone(), AcceptorLimits::default());
         let shutdown = Shutdown::new();
         tokio::spawn(serve_members(incoming, world.router.clone(), life, shutdown.clone()));
         Self { authority, directory, address, server, shutdown }
@@ -303,6 +303,22 @@ async fn a_revoked_operators_open_connection_ends_and_its_request_changes_nothin
     let _ = finish.send(());
     assert!(tokio::time::timeout(timeout, asked).await.unwrap().unwrap().is_err());
     assert_eq!(world.call("GET", "/v1/zones/late", Who::Operator, "").await.status, 404);
+}
+
+#[tokio::test]
+async fn a_revoked_machine_is_cut_off_and_then_only_told_that_it_is_revoked() {
+    let members = Members::serve(&World::new().await);
+    let get =
+        |path: &str| axum::http::Request::get(format!("https://authority.example{path}")).body(Body::empty()).unwrap();
+    let (mut before, connection) = members.connect("edge").await;
+    assert_eq!(before.send_request(get("/v1/zones")).await.unwrap().status(), 401);
+    members.server.revocations().revoke_machine("one", None);
+    let _ = tokio::time::timeout(Duration::from_secs(60), connection).await.expect("the server closes the connection");
+    for path in ["/v1/openapi.json", "/cinnabar.authority.v1.Renewal/Trust"] {
+        let (mut client, _connection) = members.connect("edge").await;
+        let answer = client.send_request(get(path)).await.unwrap();
+        assert_eq!(answer.headers()["cinnabar-code"], "machine-revoked", "{path}");
+    }
 }
 
 #[test]

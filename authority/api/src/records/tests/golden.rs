@@ -267,6 +267,7 @@ fn write_all(dir: PathBuf) {
     let domains = vec!["shop.example".parse().expect("a name")];
     golden.good(Zone { id: "acme".parse().expect("a zone"), domains, limits });
     golden.good(Revoked { id: "fra-2".parse().expect("an id"), at_ms: TIME_MS, reason: "stolen".to_owned() });
+    golden.good(RevokedKey { id: "fra-2".parse().expect("an id"), key_sha256: [3; 32] });
     golden.good(Enrolled { id: "fra-2".parse().expect("an id"), key_sha256: [4; 32], at_ms: TIME_MS });
     golden.good(Token {
         id: "ffeeddccbbaa99887766554433221100".parse().expect("an id"),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cinnabar_abe::Attributes;
-use cinnabar_authority_api::records::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked};
+use cinnabar_authority_api::records::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked, RevokedKey};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId};
 
 use super::RecordIndex;
@@ -98,6 +98,21 @@ impl RecordIndex {
     /// Revoked machines.
     pub fn revoked(&self) -> &BTreeMap<MachineId, Revoked> {
         &self.revoked
+    }
+
+    pub(super) fn put_revoked(&mut self, revoked: Revoked) {
+        self.revocations.revoke_machine(revoked.id.as_str(), None);
+        self.revoked.insert(revoked.id.clone(), revoked);
+    }
+
+    pub(super) fn put_revoked_key(&mut self, revoked: RevokedKey) {
+        self.revocations.revoke_machine(revoked.id.as_str(), Some(revoked.key_sha256));
+        self.revoked_keys.insert(revoked);
+    }
+
+    /// The record of a machine's key, if the machine enrolled with another one since.
+    pub fn revoked_key(&self, id: &MachineId, key_sha256: [u8; 32]) -> Option<&RevokedKey> {
+        self.revoked_keys.get(&RevokedKey { id: id.clone(), key_sha256 })
     }
 
     /// The key of a machine's last enrolment; none if it enrolled before such records were written.
