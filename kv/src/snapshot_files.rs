@@ -177,7 +177,7 @@ impl SnapshotFiles {
         // Not `RESOURCE_EXHAUSTED`: the caller would then delete what it has fetched.
         let busy = |full| Status::unavailable(format!("snapshots: {full}"));
         let permit = self.readers.try_admit(Caller::Member(caller.clone())).map_err(busy)?;
-        let serving = self.open_file(permit, caller.role == Role::Voter, index, at_least).await?;
+        let serving = self.open_file(permit, caller.role, index, at_least).await?;
         // Up to the whole file is read.
         let skipped = blocking(move || serving.skip(offset));
         skipped.await.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| io_status(&error))
@@ -186,7 +186,7 @@ impl SnapshotFiles {
     async fn open_file(
         self: &Arc<Self>,
         permit: Permit<Caller>,
-        is_voter: bool,
+        role: Role,
         index: u64,
         at_least: u64,
     ) -> Result<Serving, Status> {
@@ -215,7 +215,7 @@ impl SnapshotFiles {
         // Runs to completion even if the caller disconnects: a file that `made` does not list would never be removed.
         let files = self.clone();
         let making = tokio::spawn(async move {
-            let fresh = files.fresh(&mut made, least, is_voter).await?;
+            let fresh = files.fresh(&mut made, least, role).await?;
             files.reader(&fresh, permit)
         });
         making.await.map_err(|error| Status::internal(error.to_string()))?
@@ -223,17 +223,18 @@ impl SnapshotFiles {
 
     /// Makes a file, if there is a free place and room for one; otherwise returns an older one that is new enough.
     ///
-    /// Only for a voter is a file made right after another, or one removed that is being read. Otherwise a replica that
-    /// requests the newest state again and again would keep this node making files, and end all other nodes' snapshots.
+    /// Only for a voter or an operator is a file made right after another, and only for a voter is one removed that is
+    /// being read. Otherwise a replica that requests the newest state again and again would keep this node making
+    /// files, and end all other nodes' snapshots.
     async fn fresh(
         &self,
         made: &mut Vec<Arc<FinishedFile>>,
         least: u64,
-        is_voter: bool,
+        role: Role,
     ) -> Result<Arc<FinishedFile>, Status> {
         let now = self.source.clock.unix_ms();
         let is_last_new = made.iter().any(|made| now.saturating_sub(made.made_ms) < SNAPSHOT_GAP_MS);
-        if is_last_new && !is_voter {
+        if is_last_new && !matches!(role, Role::Voter | Role::Operator) {
             let message = format!("a snapshot was made within the last {SNAPSHOT_GAP_MS} ms; try again");
             return Err(Status::unavailable(message));
         }
@@ -258,7 +259,7 @@ impl SnapshotFiles {
                     // Two slow readers do not keep others without a state for longer than until their files are too
                     // old.
                     let is_new = now.saturating_sub(made[0].made_ms) < LOG_HELD_MS_MAX / 4;
-                    if is_new && !is_voter {
+                    if is_new && role != Role::Voter {
                         return Err(Status::unavailable("all snapshots of this node are being read; try again"));
                     }
                     made.remove(0).remove();

@@ -2,21 +2,27 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cinnabar_kv::config::VoterConfig;
 use cinnabar_kv::replica::verify::Rejection;
 use cinnabar_kv::restore::RestoreError;
 use cinnabar_kv::snapshot::{self, Header};
 use cinnabar_kv::snapshot_files::{Fetch, client};
-use cinnabar_kv_api::{COPY_ROLES, StoreId};
+use cinnabar_kv_api::proto::GetRequest;
+use cinnabar_kv_api::{COPY_ROLES, Client, ClientError, StoreId, history};
 use cinnabar_runtime::mtls::FILE_BYTES_MAX;
 use cinnabar_runtime::{Env, Tls, file};
 use serde_json::{Value, json};
+use tonic::Code;
 
 use super::connect::{Connect, block_on};
 use super::error::{CliError, failed};
-use super::report::{Format, print};
+use super::report::{Format, print, print_error};
 use super::store::Process;
+
+/// Pause before a node that has no snapshot yet is asked again.
+const PAUSE: Duration = Duration::from_millis(250);
 
 fn report(header: &Header, signed_by: Option<String>) -> Value {
     let (cluster, store_id) =
@@ -83,13 +89,41 @@ pub fn backup(connect: &Connect, out: &Path, format: Format) -> Result<(), CliEr
         if connect.servers().is_empty() {
             return Err(CliError::Usage("--server is missing".to_owned()));
         }
-        let channel = connect.channel(COPY_ROLES).await?;
-        let mut fetch = Fetch::open(scratch.path()).map_err(failed)?;
-        fetch.run(&mut client(channel), None).await.map_err(|status| CliError::status(&status))
+        download(connect, scratch.path()).await
     })?;
     let checked = check(&fetched, Some(tls))?;
     std::fs::rename(&fetched, out).map_err(|error| CliError::file(out, error))?;
     print(format, &checked, None)
+}
+
+/// Fetches a snapshot with every entry that is committed now. A node may have kept an older one.
+async fn download(connect: &Connect, directory: &Path) -> Result<PathBuf, CliError> {
+    let mut channel = connect.channel(COPY_ROLES).await?;
+    let at_least = newest_index(&connect.client()?).await?;
+    let mut fetch = Fetch::not_before(directory, at_least).map_err(failed)?;
+    let clock = Env::system().clock;
+    let end = clock.now() + connect.timeout();
+    loop {
+        match fetch.run(&mut client(channel), None).await {
+            // The node may be a moment behind, or may just have made a snapshot.
+            Err(status) if status.code() == Code::Unavailable && clock.now() < end => tokio::time::sleep(PAUSE).await,
+            fetched => return fetched.map_err(|status| CliError::status(&status)),
+        }
+        channel = connect.channel(COPY_ROLES).await?;
+    }
+}
+
+/// The index of the newest committed entry. Without a quorum, or at a replica, that of the node's own newest entry.
+async fn newest_index(store: &Client) -> Result<u64, CliError> {
+    let applied = store.status().await?.applied_index;
+    match store.get(GetRequest { linearizable: true, ..Client::get_request(history::KEY) }).await {
+        Ok(newest) => Ok(newest.stamp.map_or(applied, |stamp| stamp.applied_index)),
+        Err(error @ (ClientError::Refused(_) | ClientError::Unreachable { .. })) => {
+            print_error(&format!("warning: the backup may lack writes after entry {applied}: {error}\n"));
+            Ok(applied)
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// `cinnabar kv verify`.

@@ -68,13 +68,21 @@ impl Fetch {
         Ok(fetch)
     }
 
-    /// As [`Fetch::open`], for a snapshot to install: its state is at `at_least` or later, and this disk has room for
-    /// it. An older interrupted fetch is not continued.
+    /// As [`Fetch::not_before`], for a snapshot to install: this disk must have room for it.
     ///
     /// # Errors
     /// I/O errors.
     pub fn for_install(dir: &Path, at_least: u64) -> io::Result<Self> {
-        let mut fetch = Self { at_least, installs_on: Some(Disk::new(dir.to_owned())), ..Self::open(dir)? };
+        Ok(Self { installs_on: Some(Disk::new(dir.to_owned())), ..Self::not_before(dir, at_least)? })
+    }
+
+    /// As [`Fetch::open`], for a snapshot whose state is at `at_least` or later. An older interrupted fetch is not
+    /// continued.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn not_before(dir: &Path, at_least: u64) -> io::Result<Self> {
+        let mut fetch = Self { at_least, ..Self::open(dir)? };
         if fetch.index < at_least {
             fetch.restart();
         }
