@@ -36,6 +36,12 @@ fn restore(fixture: &Fixture, backup: &str, with_authority: bool) -> Json {
     fixture.cluster.operate("voter1", command.into_iter().chain(authority)).unwrap()
 }
 
+fn wipe_voter(fixture: &mut Fixture) {
+    fixture.cluster.stop("voter1");
+    fs::remove_dir_all(&fixture.cluster.node("voter1").data).unwrap();
+    fixture.cluster.launch("voter1");
+}
+
 /// Waits until the authority has stored the revocation.
 fn await_remembered(fixture: &Fixture, revoked: &str) {
     let guarded = fixture.directory.join("data/serve/store.json");
@@ -79,9 +85,7 @@ fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     upload(&fixture, &us, "lost.shop.example").unwrap();
     await_remembered(&fixture, "operator/bob");
 
-    fixture.cluster.stop("voter1");
-    fs::remove_dir_all(&fixture.cluster.node("voter1").data).unwrap();
-    fixture.cluster.launch("voter1");
+    wipe_voter(&mut fixture);
     restore(&fixture, &backup, false);
 
     // It waits for its operator, and answers nobody else; a restart does not change this.

@@ -214,6 +214,19 @@ impl Healer {
         plan.end::<Cert>(RecordKey::Cert(zone.clone(), id.clone()));
     }
 
+    /// As [`Healer::mend`], for a version of a policy's key.
+    fn mend_policy(&self, record_index: &RecordIndex, plan: &mut Plan, key: &RecordKey) -> bool {
+        let RecordKey::Policy(id, version) = key else { return false };
+        let known = record_index.policies_of(id).and_then(|versions| versions.get(version));
+        let Some(mut record) = known.map(|info| info.record.clone()) else { return false };
+        // Nobody can open secrets that are wrapped to this key from now on: the next upload gets another key.
+        let is_back = !self.is_unfounded(record_index, key);
+        if !is_back {
+            record.state = State::Retiring;
+        }
+        put(plan, Some(&record)) && is_back
+    }
+
     /// Plans the replacement of a missing record; returns true if its content is restored.
     fn mend(&self, record_index: &RecordIndex, plan: &mut Plan, key: &RecordKey) -> bool {
         let Requests { orders, challenges, .. } = record_index.requests();
@@ -226,16 +239,7 @@ impl Healer {
                 put(plan, schema.map(|schema| SchemaRecord { version: *version, schema }).as_ref())
             }
             RecordKey::Zone(id) => put_or_end::<Zone>(plan, key, record_index.zones().get(id)),
-            RecordKey::Policy(id, version) => {
-                let known = record_index.policies_of(id).and_then(|versions| versions.get(version));
-                let Some(mut record) = known.map(|info| info.record.clone()) else { return false };
-                // Nobody can open secrets that are wrapped to this key from now on: the next upload gets another key.
-                let is_back = !self.is_unfounded(record_index, key);
-                if !is_back {
-                    record.state = State::Retiring;
-                }
-                put(plan, Some(&record)) && is_back
-            }
+            RecordKey::Policy(..) => self.mend_policy(record_index, plan, key),
             RecordKey::PolicyCiphertext(..) => put_or_end::<PolicyCiphertext>(plan, key, None),
             RecordKey::Cert(zone, id) => {
                 self.end_certificate(record_index, plan, zone, id);
