@@ -57,6 +57,36 @@ tests:
               summary: A rotation makes no progress.
               action: "`cinnabar rotate status` says what it waits for, by name."
 
+  - name: sealed keys are the safe state, until work waits for them
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_authority_system_keys_unsealed{instance="a"}', values: "0x60" }
+      - { series: 'cinnabar_authority_keys_to_wrap{instance="a"}', values: "0x30 7x30" }
+    alert_rule_test:
+      - { alertname: CinnabarSystemKeysSealed, eval_time: 29m, exp_alerts: [] }
+      - alertname: CinnabarSystemKeysSealed
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: Machines, a rotation or a restriction wait for the system secret keys, which are sealed.
+              action: Run `cinnabar-issuer unseal`.
+
+  - name: a rotation becomes due
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_authority_rotation_due_timestamp_seconds{instance="a"}', values: "0x20 3600x100" }
+    alert_rule_test:
+      - { alertname: CinnabarRotationDue, eval_time: 19m, exp_alerts: [] }
+      - { alertname: CinnabarRotationDue, eval_time: 59m, exp_alerts: [] }
+      - alertname: CinnabarRotationDue
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A policy key is older than `policy_key_max_age`.
+              action: Unseal the system secret keys, and run `cinnabar rotate start`.
+
   - name: visitors are refused because no holder answers
     interval: 15s
     input_series:

@@ -1,6 +1,8 @@
 //! Tests of rotations with a store and real keys: the keys that can be opened at every moment, and processes that die
 //! at any point.
 
+mod policy_keys;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;

@@ -1,0 +1,52 @@
+//! Tests that a policy key belongs to one generation, and ends with it.
+
+use super::*;
+use crate::server::tests::world::Who;
+
+/// Runs a routine rotation to its end. `kept` gets every ciphertext that was ever in the store.
+async fn rotate(world: &World, process: &Process, edges: &mut [Edge], kept: &mut Vec<PolicyCiphertext>) {
+    process.rotations.start("eve", Because::Routine, false).await.unwrap();
+    for _ in 0..20 {
+        for edge in &mut *edges {
+            edge.live(process).await;
+        }
+        let news = records::<PolicyCiphertext>(world, process);
+        kept.extend(news.into_iter().filter(|one| !kept.contains(one)).collect::<Vec<_>>());
+        if process.rotation().state == "ended" {
+            return;
+        }
+        process.rotations.look().await.unwrap();
+        process.wrapping.look().await.unwrap();
+    }
+    panic!("it stands still: {:?}", process.rotation());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_routine_rotation_old_files_open_nothing_new_and_new_machines_nothing_old() {
+    let (world, mut edges) = (World::new().await, Edge::all());
+    add(&world, 0, "region: EU").await;
+    let process = Process::new(&world).await;
+    let (mut stolen, mut late) = (Edge::all().swap_remove(0), Edge::all().swap_remove(1));
+    stolen.live(&process).await;
+    let (mut kept, before) = (Vec::new(), records::<Cert>(&world, &process));
+    rotate(&world, &process, &mut edges, &mut kept).await;
+    world.follow(&world.api.uploads.publisher);
+    add(&world, 1, "region: EU").await;
+    world.follow(&process.issuer.publisher);
+    let after = records::<Cert>(&world, &process);
+    late.live(&process).await;
+    assert_eq!((readable(&stolen, &kept, &before).len(), readable(&late, &kept, &after).len()), (1, 2));
+    assert_eq!(readable(&stolen, &kept, &after), BTreeSet::new(), "files from before the rotation");
+    assert_eq!(readable(&late, &kept, &before), BTreeSet::new(), "old bytes from the log");
+    let record_index = process.issuer.publisher.record_index().read();
+    assert_eq!(record_index.policy(&before[0].policy).unwrap().record.state, State::Destroyed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_says_when_a_rotation_is_due() {
+    let world = World::new().await;
+    let due = async || world.call("GET", "/v1/rotation", Who::Operator, String::new()).await.json()["due_on"].clone();
+    assert!(due().await.is_null(), "there is no policy key");
+    add(&world, 0, "region: EU").await;
+    assert!(due().await.is_string());
+}
