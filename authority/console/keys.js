@@ -7,9 +7,8 @@ import { badge, button, card, empty, facts, heading, liveView, note } from './wi
 import { partialNote, sentence, table, time } from './widgets.js';
 import { count, listed, number } from './words.js';
 
-/** The steps of a rotation in their order. A routine one has no `renew` and no `wrap`. */
+/** The steps of a rotation in their order. */
 const STEPS = {
-  encrypt: 'Encrypt policy keys',
   issue: 'Issue machine keys',
   switch: 'Switch',
   renew: 'Renew policy keys',
@@ -44,13 +43,12 @@ export function keyGenerations({ session }) {
 
 function rotation(view) {
   if (!view) return empty('There has been no rotation yet.');
-  const isRoutine = view.because === 'routine';
   const reasons = {
     routine: 'routine',
     machines: `loss of ${listed(view.machines)}`,
     compromised: 'a key may be known',
   };
-  const steps = Object.keys(STEPS).filter((step) => !isRoutine || !['renew', 'wrap'].includes(step));
+  const steps = Object.keys(STEPS);
   const reached = view.step === 'done' ? steps.length : steps.indexOf(view.step);
   const item = (step, n) =>
     h('li', { class: n < reached && 'done', 'aria-current': n === reached && 'step' }, STEPS[step]);
@@ -71,9 +69,9 @@ function rotation(view) {
     !view.ended_on &&
       h(
         'div.stack.tight',
-        progress('Policy keys', view.policy_keys),
         progress('Machine keys', view.machine_keys),
-        !isRoutine && progress('Customers’ keys', view.customer_keys),
+        progress('Policy keys', view.policy_keys),
+        progress('Customers’ keys', view.customer_keys),
         progress('Proofs', view.proofs),
       ),
     waits.length > 0 && h('div.tall', table('Waits', ['Waits for', 'Reason', 'If it takes too long'], waits)),

@@ -267,7 +267,8 @@ fn assemble(
     let target = Target::Tcp { addresses: conf.voters.clone(), tls: tls.clone(), roles: VOTER_ROLES };
     let client = Client::new(ClientConfig { target, env: env.clone(), deadline: STORE_DEADLINE }).map_err(failed)?;
     let verifier = Verifier::knowing(cluster.clone(), key_storage.signers()).reading(record_format);
-    let record_index = Arc::new(RwLock::new(RecordIndex::new(verifier).obeying(tls.revocations().clone())));
+    let record_index = RecordIndex::new(verifier).with_policy_key_max_age(conf.policy_key_max_age.0);
+    let record_index = Arc::new(RwLock::new(record_index.obeying(tls.revocations().clone())));
     let publisher = Publisher::new(client, record_index.clone(), cluster.clone(), records, env.clone()).guarded(guard);
     let publisher = Arc::new(publisher);
     // The records may name this key already, if an earlier start was interrupted.

@@ -121,11 +121,16 @@ groups:
           action: Start it or unseal it. Edge nodes serve on; uploads and new machines wait.
 
       - alert: CinnabarSystemKeysSealed
-        expr: max(cinnabar_authority_system_keys_unsealed) == 0
+        # Sealed is the safe state: only while work waits.
+        expr: >
+          max(cinnabar_authority_system_keys_unsealed) == 0
+          and (max(cinnabar_authority_keys_to_wrap) > 0
+            or max(cinnabar_authority_rotation_left{what="machine_keys"}) > 0
+            or sum(increase(cinnabar_authority_machine_calls_total{call="Keys",result="refused"}[5m])) > 0)
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: The system secret keys are not open, so no machine gets new keys and a rotation waits.
+          summary: Machines, a rotation or a restriction wait for the system secret keys, which are sealed.
           action: Run `cinnabar-issuer unseal`.
 
       - alert: CinnabarAuditLogFailing
@@ -162,6 +167,14 @@ groups:
         annotations:
           summary: A rotation makes no progress.
           action: "`cinnabar rotate status` says what it waits for, by name."
+
+      - alert: CinnabarRotationDue
+        expr: (max(cinnabar_authority_rotation_due_timestamp_seconds) > 0) < time()
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: A policy key is older than `policy_key_max_age`.
+          action: Unseal the system secret keys, and run `cinnabar rotate start`.
 
       - alert: CinnabarCertificatesEnding
         expr: max(cinnabar_authority_certificates_expiring) > 0

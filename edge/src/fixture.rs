@@ -257,18 +257,6 @@ impl LaterGeneration {
     pub fn key(&self, country: &str) -> AttributeKey {
         self.secret.keygen(&mut rng(), &Attributes::new([("country", country)]).unwrap()).unwrap()
     }
-
-    /// The private half of a policy key, encrypted under this generation.
-    pub fn encrypt(&self, text: &str, (name, key): &MadePolicy) -> PolicyCiphertext {
-        let policy = Policy::parse(text).unwrap();
-        let ciphertext = key.encrypt(&self.public, &mut rng(), &policy, b"acme", name.version.0).unwrap();
-        PolicyCiphertext {
-            id: name.id,
-            version: name.version,
-            generation: self.generation,
-            ciphertext: Bytes::copy_from_slice(ciphertext.as_bytes()),
-        }
-    }
 }
 
 /// A system with one generation, its machines and its policies.
@@ -353,13 +341,22 @@ impl World {
 
     /// Writes a policy, its key and its ciphertext.
     pub fn policy(&mut self, text: &str) -> MadePolicy {
+        self.policy_of(text, generation(1), &self.public.clone())
+    }
+
+    /// The same for a later generation; the key's version is the number of the generation.
+    pub fn later_policy(&mut self, text: &str, later: &LaterGeneration) -> MadePolicy {
+        self.policy_of(text, later.generation, &later.public)
+    }
+
+    fn policy_of(&mut self, text: &str, generation: Generation, public: &PublicKey) -> MadePolicy {
         let cluster = self.store.cluster();
         let policy = Policy::parse(text).unwrap();
         let id = policy.id(cluster.as_str().as_bytes());
-        let version = policy_version(1);
+        let version = policy_version(generation.get());
         let key = PolicySecretKey::generate(&mut rng());
         let name = cluster.as_str().as_bytes();
-        let ciphertext = key.encrypt(&self.public, &mut rng(), &policy, name, version.0).unwrap();
+        let ciphertext = key.encrypt(public, &mut rng(), &policy, name, version.0).unwrap();
         self.store.put(PolicyRecord {
             id: PolicyIdField(id),
             version,
@@ -369,11 +366,13 @@ impl World {
             compiled: (&policy).into(),
             public_key: *key.public_key().as_bytes(),
             state: State::Active,
+            generation,
+            created_ms: NOW_MS,
         });
         self.store.put(PolicyCiphertext {
             id: PolicyIdField(id),
             version,
-            generation: generation(1),
+            generation,
             ciphertext: Bytes::copy_from_slice(ciphertext.as_bytes()),
         });
         (PolicyRef { id: PolicyIdField(id), version }, key)

@@ -6,8 +6,8 @@
 //! certificate, parsed, and stays in memory, too. Invariant: decrypted keys are in memory only, limited in number, and
 //! wiped when they are dropped. A key that does not match its certificate is never used.
 //!
-//! During a change of generations, a policy is opened through the newest generation whose key and ciphertext have
-//! arrived, in whatever order they arrive. `proof` then shows that the older generation is no longer needed.
+//! A policy key belongs to one generation, and is opened with the attribute key of that generation. It is dropped when
+//! the generation is destroyed. `proof` shows that the attribute key of the active generation works.
 
 mod machine;
 mod proof;
@@ -53,9 +53,8 @@ pub enum KeyUnavailable {
     /// This machine has no usable attribute key, or was revoked.
     #[error("this machine has no attribute key that may be used")]
     NoKey,
-    /// The policy's key is not encrypted for any generation of which this machine has a key. Other machines may have
-    /// one.
-    #[error("this machine has no key of any generation that the policy's key is encrypted for")]
+    /// The ciphertext of the policy's key is not on this machine. Other machines may have it.
+    #[error("this machine has no ciphertext of the policy's key")]
     NoCiphertext,
     /// The key cannot be decrypted, or does not match the certificate.
     #[error("the key is refused: {0}")]
@@ -114,12 +113,6 @@ pub struct Keyring {
 
 fn policy_key(policy: &PolicyView) -> PolicyKey {
     (policy.reference(), policy.record.public_key)
-}
-
-/// A way to open a policy: this machine's key of a generation, whose attributes satisfy the policy.
-struct Opening {
-    key: Arc<AttributeKey>,
-    generation: Generation,
 }
 
 impl Keyring {
@@ -217,7 +210,7 @@ impl Keyring {
         if !view.record.state.decrypts() {
             return Err(Unusable::Missing("policy's key").into());
         }
-        self.check_opens(&view).map(|()| view)
+        self.opening(&view).map(|_| view)
     }
 
     /// This machine's key of a generation, if its own signed record allows it.
@@ -227,56 +220,24 @@ impl Keyring {
         self.shared.machine.usable(generation, &me).map_err(|_| KeyUnavailable::NoKey)
     }
 
-    /// The ways to open a policy, the newest generation first.
-    fn openings(&self, policy: &PolicyView) -> impl Iterator<Item = Opening> {
-        self.shared.record_index.live_generations().into_iter().filter_map(move |generation| {
-            let key = self.machine_key(generation).ok()?;
-            policy.policy.is_satisfied_by(key.attributes()).then_some(Opening { key, generation })
-        })
-    }
-
-    /// Is there a way to open a policy? Costs no group operation.
-    fn check_opens(&self, policy: &PolicyView) -> Result<(), KeyUnavailable> {
-        let mut problem = KeyUnavailable::NoKey;
-        for generation in self.shared.record_index.live_generations() {
-            let Ok(key) = self.machine_key(generation) else { continue };
-            if policy.policy.is_satisfied_by(key.attributes()) {
-                return Ok(());
-            }
-            problem = KeyUnavailable::NotSatisfied;
+    /// The attribute key that opens a policy's key. Costs no group operation.
+    fn opening(&self, policy: &PolicyView) -> Result<Arc<AttributeKey>, KeyUnavailable> {
+        let generation = policy.record.generation;
+        if !self.shared.record_index.live_generations().contains(&generation) {
+            return Err(KeyUnavailable::NoKey);
         }
-        Err(problem)
+        let key = self.machine_key(generation)?;
+        if policy.policy.is_satisfied_by(key.attributes()) { Ok(key) } else { Err(KeyUnavailable::NotSatisfied) }
     }
 
     async fn policy_key(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
         self.shared.policies.get_or_insert_async(&policy_key(policy), self.decrypt(policy)).await
     }
 
-    /// Decrypts a policy's key through the newest generation that works.
+    /// Decrypts a policy's key.
     async fn decrypt(&self, policy: &PolicyView) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
-        let mut problem = KeyUnavailable::NoKey;
-        let openings: Vec<Opening> = self.openings(policy).collect();
-        for opening in openings {
-            match self.decrypt_through(policy, opening).await {
-                Ok(opened) => return Ok(opened),
-                Err(KeyUnavailable::Busy) => return Err(KeyUnavailable::Busy),
-                // `NoCiphertext` stays the error, whatever is wrong with the other generation: it means that another
-                // machine may be able to sign.
-                Err(_) if problem == KeyUnavailable::NoCiphertext => {}
-                Err(error) => problem = error,
-            }
-        }
-        Err(problem)
-    }
-
-    async fn decrypt_through(
-        &self,
-        policy: &PolicyView,
-        opening: Opening,
-    ) -> Result<Arc<PolicySecretKey>, KeyUnavailable> {
-        let (shared, name) = (&self.shared, policy.reference());
-        let Opening { key, generation } = opening;
-        let record = match shared.record_index.ciphertext(&name, generation) {
+        let (shared, name, key) = (&self.shared, policy.reference(), self.opening(policy)?);
+        let record = match shared.record_index.ciphertext(&name, policy.record.generation) {
             Err(Unusable::Unknown | Unusable::Ended | Unusable::Missing(_)) => {
                 return Err(KeyUnavailable::NoCiphertext);
             }
@@ -297,7 +258,6 @@ impl Keyring {
                 "the policy's ciphertext holds another key than its record".to_owned(),
             ));
         }
-        shared.proof.note(policy_key(policy), generation);
         Ok(Arc::new(opened))
     }
 
@@ -315,7 +275,7 @@ impl Keyring {
             let pause = if self.initial_scan_done() { SCAN_INTERVAL_MIN } else { Duration::ZERO };
             tokio::select! {
                 () = shutdown.wait() => return,
-                () = async { tokio::join!(self.prove(&changes), tokio::time::sleep(pause)); } => {}
+                () = tokio::time::sleep(pause) => {}
             }
             tokio::select! {
                 () = shutdown.wait() => return,
@@ -352,7 +312,7 @@ impl Keyring {
     /// Opens every policy that this machine may open and has not opened yet. Drops policy keys that it may no longer
     /// use, with the customers' keys under them, and the keys of replaced and deleted certificates.
     pub(crate) async fn open_all(&self) {
-        let policies = self.shared.record_index.policies();
+        let (proving, policies) = (self.provable(), self.shared.record_index.policies());
         self.shared.policies.retain(|(held, key), _| {
             let current = self.shared.record_index.policy(held).is_some_and(|policy| policy.record.public_key == *key);
             current && self.could_open(held).is_ok()
@@ -361,30 +321,36 @@ impl Keyring {
             let current = self.shared.record_index.cert(zone, id).is_ok_and(|cert| cert.cert.version() == *version);
             current && self.could_open(policy).is_ok()
         });
-        let mut open = tokio::task::JoinSet::new();
+        let (mut open, mut failed) = (tokio::task::JoinSet::<Option<Generation>>::new(), Vec::<Generation>::new());
         for policy in policies.into_iter().take(POLICY_KEYS_MAX) {
             if self.shared.policies.contains_key(&policy_key(&policy)) {
                 continue;
             }
-            if self.check_opens(&policy).is_err() {
+            if self.opening(&policy).is_err() {
                 continue;
             }
             // Uses only a part of the queue, so that it is not full for requests.
             while open.len() >= DECRYPTIONS_WAITING_MAX / 4 {
-                open.join_next().await;
+                failed.extend(open.join_next().await.and_then(Result::ok).flatten());
             }
             let keyring = self.clone();
             open.spawn(async move {
                 match keyring.policy_key(&policy).await {
                     // The ciphertext may still arrive.
-                    Ok(_) | Err(KeyUnavailable::NoCiphertext) => {}
+                    Ok(_) | Err(KeyUnavailable::NoCiphertext) => None,
                     Err(error) => {
                         tracing::warn!(%error, policy = %policy.record.id.0, "cannot open a policy's key");
+                        matches!(error, KeyUnavailable::Rejected(_)).then_some(policy.record.generation)
                     }
                 }
             });
         }
-        while open.join_next().await.is_some() {}
+        while let Some(opened) = open.join_next().await {
+            failed.extend(opened.ok().flatten());
+        }
+        if let Some(generation) = proving {
+            self.shared.proof.end(generation, failed.iter().filter(|of| **of == generation).count());
+        }
     }
 }
 

@@ -41,11 +41,6 @@ pub const DECRYPTIONS_WAITING_MAX: usize = 1024;
 /// Minimum time between two searches for policies that this machine can open. A request opens the policy that it needs
 /// without such a search.
 pub const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Policy keys that are decrypted again at the same time after a change of generation. The number is small because
-/// requests have priority.
-pub const REOPENED_AT_ONCE: usize = 2;
-/// Policy keys that are decrypted again before the next check for new policies.
-pub const REOPENED_IN_A_ROW: usize = 32;
 /// Requests for the unwrapping and parsing of a customer's key, waiting or in progress; an RSA key takes about a
 /// millisecond.
 pub const KEYS_WAITING_MAX: usize = 1024;

@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::digest::{Context, SHA256, digest};
-use cinnabar_abe::{Policy, PolicyId};
+use cinnabar_abe::Policy;
 use cinnabar_authority_api::records::{
     Cert, Challenge, CompiledPolicy, Content, KeyKind, KeyServer, PolicyCiphertext, PolicyRef, Secret, Sni, State,
 };
@@ -211,7 +211,7 @@ struct Caches {
     /// The indexes of the zones that Keyless clients have used.
     skis: Cache<ZoneId, Arc<clients::ZoneIndex>>,
     /// By policy, with the epoch in which they were computed.
-    holders: Cache<PolicyId, (u64, Arc<Holders>)>,
+    holders: Cache<PolicyRef, (u64, Arc<Holders>)>,
 }
 
 impl Default for Caches {
@@ -653,11 +653,13 @@ impl RecordIndex {
     /// Holders of a certificate's key, including this machine.
     pub fn holders(&self, cert: &CertView) -> Arc<Holders> {
         let inner = self.shared.inner.load();
-        let policy = cert.cert.policy.id.0;
+        let policy = cert.cert.policy;
         if let Some((_, found)) = inner.caches.holders.get(&policy).filter(|(epoch, _)| *epoch == inner.epoch) {
             return found;
         }
-        let found = Arc::new(inner.world.holders(Some(&cert.policy)));
+        let generation = inner.world.policies.get(&policy).map(|key| key.record.generation);
+        let Some(generation) = generation.or_else(|| inner.world.active()) else { return Arc::default() };
+        let found = Arc::new(inner.world.holders(Some((&cert.policy, generation))));
         inner.caches.holders.insert(policy, (inner.epoch, found.clone()));
         found
     }

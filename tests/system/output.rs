@@ -249,11 +249,12 @@ const CASES: &[Case] = &[
             ("step", ""),
             ("started_on", ""),
             ("customer_keys", ""),
+            ("due_on", ""),
             ("proofs", "proofs"),
             FIRST_RECORD_KEY,
         ],
     ),
-    ("rotate status", &[FIRST_RECORD_KEY]),
+    ("rotate status", &[FIRST_RECORD_KEY, ("due_on", "due")]),
     ("rotate ca status", &[]),
     ("rotate report fra-1", &[("serial", ""), ("fingerprint", ""), ("key_fingerprint", "")]),
     (

@@ -144,7 +144,7 @@ impl Draft {
         let next = {
             let record_index = uploads.publisher.record_index().read();
             let is_missing = Exposure::of(&record_index).usable(&record_index, &wanted.policy.id).is_none();
-            is_missing.then(|| KeyRequirements::of(&record_index, &wanted.policy.id)).transpose()?
+            is_missing.then(|| KeyRequirements::of(&record_index, &wanted.policy.id, now_ms)).transpose()?
         };
         let policy_key = next.map(|next| NewKey::make(&wanted.policy, next, &uploads.cluster, &*uploads.env.rng));
         let cert = Cert {

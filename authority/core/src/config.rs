@@ -53,6 +53,9 @@ pub struct AuthorityConfig {
     /// Keep the certificates with which every machine probes each kind of key; if false, they are deleted.
     #[serde(default = "canaries")]
     pub canaries: bool,
+    /// Age of a policy key at which a rotation is due.
+    #[serde(default = "policy_key_max_age")]
+    pub policy_key_max_age: DurationMs,
     /// Receiver of notices about policies that lose or regain holders; if left out, there is none.
     #[serde(default)]
     pub webhook: Option<WebhookConfig>,
@@ -77,6 +80,10 @@ impl AuthorityConfig {
 
 const fn canaries() -> bool {
     true
+}
+
+const fn policy_key_max_age() -> DurationMs {
+    DurationMs(crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT)
 }
 
 fn handshakes_per_source() -> usize {

@@ -1,6 +1,6 @@
 //! Requests to the issuer: all work that uses the system secret keys and the key of the cluster's CA.
 //!
-//! Flow: machines get their attribute keys ([`Issuer::machine_key`]); a rotation and a new wrapping get the private
+//! Flow: machines get their attribute keys ([`Issuer::machine_key`]); a new wrapping gets the private
 //! half of a policy's key for a moment ([`Issuer::policy_key`]); a rotation makes the next generation and destroys the
 //! old one. The issuer's process does the work; [`Remote`] is its client.
 //! Invariant: no caller gets a system secret key. Before a key is opened, made or destroyed, the audit log has a line
@@ -118,42 +118,29 @@ impl Issuer {
         })
     }
 
-    /// Opens the private half of a policy's key, only for a rotation or a new wrapping: drop it immediately after use.
-    /// It is decrypted from the ciphertext of any generation whose secret key is open here, and belongs to the public
-    /// half in the signed record. `why` is written to the audit log.
+    /// Opens the private half of a policy's key, only for a new wrapping: drop it immediately after use. It belongs to
+    /// the public half in the signed record. `why` is written to the audit log.
     ///
     /// # Errors
-    /// `sealed`, `not-found`, `unavailable`; `internal` when no ciphertext opens.
+    /// `sealed`, `not-found`, `unavailable`; `internal` when its ciphertext does not open.
     pub async fn policy_key(&self, policy: &PolicyRef, why: &'static str) -> Result<PolicySecretKey, Problem> {
         self.refresh().await;
-        let (record, generations) = {
+        let record = {
             let record_index = self.publisher.record_index().read();
             let unknown = || Problem::new(Code::NotFound, format!("There is no key of policy {}.", policy.id.0));
             let record = record_index.policy(policy).ok_or_else(unknown)?.record.clone();
-            let (open, closed): (Vec<Generation>, Vec<Generation>) =
-                record_index.encrypted_for(policy).partition(|generation| self.is_open(&record_index, *generation));
-            if let ([], [newest, ..]) = (&open[..], &closed[..]) {
-                return Err(self.closed(*newest));
+            if !self.is_open(&record_index, record.generation) {
+                return Err(self.closed(record.generation));
             }
-            (record, open)
+            record
         };
         record_action(&self.audit, OURSELVES, "open policy key", &record.key(), &[("why", why)]).await?;
-        for generation in generations {
-            let key = RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation);
-            let found = self.publisher.read::<PolicyCiphertext>(&key).await?;
-            let Some(found) = found.and_then(Checked::into_content) else { continue };
-            let opened = self.keys.policy_key(generation, policy, record.public_key, &found.ciphertext, why).await;
-            match opened {
-                Ok(secret) => {
-                    policy_keys_opened().increment(1);
-                    return Ok(secret);
-                }
-                // The ciphertext of another generation may open.
-                Err(problem) if problem.code() == Code::Internal => tracing::error!(%key, "a policy key does not open"),
-                Err(problem) => return Err(problem),
-            }
-        }
-        Err(internal("a policy key", &"none of its ciphertexts opens"))
+        let key = RecordKey::PolicyCiphertext(policy.id.0, policy.version, record.generation);
+        let found = self.publisher.read::<PolicyCiphertext>(&key).await?.and_then(Checked::into_content);
+        let found = found.ok_or_else(|| internal("a policy key", &"its ciphertext is missing"))?;
+        let secret = self.keys.policy_key(record.generation, policy, record.public_key, &found.ciphertext, why).await?;
+        policy_keys_opened().increment(1);
+        Ok(secret)
     }
 
     /// Makes a machine's attribute key of a generation. The caller must have written the machine to the audit log

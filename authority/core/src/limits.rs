@@ -191,21 +191,22 @@ pub const REVOKED_KEPT_MS: u64 = 24 * 3600 * 1000;
 
 // === Rotations ===
 
-/// Policy keys that a rotation opens and encrypts at the same time; meanwhile, their private halves are in memory.
-pub const ENCRYPTED_AT_ONCE: usize = 64;
-/// Ciphertexts of a destroyed generation that are deleted in one write.
+/// Default of `policy_key_max_age`, in ms.
+pub const POLICY_KEY_MAX_AGE_MS_DEFAULT: u64 = 90 * 24 * 3600 * 1000;
+/// Policy keys of a destroyed generation that are destroyed in one write.
 pub const ENDED_AT_ONCE: usize = 500;
 /// Time for which the previous record-signing key stays valid next to the new one: other processes of the authority get
 /// the new key by hand.
 pub const RECORD_KEY_OVERLAP: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of machines that the state of a rotation names; the others are only counted.
 pub const ROTATION_NAMES_MAX: usize = 200;
-/// Largest total of the ciphertexts in one write, in bytes: below the store's limit, with room for their framing.
-pub const CIPHERTEXTS_BYTES_MAX: usize = 900 * 1024;
-const _: () = assert!(ENDED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
-// Each ciphertext also has a condition on its policy's record.
-const _: () = assert!(2 * ENCRYPTED_AT_ONCE < cinnabar_kv_api::limits::BATCH_CONDITIONS_MAX);
-const _: () = assert!(CIPHERTEXTS_BYTES_MAX < cinnabar_kv_api::limits::BATCH_BYTES_MAX);
+/// Largest total of their records, in bytes: below the store's limit, with room for their framing.
+pub const ENDED_BYTES_MAX: usize = 900 * 1024;
+// Each has its record and its ciphertext.
+const _: () = assert!(2 * ENDED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
+const _: () = assert!(2 * ENDED_AT_ONCE + 16 <= cinnabar_kv_api::limits::BATCH_CONDITIONS_MAX);
+const _: () = assert!(ENDED_BYTES_MAX < cinnabar_kv_api::limits::BATCH_BYTES_MAX);
+
 // === Wrapping keys again ===
 
 /// Certificates' keys and other secrets that are wrapped again in one pass; the next pass begins at once.

@@ -16,7 +16,9 @@ cinnabar_runtime::metric_names! {
     TO_WRAP = "cinnabar_authority_keys_to_wrap", describe_gauge("Customers' keys that are to be wrapped again");
     ROTATING = "cinnabar_authority_rotation_under_way",
         describe_gauge("1 while a rotation is under way, paused or not");
-    /// By `what`: policy keys to encrypt, machines without a key, customers' keys to wrap,
+    ROTATION_DUE = "cinnabar_authority_rotation_due_timestamp_seconds",
+        describe_gauge(Seconds, "Time at which a rotation is due, since 1970; 0 without a policy key");
+    /// By `what`: policies without a new key, machines without a key, customers' keys to wrap,
     /// machines that have not proved that they work without the old generation.
     ROTATION_LEFT = "cinnabar_authority_rotation_left", describe_gauge("Work remaining in the rotation");
     ROTATION_WAITS = "cinnabar_authority_rotation_waits",

@@ -1,14 +1,14 @@
 //! Rotation: replaces the system keys by those of the next generation, while traffic runs.
 //!
 //! Flow: [`Rotations::start`] makes the key pair and writes the rotation's record (`rotation/`). From then on
-//! [`Rotations::run`] carries out what `progress` decides from the records: every policy key is encrypted for the new
-//! generation, machines fetch their keys of it, one log entry makes it the active one, machines prove that they work
-//! without the old one, and the old one is destroyed. Before the proofs, `wrapping` makes new keys for policies that a
-//! lost machine could open.
+//! [`Rotations::run`] carries out what `progress` decides from the records: machines fetch their keys of the new
+//! generation, one log entry makes it the active one, `wrapping` gives every policy a new key and wraps all secrets to
+//! it, machines prove that their new keys work, and the old generation is destroyed with its policy keys.
 //! Invariant: each piece of work is one log entry, on the condition that the records it depends on have not changed. A
 //! process that dies leaves nothing to resume, and several processes do no work twice.
 
 pub mod cluster_ca;
+pub mod due;
 pub(crate) mod others;
 mod progress;
 pub mod restriction;
@@ -116,11 +116,6 @@ impl Rotations {
         let hearing = self.reports.hearing();
         let Some((rotation, mut progress)) = self.current(&hearing) else { return forgotten.map(|()| false) };
         let is_going = !rotation.paused && forgotten.is_ok();
-        if let (Next::Encrypt(keys), true) = (&progress.next, is_going) {
-            let encrypted = self.encrypt(rotation.generation, keys).await;
-            self.exchange(&rotation, &progress, false).await?;
-            return encrypted.map(|()| true);
-        }
         // Also during a pause: the others assume that a process has ended when it is silent for a minute.
         if !matches!(progress.next, Next::End(_) | Next::Finish) {
             let is_deciding = is_going && matches!(progress.next, Next::Switch | Next::Destroy);
@@ -174,6 +169,7 @@ impl Rotations {
         let mut status = RotationStatus {
             generation: record_index.active_system().map_or(0, |system| system.generation.get()),
             rotation: record_index.rotations().newest().map(|one| self.progress(&record_index, one, &hearing).view),
+            due_on: due::due_on(&record_index),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
         };
@@ -227,8 +223,8 @@ impl Rotations {
             let System { generation: replaces, mode, .. } = *self.may_start(record_index, &because)?;
             let mut number = next_number(record_index)?;
             let mut plan = Plan::new();
-            // Numbers that another start used up: each gets a record. Other writes depend on the next number being
-            // unused, and must notice this start.
+            // Numbers that another start used up: each gets a record. So concurrent starts compete for the same
+            // record.
             while number < generation {
                 plan.put(System { generation: number, public_key: public_key.clone(), state: State::Destroyed, mode });
                 number = number.next().ok_or_else(no_number)?;
@@ -284,6 +280,7 @@ impl Rotations {
         Ok(RotationStatus {
             generation: rotation.replaces.get(),
             rotation: Some(Progress::of(rotation, &seen).view),
+            due_on: due::due_on(record_index),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
         })
@@ -445,7 +442,7 @@ fn apply(rotation: &mut Rotation, change: &Change, record_index: &RecordIndex) -
                     Problem::new(Code::RotationSwitched, detail).hint("Let it end, then start the next rotation.")
                 );
             }
-            // The rotation must run, to delete what is left of the generation.
+            // The rotation must run to its end.
             rotation.paused = false;
         }
         Change::Exclude(machine) => {

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::app::App;
 use crate::metrics;
+use crate::rotation::due::due_ms;
 use crate::rotation::wrapping::pending;
 
 /// Interval between two updates.
@@ -58,5 +59,6 @@ fn look(app: &App, newest: NewestHead) -> NewestHead {
     }
     gauge!(metrics::DRAINING).set((record_index.trusted().count() - record_index.live().count()) as f64);
     gauge!(metrics::TO_WRAP).set(pending(&record_index).customer_keys as f64);
+    gauge!(metrics::ROTATION_DUE).set((due_ms(&record_index).unwrap_or(0) / 1_000) as f64);
     newest
 }

@@ -195,19 +195,16 @@ impl World {
         Some(if modes.all(|mode| mode == first) { first } else { Mode::Production })
     }
 
-    /// Do a machine's attributes in a generation that can still decrypt satisfy the policy?
-    pub(super) fn satisfies(&self, machine: &MachineView, policy: &Policy) -> bool {
-        let mut live = self.live_generations();
-        live.any(|generation| machine.attributes(generation).is_some_and(|held| policy.is_satisfied_by(held)))
-    }
-
-    /// The live machines that satisfy a policy, or all live machines without one.
-    pub(super) fn holders(&self, policy: Option<&Policy>) -> Holders {
+    /// The live machines whose attributes in a generation satisfy a policy, or all live machines without one.
+    pub(super) fn holders(&self, policy: Option<(&Policy, Generation)>) -> Holders {
         let mut found = Holders::default();
         for (id, view) in &*self.machines {
             let machine = &view.machine;
             let works = machine.state == MachineState::Live && !machine.address.is_empty();
-            if !works || self.revoked.contains(id) || policy.is_some_and(|policy| !self.satisfies(view, policy)) {
+            let opens = policy.is_none_or(|(policy, generation)| {
+                view.attributes(generation).is_some_and(|held| policy.is_satisfied_by(held))
+            });
+            if !works || self.revoked.contains(id) || !opens {
                 continue;
             }
             let holder = Holder { machine: id.clone(), address: machine.address.clone() };

@@ -202,7 +202,7 @@ impl Agent for AgentService {
         }
         let unproven = self.keyring.unproven();
         if unproven > 0 {
-            alarms.push(format!("{unproven} policy keys open through an older generation only"));
+            alarms.push(format!("{unproven} policy keys do not open with this machine's attribute key"));
         }
         let refused = self.record_index.refused();
         if refused > 0 {

@@ -1,13 +1,13 @@
 //! Duration and traffic of a rotation of a network's keys.
 //!
-//! The two kinds of `cinnabar rotate`: a routine rotation, which changes no customer's key, and one because of a lost
-//! machine that could open everything. The steps are those of docs/adr/0015-rotation.md.
+//! Every rotation wraps all customers' keys again, whatever its reason. The steps are those of
+//! docs/adr/0015-rotation.md.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use cinnabar_authority::limits::ENDED_AT_ONCE;
-use cinnabar_edge::limits::{KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE, REOPENED_AT_ONCE};
+use cinnabar_edge::limits::{KEYS_SPREAD_MAX, KEYS_SPREAD_PER_MACHINE};
 use cinnabar_edge::reports::REPORT_INTERVAL;
 
 use super::costs::MEASURED;
@@ -43,7 +43,6 @@ pub struct Args {
 
 /// Duration of each step in seconds, in order.
 struct Steps {
-    encrypt: f64,
     issue: f64,
     renew: f64,
     wrap: f64,
@@ -51,22 +50,18 @@ struct Steps {
 }
 
 impl Steps {
-    fn of(args: &Args, machines: u32, because_of_a_machine: bool, seed: u64) -> Self {
+    fn of(args: &Args, machines: u32, seed: u64) -> Self {
         let (policies, processors) = (f64::from(args.policies), f64::from(args.processors));
-        let lost = if because_of_a_machine { 1.0 } else { 0.0 };
         Self {
-            encrypt: policies * (MEASURED.open_s + MEASURED.encrypt_s) / processors,
             issue: issue_s(machines, args.processors, seed) + REPORT_INTERVAL.as_secs_f64(),
-            renew: lost * policies * MEASURED.encrypt_s / processors,
-            wrap: lost * f64::from(args.keys) / MEASURED.writes_per_s,
-            prove: policies * MEASURED.open_s / REOPENED_AT_ONCE as f64
-                + REPORT_INTERVAL.as_secs_f64()
-                + (policies / ENDED_AT_ONCE as f64).ceil() * MEASURED.put_s,
+            renew: policies * MEASURED.encrypt_s / processors,
+            wrap: policies * MEASURED.open_s / processors + f64::from(args.keys) / MEASURED.writes_per_s,
+            prove: REPORT_INTERVAL.as_secs_f64() + (policies / ENDED_AT_ONCE as f64).ceil() * MEASURED.put_s,
         }
     }
 
     fn all(&self) -> f64 {
-        self.encrypt + self.issue + self.renew + self.wrap + self.prove
+        self.issue + self.renew + self.wrap + self.prove
     }
 }
 
@@ -90,13 +85,11 @@ fn issue_s(machines: u32, processors: u16, seed: u64) -> f64 {
 }
 
 /// Bytes that every machine receives through the store, and bytes that the authority sends to machines.
-fn traffic(args: &Args, weights: &Weights, machines: u32, because_of_a_machine: bool) -> (f64, f64) {
+fn traffic(args: &Args, weights: &Weights, machines: u32) -> (f64, f64) {
     let (machines, policies, keys) = (f64::from(machines), f64::from(args.policies), f64::from(args.keys));
-    let lost = if because_of_a_machine { 1.0 } else { 0.0 };
     let each = machines * weights.machine_record
-        + policies * weights.ciphertext_record
-        + lost * policies * (weights.policy_record + weights.ciphertext_record)
-        + lost * keys * weights.certificate_record;
+        + policies * (2.0 * weights.policy_record + weights.ciphertext_record)
+        + keys * weights.certificate_record;
     (each, machines * GENERATIONS * weights.machine_key)
 }
 
@@ -104,8 +97,7 @@ fn traffic(args: &Args, weights: &Weights, machines: u32, because_of_a_machine: 
 fn model(args: &Args, weights: &Weights) -> Vec<String> {
     vec![
         format!(
-            "{} policies, {} customers' keys, an authority with {} processors, and a lost machine that could \
-             open everything.",
+            "{} policies, {} customers' keys, and an authority with {} processors.",
             count(args.policies as usize),
             count(args.keys as usize),
             args.processors
@@ -149,34 +141,28 @@ fn limits() -> Vec<String> {
     ]
 }
 
-/// Computes both kinds of rotation for every number of machines.
+/// Computes a rotation for every number of machines.
 ///
 /// # Errors
 /// If the sample keys and records cannot be created.
 pub fn run(args: &Args, seed: u64) -> anyhow::Result<Report> {
     let weights = Weights::weigh(1_200)?;
-    let kinds = [("routine", "a routine rotation"), ("lost machine", "a rotation because of a lost machine")];
-    let mut lines = Vec::from(kinds.map(|(name, _)| Line::named(name)));
+    let mut line = Line::named("a rotation");
     let (mut times, mut loads, mut answer) = (Vec::new(), Vec::new(), Vec::new());
     for &machines in &args.machines {
-        for ((name, subject), line) in kinds.into_iter().zip(&mut lines) {
-            let because = name != kinds[0].0;
-            let steps = Steps::of(args, machines, because, seed);
-            let (each, sent) = traffic(args, &weights, machines, because);
-            let start = || vec![count(machines as usize), name.to_owned()];
-            let cells = [steps.encrypt, steps.issue, steps.renew, steps.wrap, steps.prove, steps.all()].map(time);
-            times.push(start().into_iter().chain(cells).collect());
-            let all = each * f64::from(machines);
-            loads.push(start().into_iter().chain([each, all, sent].map(bytes)).collect());
-            line.points.push((f64::from(machines), steps.all() / 60.0));
-            if Some(&machines) == args.machines.last() {
-                answer.push(format!(
-                    "With {} machines {subject} takes {}; each machine gets {} through the store.",
-                    count(machines as usize),
-                    time(steps.all()),
-                    bytes(each)
-                ));
-            }
+        let steps = Steps::of(args, machines, seed);
+        let (each, sent) = traffic(args, &weights, machines);
+        let start = || std::iter::once(count(machines as usize));
+        times.push(start().chain([steps.issue, steps.renew, steps.wrap, steps.prove, steps.all()].map(time)).collect());
+        loads.push(start().chain([each, each * f64::from(machines), sent].map(bytes)).collect());
+        line.points.push((f64::from(machines), steps.all() / 60.0));
+        if Some(&machines) == args.machines.last() {
+            answer.push(format!(
+                "With {} machines a rotation takes {}; each machine gets {} through the store.",
+                count(machines as usize),
+                time(steps.all()),
+                bytes(each)
+            ));
         }
     }
     Ok(Report {
@@ -186,23 +172,13 @@ pub fn run(args: &Args, seed: u64) -> anyhow::Result<Report> {
         tables: vec![
             Table::new(
                 "Time",
-                &[
-                    "machines",
-                    "rotation",
-                    "policy keys encrypted",
-                    "machines have keys",
-                    "new policy keys",
-                    "customers' keys wrapped",
-                    "proofs",
-                    "in all",
-                ],
+                &["machines", "machines have keys", "new policy keys", "customers' keys wrapped", "proofs", "in all"],
                 times,
             ),
             Table::new(
                 "Traffic",
                 &[
                     "machines",
-                    "rotation",
                     "to each machine through the store",
                     "to all of them",
                     "machines' keys, from the authority",
@@ -216,7 +192,7 @@ pub fn run(args: &Args, seed: u64) -> anyhow::Result<Report> {
             y: "minutes".to_owned(),
             x_is_log: true,
             y_is_log: true,
-            lines,
+            lines: vec![line],
         }],
         limits: limits(),
         ..Report::default()
@@ -230,12 +206,11 @@ mod tests {
     const ARGS: Args = Args { machines: Vec::new(), policies: 1_000, keys: 100_000, processors: 2 };
 
     #[test]
-    fn machines_keys_bound_a_rotation_and_a_thousand_machines_take_a_minute() {
-        let all = |machines, because| Steps::of(&ARGS, machines, because, 1).all();
-        assert!((45.0..75.0).contains(&all(1_000, false)), "{}", all(1_000, false));
-        assert!((900.0..1_100.0).contains(&all(100_000, true)), "{}", all(100_000, true));
+    fn the_keys_of_machines_bound_the_rotation_of_a_large_network() {
+        let steps = Steps::of(&ARGS, 100_000, 1);
+        assert!((850.0..1_100.0).contains(&steps.all()) && steps.issue > steps.all() / 2.0, "{}", steps.all());
         let weights = Weights::weigh(1_200).unwrap();
-        let each = |machines| traffic(&ARGS, &weights, machines, false).0;
-        assert!((60e6..120e6).contains(&each(100_000)), "{}", each(100_000));
+        let each = traffic(&ARGS, &weights, 100_000).0 - f64::from(ARGS.keys) * weights.certificate_record;
+        assert!((60e6..120e6).contains(&each), "{each}");
     }
 }

@@ -106,6 +106,8 @@ impl Weights {
                 compiled: (&compiled.policy).into(),
                 public_key: *key.public_key().as_bytes(),
                 state: State::Active,
+                generation: Generation::FIRST,
+                created_ms: 1_800_000_000_000,
             })?,
             ciphertext_record: weigh.record(PolicyCiphertext {
                 id,

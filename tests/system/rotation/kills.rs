@@ -23,8 +23,7 @@ const SIZE: Size = Size {
 /// Time between two visits at one data center.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// The steps of each process, in the order of a rotation (`failpoint::step` in `authority/`).
-const SERVE: [&str; 9] =
-    ["start", "encrypt", "issue", "switch", "renew", "wrap", "destroy", "end ciphertexts", "finish"];
+const SERVE: [&str; 8] = ["start", "issue", "switch", "renew", "wrap", "destroy", "end ciphertexts", "finish"];
 const ISSUER: [&str; 3] = ["write public key", "write secret key", "remove secret key"];
 /// The machine that causes the rotation.
 const LOST: &str = "ams-2";

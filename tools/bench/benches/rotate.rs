@@ -24,9 +24,8 @@ use cinnabar_runtime::random::generator;
 use clap::Parser;
 use serde_json::{Value, json};
 
-/// Maximum duration of a rotation, in seconds: as a routine, and because of a machine that could open all keys.
-const ROUTINE_S: f64 = 300.0;
-const BECAUSE_S: f64 = 900.0;
+/// Maximum duration of a rotation, in seconds. Every rotation wraps all keys again.
+const ROTATION_S: f64 = 900.0;
 /// Time limit of the list of all keys, in seconds.
 const REPORT_S: f64 = 10.0;
 /// Maximum memory of the authority, in MiB.
@@ -102,9 +101,9 @@ fn run(args: &Args) -> Fallible<()> {
     eprintln!("starting {size:?}");
     let network = Network::start(size, Directory::within(&parent.canonicalize()?));
     let mut rotations = Vec::new();
-    for (what, goal_s, lost) in [("routine", ROUTINE_S, None), ("because of a machine", BECAUSE_S, Some("ams-2"))] {
+    for (what, lost) in [("routine", None), ("because of a machine", Some("ams-2"))] {
         eprintln!("replacing keys: {what}");
-        let rotation = rotate(&network, &units, what, goal_s, lost)?;
+        let rotation = rotate(&network, &units, what, ROTATION_S, lost)?;
         eprintln!("  {}", rotation.0);
         rotations.push(rotation);
     }
@@ -233,7 +232,7 @@ fn report_of(network: &Network) -> Fallible<(Value, Vec<Value>)> {
 /// A row with the work of a step between two statuses, from the step's counter, and the cost of a single operation.
 fn row_of(what: &str, step: &str, seconds: f64, (before, after): (&Value, &Value), units: &[Value]) -> Value {
     let (counter, unit) = match step {
-        "encrypt" | "renew" => ("policy_keys", ENCRYPTED),
+        "renew" => ("policy_keys", ENCRYPTED),
         "issue" => ("machine_keys", ISSUED),
         "wrap" => ("customer_keys", REWRAPPED),
         "prove" => ("proofs", ""),
@@ -296,9 +295,9 @@ fn units() -> Fallible<Vec<Value>> {
     Ok(rows.into_iter().map(|(what, ms)| json!({ "what": what, "ms": ms })).collect())
 }
 
-/// The work that machines without an edge node leave out: each would open every policy key that it may, twice.
+/// The work that machines without an edge node leave out: each would open every policy key that it may.
 fn missing(size: &Size, units: &[Value]) -> Vec<Value> {
-    let each_s = cost_of(units, OPENED) * size.policies as f64 * 2.0 / 1e3;
-    vec![json!({ "what": format!("{} machines open {} policy keys, twice", size.machines, size.policies),
+    let each_s = cost_of(units, OPENED) * size.policies as f64 / 1e3;
+    vec![json!({ "what": format!("{} machines open {} policy keys", size.machines, size.policies),
         "cpu_s": hundredths(each_s * size.machines as f64), "each_s": hundredths(each_s) })]
 }

@@ -19,6 +19,9 @@ pub struct RotationStatus {
     pub generation: u32,
     /// The newest rotation, also when it has ended; none before the first.
     pub rotation: Option<RotationView>,
+    /// Time at which the oldest policy key of the active generation reaches `policy_key_max_age`, RFC 3339; none
+    /// without a policy key.
+    pub due_on: Option<String>,
     /// The restriction in force, if any.
     pub restriction: Option<RestrictionView>,
     /// The key that signs records.
@@ -48,11 +51,11 @@ pub struct RotationView {
     pub started_on: String,
     /// End, RFC 3339.
     pub ended_on: Option<String>,
-    /// Policy keys that the new generation opens.
+    /// Policies in use that have a key of the new generation.
     pub policy_keys: Share,
     /// Machines that have a key of the new generation.
     pub machine_keys: Share,
-    /// Customers' keys that lost machines can no longer open, of those that they could open.
+    /// Customers' keys that are wrapped to a policy key of the new generation.
     pub customer_keys: Share,
     /// Machines that work without the old generation.
     pub proofs: Share,
@@ -67,13 +70,11 @@ pub struct RotationView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// Policy keys are encrypted for the new generation.
-    Encrypt,
     /// Machines fetch their attribute keys of the new generation.
     Issue,
     /// The new generation becomes the active one.
     Switch,
-    /// Policies that a lost machine could open get new keys.
+    /// Every policy in use gets a new key.
     Renew,
     /// Customers' keys are wrapped to them.
     Wrap,

@@ -137,8 +137,12 @@ pub enum BundleMethod {
 /// The policy keys that a secret was wrapped to before `now`; `earlier` are those before `last`. Of each policy the
 /// first version is kept: a machine that could open that one may know the secret for as long as it is in use.
 pub fn wrapped_before(earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
-    let is_new = last != now && earlier.iter().all(|policy| policy.id != last.id);
-    earlier.iter().copied().chain(is_new.then_some(last)).collect()
+    let mut all = earlier.to_vec();
+    match all.iter_mut().find(|policy| policy.id == last.id) {
+        Some(first) => first.version = first.version.min(last.version),
+        None => all.extend((last != now).then_some(last)),
+    }
+    all
 }
 
 /// Context that a wrapped secret is bound to. Only a certificate's key has `spki_sha256`.

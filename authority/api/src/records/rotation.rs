@@ -13,12 +13,12 @@ use crate::names::{Generation, MachineId};
 /// The reason of a rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Because {
-    /// A regular rotation. No customer's key is changed.
+    /// A regular rotation: nobody is suspected.
     Routine,
-    /// These machines are not trusted any more, or not with the attributes that they had: every policy that one of them
-    /// could ever open gets a new key.
+    /// These machines are not trusted any more, or not with the attributes that they had: the keys that one of them
+    /// could ever open are exposed.
     Machines(Vec<MachineId>),
-    /// Somebody else knows the system secret key: every policy gets a new key.
+    /// Somebody else knows the system secret key: every key is exposed.
     Compromised,
 }
 

@@ -169,6 +169,8 @@ fn of_each_earlier_policy_the_first_version_is_kept() {
         earlier = wrapped_before(&earlier, policy(last.0, last.1), policy(now.0, now.1));
     }
     assert_eq!(earlier, [policy(1, 1), policy(2, 5)]);
+    // Another certificate has had the same key pair for longer.
+    assert_eq!(wrapped_before(&earlier, policy(2, 4), policy(2, 6)), [policy(1, 1), policy(2, 4)]);
 }
 
 #[test]

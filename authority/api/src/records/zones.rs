@@ -75,6 +75,10 @@ pub struct PolicyRecord {
     pub public_key: [u8; X25519_BYTES],
     /// State of the key.
     pub state: State,
+    /// The only generation for which the private half is ever encrypted: the one that was active when it was made.
+    pub generation: Generation,
+    /// Time when the key was made, in milliseconds since 1970.
+    pub created_ms: u64,
 }
 
 impl PolicyRecord {
@@ -90,6 +94,9 @@ impl PolicyRecord {
     pub fn check_follows(&self, before: &Self) -> Result<(), String> {
         if self.public_key != before.public_key {
             return Err("public key: it never changes".to_owned());
+        }
+        if self.generation != before.generation {
+            return Err("generation: it never changes".to_owned());
         }
         self.state.check_follows(before.state)
     }

@@ -196,6 +196,8 @@ impl Fixture {
             compiled: (&compiled.policy).into(),
             public_key: *public.as_bytes(),
             state: State::Active,
+            generation: Generation::FIRST,
+            created_ms: 0,
         };
         (record, cert, secret)
     }

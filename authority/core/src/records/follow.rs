@@ -147,7 +147,11 @@ impl Follower {
             store_id: StoreId(status.store_id[..].try_into().map_err(|_| malformed("store id"))?),
         };
         self.guard.find(point.store_id);
-        self.record_index.write().begin(point.store_id);
+        {
+            let mut record_index = self.record_index.write();
+            record_index.begin(point.store_id);
+            record_index.follow_to(0);
+        }
         let (mut seen, mut at_index) = (HashSet::new(), u64::MAX);
         for prefix in prefixes() {
             let mut token = bytes::Bytes::new();
@@ -184,6 +188,7 @@ impl Follower {
         let mut record_index = self.record_index.write();
         record_index.lose_others(&seen, at_index);
         record_index.correct_generations();
+        record_index.follow_to(point.index);
         if self.guard.see(point.store_id, record_index.history()) {
             tracing::info!(store = %point.store_id, index = point.index, "the store was read");
         } else {
@@ -220,6 +225,7 @@ impl Follower {
             }
         }
         self.record_index.write().reach(last.index);
+        self.record_index.write().follow_to(last.index);
         if self.guard.check().is_err() {
             // Another process of this authority may have accepted the store.
             self.guard.see(from.store_id, self.record_index.read().history());

@@ -40,6 +40,7 @@ pub use self::uses::Uses;
 use self::uses::release;
 use crate::digest::sha256;
 use crate::input::certificate::IssuedBy;
+use crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT;
 use crate::metrics;
 use crate::records::holders::AttributePairs;
 
@@ -169,6 +170,10 @@ pub struct RecordIndex {
     newest_ms: u64,
     /// Number of times that a whole store was read.
     readings: u64,
+    /// The log index up to which the follower has added every entry; none without a follower.
+    followed: Option<u64>,
+    /// Age of a policy key at which a rotation is due, in milliseconds.
+    policy_key_max_age_ms: u64,
 }
 
 impl RecordIndex {
@@ -218,6 +223,8 @@ impl RecordIndex {
             index: 0,
             newest_ms: 0,
             readings: 0,
+            followed: None,
+            policy_key_max_age_ms: POLICY_KEY_MAX_AGE_MS_DEFAULT,
         }
     }
 
@@ -232,12 +239,24 @@ impl RecordIndex {
     pub fn begin(&mut self, store_id: StoreId) {
         if self.store_id.is_some_and(|before| before != store_id) {
             let fresh = Self::new(self.verifier.clone()).obeying(self.revocations.clone());
+            let fresh = fresh.with_policy_key_max_age(self.policy_key_max_age_ms);
             let Self { changes, format, newest_ms, readings, .. } = *self;
             let (rewrap, losses) = (self.rewrap.clone(), self.losses.clone());
             *self = Self { changes: changes + 1, rewrap, losses, format, newest_ms, readings, ..fresh };
         }
         self.store_id = Some(store_id);
         self.readings += 1;
+    }
+
+    /// Notes that every entry up to this one has been added; 0 while the store is being read.
+    pub fn follow_to(&mut self, index: u64) {
+        self.followed = Some(index);
+    }
+
+    /// Has every entry up to the one that wrote this record been added? The process's own writes come before those of
+    /// other processes that precede them in the log.
+    pub fn is_followed_to(&self, key: &RecordKey) -> bool {
+        self.followed.is_none_or(|followed| followed >= self.standing(key).mod_index)
     }
 
     /// Notes that the store has an entry with this index.

@@ -2,9 +2,10 @@
 //!
 //! Invariant: no step is stored. The same records give the same answer in every process, also after a restart. Machines
 //! that do not report are not waited for. No process switches or destroys a generation while a machine that reports to
-//! another process is not ready, or while too few machines report to any process.
+//! another process is not ready, or while too few machines report to any process. No generation is destroyed while a
+//! secret is wrapped to one of its policy keys, not even by force.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use cinnabar_authority_api::http::{Blocker, RotationView, Share, Step};
@@ -14,24 +15,22 @@ use cinnabar_runtime::timestamp::rfc3339;
 
 use super::named;
 use super::others::Tally;
-use crate::customers::policies::exposure::Exposure;
 use crate::fleet::reports::{GenerationReport, GenerationReports, SILENT_MS, SharedReport};
 use crate::issuer::Access;
-use crate::limits::{ENCRYPTED_AT_ONCE, ENDED_AT_ONCE, ROTATION_NAMES_MAX};
-use crate::records::record_index::RecordIndex;
+use crate::limits::{ENDED_AT_ONCE, ENDED_BYTES_MAX, ENDED_KEY_BYTES, ROTATION_NAMES_MAX};
+use crate::records::publisher::split_writes;
+use crate::records::record_index::{PolicyInfo, RecordIndex};
 use crate::rotation::wrapping::Pending;
 
 /// Next piece of work.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Encrypt these policy keys for the new generation.
-    Encrypt(Vec<PolicyRef>),
     /// Make the new generation the active one, and the old one retiring.
     Switch,
     /// Destroy the old generation.
     Destroy,
-    /// Delete these ciphertexts: they are under a destroyed generation.
-    End(Vec<RecordKey>),
+    /// Destroy these policy keys: they are of a destroyed generation.
+    End(Vec<PolicyRef>),
     /// Write the end of the rotation into its record.
     Finish,
     /// Nothing, until something else changes.
@@ -67,37 +66,34 @@ impl Progress {
         let (record_index, generation) = (seen.record_index, rotation.generation);
         let fleet = Fleet::of(rotation, seen);
         let (keyless, unproven) = (fleet.behind(|report| report.generation), fleet.behind(|report| report.proven));
-        let unencrypted = unencrypted(record_index, generation);
         let state = |generation| record_index.systems().get(&generation).map_or(State::Prepared, |system| system.state);
         let is_cancelled = record_index.is_cancelled(rotation);
-        // One of the two generations is given up or destroyed: only its ciphertexts are left to delete.
+        // One of the two generations is given up or destroyed: only its policy keys are left to destroy.
         let is_decided = is_cancelled || state(rotation.replaces) == State::Destroyed;
         // With force, machines need no proof, but they still need their new keys.
         let late = if rotation.forced { &keyless } else { &unproven };
         let step = match state(generation) {
             _ if !rotation.is_under_way() => Step::Done,
             _ if is_decided => Step::Destroy,
-            _ if !unencrypted.is_empty() => Step::Encrypt,
             State::Prepared if !keyless.is_empty() => Step::Issue,
             State::Prepared => Step::Switch,
             _ if seen.pending.policy_keys > 0 => Step::Renew,
             _ if seen.pending.customer_keys > 0 => Step::Wrap,
-            _ if !late.is_empty() => Step::Prove,
+            _ if !late.is_empty() || waits_for_canaries(rotation, record_index) => Step::Prove,
             _ => Step::Destroy,
         };
         // Only a process that has a generation's secret key may make it the only generation: no other process may still
         // have the key.
         let is_here = (seen.access)(generation) != Access::Missing;
+        // Until the switch, another process may have wrapped a secret to an old key.
+        let knows_all = record_index.is_followed_to(&RecordKey::System(generation));
         let next = match step {
-            Step::Encrypt if (seen.access)(rotation.replaces) == Access::Open => {
-                Next::Encrypt(unencrypted.iter().copied().take(ENCRYPTED_AT_ONCE).collect())
-            }
             Step::Switch if is_here && fleet.may_decide(step) => Next::Switch,
             Step::Destroy if is_decided => ending(record_index),
-            Step::Destroy if is_here && fleet.may_decide(step) => Next::Destroy,
+            Step::Destroy if is_here && knows_all && fleet.may_decide(step) => Next::Destroy,
             _ => Next::Wait,
         };
-        let policy_keys = record_index.policies().count();
+        let (policy_keys, customer_keys) = renewed(generation, record_index);
         let behind: &[Member<'_>] = match step {
             Step::Issue => &keyless,
             Step::Prove => late,
@@ -119,9 +115,9 @@ impl Progress {
             step,
             started_on: rfc3339(rotation.started_ms / 1_000),
             ended_on: (!rotation.is_under_way()).then(|| rfc3339(rotation.ended_ms / 1_000)),
-            policy_keys: Share { done: policy_keys - unencrypted.len(), of: policy_keys },
+            policy_keys,
             machine_keys: fleet.share(&keyless),
-            customer_keys: customer_keys(rotation, record_index),
+            customer_keys,
             proofs: fleet.share(&unproven),
             waits_for: waits_for.take(ROTATION_NAMES_MAX).collect(),
             not_waited_for: not_waited_for.take(ROTATION_NAMES_MAX).map(|id| (*id).clone()).collect(),
@@ -147,36 +143,37 @@ fn state_name(rotation: &Rotation, is_cancelled: bool) -> &'static str {
     }
 }
 
-/// Versions of policies' keys that a generation does not open yet. One whose ciphertexts are all missing never opens
-/// again, and does not delay the rotation.
-fn unencrypted(record_index: &RecordIndex, generation: Generation) -> Vec<PolicyRef> {
-    let keys = record_index.policies().map(|info| info.record.reference());
-    let is_there =
-        |key: &PolicyRef| record_index.standing(&RecordKey::PolicyCiphertext(key.id.0, key.version, generation)).live;
-    keys.filter(|key| !is_there(key) && record_index.encrypted_for(key).next().is_some()).collect()
+/// Is a canary still under the old generation? Its probes would fail after that is destroyed. Force accepts this.
+fn waits_for_canaries(rotation: &Rotation, record_index: &RecordIndex) -> bool {
+    let mut keys = record_index.canaries().values().filter_map(|canary| record_index.policy(&canary.policy));
+    !rotation.forced && keys.any(|key| key.record.generation == rotation.replaces)
 }
 
-/// Next piece of work after a generation was destroyed: delete its ciphertexts, then end the rotation.
+/// Next piece of work after a generation was destroyed: destroy its policy keys, then end the rotation.
 fn ending(record_index: &RecordIndex) -> Next {
-    let destroyed = record_index.systems().values().filter(|system| system.state == State::Destroyed);
-    let destroyed: Vec<Generation> = destroyed.map(|system| system.generation).collect();
-    let ciphertexts = record_index.policies().map(|info| info.record.reference()).flat_map(|key| {
-        destroyed.iter().map(move |generation| RecordKey::PolicyCiphertext(key.id.0, key.version, *generation))
-    });
-    let left: Vec<RecordKey> = ciphertexts.filter(|key| record_index.standing(key).live).take(ENDED_AT_ONCE).collect();
-    if left.is_empty() { Next::Finish } else { Next::End(left) }
+    let is_left = |info: &&PolicyInfo| {
+        let (key, system) = (info.record.reference(), record_index.systems().get(&info.record.generation));
+        system.is_some_and(|system| system.state == State::Destroyed)
+            && (!record_index.uses().contains(&key) || record_index.encrypted_for(&key).next().is_some())
+    };
+    let frame = usize::try_from(ENDED_KEY_BYTES).unwrap_or(ENDED_BYTES_MAX);
+    let left = record_index.policies().filter(is_left).take(ENDED_AT_ONCE);
+    let left = left.map(|info| (info.record.reference(), frame + info.record.compiled.to_string().len()));
+    split_writes(left, ENDED_AT_ONCE, ENDED_BYTES_MAX).into_iter().next().map_or(Next::Finish, Next::End)
 }
 
-/// Customers' keys that lost machines could open, and how many of them are wrapped to a key that those cannot open.
-fn customer_keys(rotation: &Rotation, record_index: &RecordIndex) -> Share {
-    let (exposure, mut keys) = (Exposure::by(record_index, rotation), Share::default());
+/// The policies in use that have a key of a generation, and the customers' keys that are wrapped to such a key.
+fn renewed(generation: Generation, record_index: &RecordIndex) -> (Share, Share) {
+    let is_new = |key: Option<&PolicyInfo>| key.is_some_and(|key| key.record.generation >= generation);
+    let (rotations, mut policies, mut keys) = (record_index.rotations(), HashSet::new(), Share::default());
     for (key, count) in record_index.uses().counts() {
-        if let Some(info) = record_index.policy(key).filter(|info| exposure.covers(info)) {
-            keys.of += count;
-            keys.done += if exposure.reaches(record_index, info) { 0 } else { count };
-        }
+        policies.insert(rotations.own(&key.id.0));
+        keys.of += count;
+        keys.done += if is_new(record_index.policy(key)) { count } else { 0 };
     }
-    keys
+    let effective = policies.iter().filter_map(|own| rotations.effective(own));
+    let done = effective.filter(|id| is_new(record_index.newest_policy(id))).count();
+    (Share { done, of: policies.len() }, keys)
 }
 
 // === Machines ===
@@ -298,8 +295,8 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
     let (old, new) = (rotation.replaces, rotation.generation);
     let other = |reason: String, advice: String| Blocker { machine: None, reason, advice };
     let needed = match step {
-        Step::Encrypt => Some(old),
-        Step::Issue | Step::Renew | Step::Wrap => Some(new),
+        Step::Issue => Some(new),
+        Step::Renew | Step::Wrap => Some(old),
         _ => None,
     };
     // At every step: machines that ask this process get no key of this generation.
@@ -321,6 +318,9 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
     });
     let unseal = |reason| other(reason, "cinnabar-issuer unseal --dir DIR --for 1h".to_owned());
     let mut waits: Vec<Blocker> = sealed.map(unseal).collect();
+    if step == Step::Prove && waits_for_canaries(rotation, seen.record_index) {
+        waits.push(other("the canaries are not issued again yet".to_owned(), String::new()));
+    }
     if matches!(step, Step::Switch | Step::Destroy) && !fleet.may_decide(step) {
         let (behind, (report, silent)) = (fleet.behind_elsewhere(step), fleet.report());
         let elsewhere = |id| blocker(id, step != Step::Switch, "reports to another process of the authority", rotation);

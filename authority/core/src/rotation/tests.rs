@@ -11,7 +11,7 @@ use cinnabar_abe::{Policy, PublicKey, setup};
 use cinnabar_authority_api::http::Share;
 use cinnabar_authority_api::records::{
     CompiledPolicy, Content, Issued, Machine, MachineState, Mode, PolicyCiphertext, PolicyIdField, PolicyRecord,
-    PolicyRef, Revoked, Signer,
+    Revoked, Signer,
 };
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SchemaVersion, Verifier};
 use cinnabar_runtime::ClusterId;
@@ -62,6 +62,8 @@ fn keys() -> &'static (PublicKey, Vec<(PolicyRecord, Bytes)>) {
                 compiled: CompiledPolicy::from(&policy),
                 public_key: *secret.public_key().as_bytes(),
                 state: State::Active,
+                generation: Generation::FIRST,
+                created_ms: NOW_MS,
             };
             (record, Bytes::copy_from_slice(ciphertext.as_bytes()))
         };
@@ -116,16 +118,12 @@ impl Sim {
         self.hearing.machines.insert(machine(n), GenerationReport { generation, proven, ago: Duration::ZERO });
     }
 
-    /// Adds a policy's first key, encrypted for the generations that encrypt.
+    /// Adds a policy's first key, of the active generation.
     fn upload(&mut self, n: usize) {
-        let (record, ciphertext) = keys().1[n].clone();
+        let ((record, ciphertext), generation) = (keys().1[n].clone(), self.active());
         let mut plan = Plan::new();
-        let states = [State::Prepared, State::Active];
-        for system in self.record_index.systems().values().filter(|system| states.contains(&system.state)) {
-            let (generation, ciphertext) = (system.generation, ciphertext.clone());
-            plan.put(PolicyCiphertext { id: record.id, version: record.version, generation, ciphertext });
-        }
-        plan.put(record);
+        plan.put(PolicyCiphertext { id: record.id, version: record.version, generation, ciphertext });
+        plan.put(PolicyRecord { generation, ..record });
         plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
 
@@ -169,13 +167,6 @@ impl Sim {
             return Next::Wait;
         };
         let mut plan = Plan::new();
-        if let Next::Encrypt(policies) = &progress.next {
-            for PolicyRef { id, version } in policies {
-                let (_, ciphertext) = keys().1.iter().find(|(record, _)| record.id == *id).unwrap();
-                let (generation, ciphertext) = (rotation.generation, ciphertext.clone());
-                plan.put(PolicyCiphertext { id: *id, version: *version, generation, ciphertext });
-            }
-        }
         plan_next(&self.record_index, &mut plan, &rotation, &progress.next, NOW_MS);
         plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
         progress.next
@@ -214,10 +205,8 @@ fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
     sim.upload(1);
     sim.start(Because::Routine);
     sim.sealed = true;
-    assert_eq!((sim.step(), sim.look()), (Step::Encrypt, Next::Wait));
-    assert_eq!(sim.waits().0, ["the secret key of generation 1 is sealed"]);
+    assert_eq!(sim.waits().0[0], "the secret key of generation 2 is sealed");
     sim.sealed = false;
-    assert!(matches!(sim.look(), Next::Encrypt(keys) if keys.len() == 2));
     assert_eq!((sim.step(), sim.look()), (Step::Issue, Next::Wait));
     assert_eq!(sim.waits().0, ["m-0", "m-1", "m-2", "m-3"]);
     for n in 0..3 {
@@ -237,18 +226,30 @@ fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
     sim.change(&Change::Exclude(machine(2)));
     assert_eq!(sim.waits().1, ["m-2", "m-3"]);
     assert_eq!(sim.look(), Next::Destroy);
-    assert!(matches!(sim.look(), Next::End(ciphertexts) if ciphertexts.len() == 2));
+    assert!(matches!(sim.look(), Next::End(keys) if keys.len() == 2));
     assert_eq!((sim.look(), sim.step()), (Next::Finish, Step::Done));
     assert!(sim.record_index.rotations().current().is_none());
-    let encrypted = |n: usize| sim.record_index.encrypted_for(&keys().1[n].0.reference()).collect::<Vec<_>>();
-    assert_eq!((encrypted(0), encrypted(1)), (vec![generation(2)], vec![generation(2)]));
+    assert_eq!(sim.record_index.policies().count(), 0);
+    assert_eq!(sim.record_index.encrypted_for(&keys().1[0].0.reference()).count(), 0);
+}
+
+#[test]
+fn a_rotation_is_due_when_the_oldest_key_of_the_active_generation_reaches_its_age() {
+    let mut sim = Sim::new();
+    let due_ms = Some(NOW_MS + crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT);
+    sim.put(PolicyRecord { created_ms: NOW_MS + 5, ..keys().1[1].0.clone() });
+    // Its ciphertext is still in old logs.
+    sim.put(PolicyRecord { state: State::Destroyed, ..keys().1[0].0.clone() });
+    assert_eq!(due::due_ms(&sim.record_index), due_ms);
+    sim.start(Because::Routine);
+    (0..MACHINES).for_each(|n| sim.say(n, 2, 0));
+    assert_eq!((sim.look(), due::due_ms(&sim.record_index)), (Next::Switch, None));
 }
 
 #[test]
 fn a_process_that_few_machines_report_to_decides_nothing_for_the_others() {
     let mut sim = Sim::new();
     sim.start(Because::Routine);
-    sim.look();
     sim.hearing.machines.clear();
     assert_eq!((sim.step(), sim.look()), (Step::Switch, Next::Wait));
     assert_eq!(sim.waits().0, ["only 0 of 4 machines report"]);
@@ -270,7 +271,6 @@ fn a_process_that_few_machines_report_to_decides_nothing_for_the_others() {
 fn no_process_decides_before_the_machines_that_report_to_another_one_are_ready() {
     let mut sim = Sim::new();
     sim.start(Because::Routine);
-    sim.look();
     for n in 2..MACHINES {
         sim.hearing.machines.remove(&machine(n));
     }
@@ -299,7 +299,6 @@ fn force_skips_proofs_and_never_the_issuing_of_keys() {
     let mut sim = Sim::new();
     sim.start(Because::Routine);
     sim.change(&Change::Finish { force: true });
-    sim.look();
     (1..MACHINES).for_each(|n| sim.say(n, 2, 0));
     assert_eq!((sim.step(), sim.look()), (Step::Issue, Next::Wait));
     assert_eq!(sim.waits().0, ["m-0"]);
@@ -320,7 +319,6 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     sim.upload(1);
     sim.put(Revoked { id: machine(0), at_ms: NOW_MS, reason: "sold".to_owned() });
     sim.start(Because::Machines(vec![machine(0)]));
-    assert!(matches!(sim.look(), Next::Encrypt(_)));
     (1..MACHINES).for_each(|n| sim.say(n, 2, 0));
     // The new generation's secret key is lost, and an operator had paused the rotation.
     sim.missing = Some(generation(2));
@@ -328,7 +326,6 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     sim.change(&Change::Pause);
     sim.change(&Change::Cancel);
     assert_eq!((sim.waits().0, sim.progress().unwrap().1.view.state), (vec![], "cancelled".to_owned()));
-    assert!(matches!(sim.look(), Next::End(ciphertexts) if ciphertexts.len() == 2));
     assert_eq!((sim.look(), sim.step()), (Next::Finish, Step::Done));
     assert_eq!((sim.active(), next_number(&sim.record_index).unwrap()), (generation(1), generation(3)));
     // The cancelled rotation took no key from any machine: none must be wrapped again.
@@ -338,7 +335,6 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
     // The next rotation is past its switch and cannot be cancelled.
     sim.missing = None;
     sim.start(Because::Routine);
-    sim.look();
     (1..MACHINES).for_each(|n| sim.say(n, 3, 0));
     assert_eq!(sim.look(), Next::Switch);
     assert_eq!(refused(&sim), Some(Code::RotationSwitched));
@@ -348,7 +344,6 @@ fn a_cancelled_generation_is_destroyed_and_the_one_in_use_stays() {
 fn a_process_without_the_new_secret_key_gives_up_no_old_one_even_by_force() {
     let mut sim = Sim::new();
     sim.start(Because::Routine);
-    sim.look();
     (0..MACHINES).for_each(|n| sim.say(n, 2, 0));
     sim.change(&Change::Finish { force: true });
     for (step, next) in [(Step::Switch, Next::Switch), (Step::Destroy, Next::Destroy)] {
@@ -369,18 +364,20 @@ fn a_policy_key_without_ciphertexts_blocks_no_rotation() {
     plan.end::<PolicyCiphertext>(RecordKey::PolicyCiphertext(lost.id.0, lost.version, generation(1)));
     plan.apply(&mut sim.record_index, &signing_key(), NOW_MS);
     sim.start(Because::Routine);
-    assert!(matches!(sim.look(), Next::Encrypt(keys) if !keys.contains(&lost)));
-    assert_eq!(sim.step(), Step::Issue);
+    for _ in 0..4 {
+        (0..MACHINES).for_each(|n| sim.say(n, 2, 2));
+        sim.look();
+    }
+    assert_eq!(sim.step(), Step::Done);
 }
 
 #[test]
-fn the_old_generation_stays_until_everything_that_was_lost_is_wrapped_again() {
+fn the_old_generation_stays_until_everything_is_wrapped_again_even_with_force() {
     let mut sim = Sim::new();
     sim.upload(1);
-    sim.put(Revoked { id: machine(0), at_ms: NOW_MS, reason: "sold".to_owned() });
-    sim.start(Because::Machines(vec![machine(0)]));
-    sim.look();
-    (1..4).for_each(|n| sim.say(n, 2, 0));
+    sim.start(Because::Routine);
+    sim.change(&Change::Finish { force: true });
+    (0..4).for_each(|n| sim.say(n, 2, 0));
     sim.pending = Pending { policy_keys: 1, customer_keys: 0 };
     assert_eq!(sim.look(), Next::Switch);
     (1..4).for_each(|n| sim.say(n, 2, 2));
@@ -388,7 +385,13 @@ fn the_old_generation_stays_until_everything_that_was_lost_is_wrapped_again() {
     assert_eq!(sim.waits().0, Vec::<String>::new());
     sim.pending = Pending { policy_keys: 0, customer_keys: 9 };
     assert_eq!((sim.step(), sim.look()), (Step::Wrap, Next::Wait));
+    sim.sealed = true;
+    assert_eq!(sim.waits().0, ["the secret key of generation 1 is sealed"]);
     sim.pending = Pending::default();
+    // Another process may have wrapped a secret to an old key just before the switch.
+    sim.record_index.follow_to(0);
+    assert_eq!(sim.look(), Next::Wait);
+    sim.record_index.follow_to(u64::MAX);
     assert_eq!(sim.look(), Next::Destroy);
 }
 
@@ -513,10 +516,10 @@ proptest! {
             prop_assert_eq!(count(State::Active), 1);
             prop_assert!(count(State::Prepared) + count(State::Retiring) <= 1, "a machine holds two keys at most");
             prop_assert!(sim.active() >= last);
-            // The active generation opens every key in use.
+            // A policy key is encrypted for one generation only.
             for info in sim.record_index.policies() {
                 let open: Vec<Generation> = sim.record_index.encrypted_for(&info.record.reference()).collect();
-                prop_assert!(open.contains(&sim.active()), "{open:?}");
+                prop_assert_eq!(open, vec![info.record.generation]);
             }
             if let (Some(rotation), Some(unproven)) = (current, unproven) {
                 let old = &rotation.replaces;

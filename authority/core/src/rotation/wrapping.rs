@@ -2,8 +2,7 @@
 //! (docs/adr/0015-rotation.md).
 //!
 //! Two rules determine this policy key, from the records only. It is the newest key that encrypts, of the policy that
-//! combines the customer's own with the restriction in force. It is no key that a lost machine may know
-//! ([`crate::customers::policies::exposure`]).
+//! combines the customer's own with the restriction in force. It is a key of the active generation.
 //!
 //! Flow: [`Wrapping::look`] finds the secrets that break the rules. Policies without a usable key get their next one.
 //! Then secrets are read many at a time, unwrapped with the old policy key and wrapped to the new one outside the
@@ -223,7 +222,8 @@ impl Wrapping {
                 (record_index.rotations().restriction().cloned(), &uploads.cluster)
             };
             let policy = Effective::of(own, restriction.as_ref(), cluster)?;
-            let next = KeyRequirements::of(&uploads.publisher.record_index().read(), &policy.id)?;
+            let now_ms = uploads.env.clock.unix_ms();
+            let next = KeyRequirements::of(&uploads.publisher.record_index().read(), &policy.id, now_ms)?;
             NewKey::make(&policy, next, cluster, &*uploads.env.rng)
         });
         match made.await {

@@ -162,12 +162,11 @@ fn check_decryption(world: &World, process: &Process, edges: &[Edge]) {
             }
         }
     }
-    // The active generation opens every policy key in use.
-    let active = record_index.active_system().unwrap().generation;
-    let open: BTreeSet<_> =
-        found.iter().filter(|one| one.generation == active).map(|one| (one.id, one.version)).collect();
-    for info in record_index.policies() {
-        assert!(open.contains(&(info.record.id, info.record.version)), "{}", info.record.canonical);
+    // A policy key has one ciphertext, and every certificate's key is wrapped to one that has it.
+    let open: BTreeSet<_> = found.iter().map(|one| (one.id, one.version)).collect();
+    assert_eq!(open.len(), found.len());
+    for info in record_index.certs().values() {
+        assert!(open.contains(&(info.policy.id, info.policy.version)), "{:?}", info.hostnames);
     }
 }
 
@@ -229,10 +228,15 @@ async fn a_rotation_resumes_after_a_crash_at_any_point() {
             let other = ["par", "iad", "bom"][steps.len() % 3];
             add(&world, turn, &format!("country: NL or dc: {other}")).await;
         }
-        dies_after(lifetime(turn, 16), process.rotations.look()).await;
+        if matches!(rotation.step, Step::Renew | Step::Wrap) {
+            // The test of a lost machine interrupts this work, too.
+            process.wrapping.look().await.unwrap();
+        } else {
+            dies_after(lifetime(turn, 16), process.rotations.look()).await;
+        }
         turn += 1;
     };
-    for step in [Step::Encrypt, Step::Switch, Step::Destroy] {
+    for step in [Step::Issue, Step::Switch, Step::Renew, Step::Destroy] {
         assert!(steps.contains(&step), "{steps:?}");
     }
     check_decryption(&world, &last, &edges);
@@ -298,7 +302,7 @@ async fn a_lost_machine_reads_no_key_any_more_whatever_it_has_kept_and_the_other
         kept.extend(news.into_iter().filter(|one| !kept.contains(one)).collect::<Vec<_>>());
         let rotation = process.rotation();
         if rotation.state == "ended" {
-            assert_eq!((rotation.customer_keys.done, rotation.customer_keys.of), (2, 2));
+            assert_eq!((rotation.customer_keys.done, rotation.customer_keys.of), (4, 4));
             break process;
         }
         if steps.insert(rotation.step) {
@@ -435,7 +439,6 @@ async fn a_rotation_whose_new_secret_key_is_lost_is_cancelled_and_its_number_is_
     }
     lost.rotations.start("eve", Because::Routine, false).await.unwrap();
     while lost.rotations.look().await.unwrap() {}
-    assert!(records::<PolicyCiphertext>(&world, &lost).iter().any(|one| one.generation == SECOND));
     drop(lost);
     let process = Process::over(&world, &other_directory).await;
     assert_eq!(process.issuer.missing(), [SECOND]);
@@ -487,7 +490,7 @@ async fn only_one_of_two_concurrent_rotations_starts() {
     let record_index = later.issuer.publisher.record_index().read();
     let prepared: Vec<_> = record_index.systems().values().filter(|system| system.state == State::Prepared).collect();
     assert_eq!((prepared.len(), record_index.rotations().current().unwrap().generation), (1, prepared[0].generation));
-    // Numbers have no gap, so a write that depends on the next number being unused notices every start.
+    // Numbers have no gap.
     let numbers: Vec<u32> = record_index.systems().keys().map(|generation| generation.get()).collect();
     assert_eq!(numbers, (1..=prepared[0].generation.get()).collect::<Vec<_>>());
     // Exactly one process has the secret key of the valid generation.

@@ -358,27 +358,25 @@ async fn a_lost_machine_opens_nothing_that_was_wrapped_again_or_comes_after_the_
         stored(&world, "de.shop.example", "not country: FR").await,
     );
     let before = cert(&world, &id).await;
-    let untouched = cert(&world, &german).await;
     let mut par = Machine::new(&world, "par-1", Generation::FIRST);
     assert!(par.reads(&world, &before).await);
     let next = rotate(&world).await;
-    // This key is encrypted for both generations: the lost machine can open it until the switch.
+    // Until the switch, new policy keys are of the old generation.
     let during = stored(&world, "during.shop.example", "region: WEUR").await;
     assert!(par.reads(&world, &cert(&world, &during).await).await);
     assert!(pending(&publisher.record_index().read()).is_none(), "not before the switch");
     switch(&world, next).await;
-    assert_eq!(pending(&publisher.record_index().read()), Pending { policy_keys: 2, customer_keys: 2 });
+    assert_eq!(pending(&publisher.record_index().read()), Pending { policy_keys: 3, customer_keys: 3 });
     // An upload does not wait for the others.
     let after = stored(&world, "after.shop.example", "region: EU").await;
     assert!(!par.reads(&world, &cert(&world, &after).await).await);
     wrap_all(&world).await;
     let mut fra = Machine::new(&world, "fra-1", next);
-    for id in [&id, &during, &after] {
+    for id in [&id, &german, &during, &after] {
         let cert = cert(&world, id).await;
         assert!(!par.reads(&world, &cert).await && fra.reads(&world, &cert).await, "{id}");
         assert_eq!(cert.policy.version.get(), 2);
     }
-    assert_eq!(cert(&world, &german).await, untouched, "no machine that is lost could open it");
     end_unused(&world, POLICY_REPLACED_MS).await;
     assert_eq!(publisher.record_index().read().policy(&before.policy).unwrap().record.state, State::Destroyed);
 }
@@ -472,7 +470,7 @@ async fn a_certificate_is_replaced_while_it_is_wrapped_again() {
 }
 
 #[tokio::test]
-async fn a_policy_key_that_misses_a_generation_or_the_restriction_is_never_stored() {
+async fn a_policy_key_that_misses_a_switch_or_the_restriction_is_never_stored() {
     let world = World::new().await;
     world.unseal().await;
     let (uploads, user) = (&world.api.uploads, RecordKey::Secret(shop(), "one".parse().unwrap()));
@@ -489,13 +487,15 @@ async fn a_policy_key_that_misses_a_generation_or_the_restriction_is_never_store
     };
     let key = decide();
     assert_eq!(settle(&key), Some(1));
-    rotate(&world).await;
-    assert_eq!(settle(&key), None, "it could not be opened after the next switch");
+    let next = rotate(&world).await;
+    assert_eq!(settle(&key), Some(1), "never for two generations");
+    switch(&world, next).await;
+    assert_eq!(settle(&key), None, "it is of the old generation");
     let key = decide();
-    assert_eq!(settle(&key), Some(2));
+    assert_eq!(settle(&key), Some(1));
     restrictions(&world).set("test", NOT_FRANCE, false, false).await.unwrap();
     assert_eq!(settle(&key), None);
-    assert_eq!(settle(&decide()), Some(2));
+    assert_eq!(settle(&decide()), Some(1));
 }
 
 #[tokio::test]

@@ -29,12 +29,12 @@ const KEYS_CSV: &[&str] =
 /// `cinnabar rotate ...`
 #[derive(Subcommand)]
 pub enum Rotate {
-    /// Start a rotation: new system keys replace those in use. No site is interrupted.
+    /// Start a rotation: new system keys and policy keys replace those in use. No site is interrupted.
     Start {
-        /// A lost machine, or one whose attributes changed: every policy that it could open gets a new key. Repeatable.
+        /// A lost machine, or one whose attributes changed: the keys that it could open count as exposed. Repeatable.
         #[arg(long, value_name = "MACHINE")]
         because_of: Vec<String>,
-        /// The system secret key may be compromised: every policy gets a new key.
+        /// The system secret key may be compromised: every key counts as exposed.
         #[arg(long, conflicts_with = "because_of")]
         system_compromised: bool,
         /// Only show what would be done.
@@ -193,10 +193,9 @@ fn key_row(ExposedKey { kind, zone, id, certificate }: &ExposedKey) -> Value {
 /// Description of the current step, and the counter of its progress.
 fn step(rotation: &RotationView) -> (&'static str, Option<Share>) {
     match rotation.step {
-        Step::Encrypt => ("the policies' keys are encrypted for the new generation", Some(rotation.policy_keys)),
         Step::Issue => ("the machines fetch their keys", Some(rotation.machine_keys)),
         Step::Switch => ("the new generation is put into use", None),
-        Step::Renew => ("policies that were open to others get new keys", Some(rotation.policy_keys)),
+        Step::Renew => ("the policies get new keys", Some(rotation.policy_keys)),
         Step::Wrap => ("customers' keys are wrapped to the new keys", Some(rotation.customer_keys)),
         Step::Prove => ("the machines show that they work without the old generation", Some(rotation.proofs)),
         Step::Destroy => ("the old generation is destroyed", None),
@@ -216,7 +215,14 @@ fn because(rotation: &RotationView) -> String {
 fn text(answer: &RotationStatus) -> String {
     let mut out = format!("generation {} is in use\n", answer.generation);
     out.extend(answer.rotation.as_ref().map(progress));
+    out.extend(due(answer));
     out + &record_key(&answer.record_key) + &super::restrict::in_force(answer.restriction.as_ref())
+}
+
+/// The date of the next rotation; none during a rotation, and without a policy key.
+fn due(answer: &RotationStatus) -> Option<String> {
+    let due_on = answer.due_on.as_deref().filter(|_| line(answer).is_none())?;
+    Some(format!("next rotation: due {}\n", time(Some(due_on))))
 }
 
 /// Since when the record-signing key signs; empty for the first one.
@@ -233,14 +239,17 @@ fn progress(rotation: &RotationView) -> String {
         on => format!("started {}\n", time(Some(on))),
     };
     let mut out = match rotation.state.as_str() {
-        "ended" => return format!("{head}: ended {}\n", time(rotation.ended_on.as_deref())),
+        "ended" => {
+            let backup = "backups from before it cannot be restored; make new ones: cinnabar kv backup";
+            return format!("{head}: ended {}\n{backup}\n", time(rotation.ended_on.as_deref()));
+        }
         "cancelled" => return format!("{head}: cancelled\n"),
         "paused" => format!("{head}: paused; `cinnabar rotate resume` continues it\n{started}"),
         _ => format!("{head}: {}\n{started}", step(rotation).0),
     };
     for (name, Share { done, of }) in [
-        ("policy keys", rotation.policy_keys),
         ("machine keys", rotation.machine_keys),
+        ("policy keys", rotation.policy_keys),
         ("customer keys", rotation.customer_keys),
         ("proofs", rotation.proofs),
     ] {
@@ -289,10 +298,11 @@ pub fn line(answer: &RotationStatus) -> Option<String> {
     Some(format!("rotation from {} to {}: {state}{count}{waits}", rotation.replaces, rotation.generation))
 }
 
-/// A rotation that is under way and a restriction, for `cinnabar status`.
+/// A rotation that is under way or due, and a restriction, for `cinnabar status`.
 pub async fn remark(at: &AuthorityArgs, within: Duration) -> Option<String> {
     let answer = at.ask(&Call::get(ROTATION), within).await.ok()?.body;
-    let line = line(&answer).map(|line| format!("{line} (`cinnabar rotate status`)\n")).unwrap_or_default();
+    let line = line(&answer).map(|line| format!("{line} (`cinnabar rotate status`)\n"));
+    let line = line.or_else(|| due(&answer)).unwrap_or_default();
     Some(line + &super::restrict::in_force(answer.restriction.as_ref()))
 }
 
@@ -363,6 +373,9 @@ mod tests {
         answer["rotation"]["state"] = "ended".into();
         answer["rotation"]["ended_on"] = "2026-12-22T11:00:00Z".into();
         assert!(line(&answer).is_none() && text(&answer).contains("ended 2026-12-22 11:00 UTC"));
+        answer["due_on"] = "2027-03-22T10:00:00Z".into();
+        assert!(text(&answer).contains("make new ones: cinnabar kv backup\nnext rotation: due 2027-03-22 10:00 UTC"));
+        answer["due_on"] = Value::Null;
         answer["rotation"]["state"] = "cancelled".into();
         assert!(line(&answer).is_none() && text(&answer).ends_with("because of gru-1: cancelled\n"));
         answer["rotation"]["ended_on"] = Value::Null;

@@ -184,8 +184,10 @@ async fn a_machine_that_was_away_for_a_whole_rotation_catches_up_by_its_certific
     // The whole rotation happens while the machine is offline.
     let second = LaterGeneration::new(2);
     fixture.world.prepare(&second);
-    fixture.world.store.put(second.encrypt("country: DE", &policy));
     fixture.world.set_states(&[(1, State::Retiring), (2, State::Active)]);
+    let policy = fixture.world.later_policy("country: DE", &second);
+    let cert = fixture.world.cert("a.example", 1, &policy);
+    fixture.world.serve(&cert);
     fixture.world.set_states(&[(1, State::Destroyed)]);
     fixture.world.store.cover();
     fixture.authority.gives([(2, &second.key("DE"))]);
@@ -194,6 +196,6 @@ async fn a_machine_that_was_away_for_a_whole_rotation_catches_up_by_its_certific
     assert_eq!((fixture.held(), fixture.authority.calls()), (vec![2], 1));
     fixture.world.issue("fra-1", "fra", &[(2, DE)]);
     fixture.record_index.catch_up();
-    keyring.key(&view).await.unwrap();
+    keyring.key(&fixture.record_index.cert(&cert.zone, &cert.id).unwrap()).await.unwrap();
     assert_eq!(keyring.generation(), 2);
 }

@@ -1,8 +1,7 @@
 //! Handshakes while one generation replaces another.
 
 use cinnabar_abe::{Attributes, SystemSecretKey};
-use cinnabar_authority_api::RecordKey;
-use cinnabar_authority_api::records::{PolicyCiphertext, State};
+use cinnabar_authority_api::records::State;
 
 use super::*;
 use crate::fixture::{LaterGeneration, MadePolicy};
@@ -20,17 +19,16 @@ struct Node {
     cert: Cert,
 }
 
-/// The second generation, and the data under it.
+/// The second generation, and the machine's key of it.
 struct SecondGeneration {
     system: LaterGeneration,
-    ciphertext: PolicyCiphertext,
     key: AttributeKey,
 }
 
 impl SecondGeneration {
-    fn of(node: &Node) -> Self {
+    fn new() -> Self {
         let system = LaterGeneration::new(2);
-        Self { ciphertext: system.encrypt(POLICY, &node.policy), key: system.key("DE"), system }
+        Self { key: system.key("DE"), system }
     }
 }
 
@@ -43,13 +41,13 @@ fn again(key: &AttributeKey) -> AttributeKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Arrival {
     Prepared,
-    Sealed,
     Record,
     Key,
     Switch,
+    Wrapped,
 }
 
-use Arrival::{Key, Prepared, Record, Sealed, Switch};
+use Arrival::{Key, Prepared, Record, Switch, Wrapped};
 
 impl Node {
     fn new() -> Self {
@@ -79,7 +77,11 @@ impl Node {
     fn arrives(&mut self, arrival: Arrival, second: &SecondGeneration) {
         match arrival {
             Prepared => self.world.prepare(&second.system),
-            Sealed => drop(self.world.store.put(second.ciphertext.clone())),
+            Wrapped => {
+                self.policy = self.world.later_policy(POLICY, &second.system).into();
+                self.cert = self.world.cert("a.example", 1, &self.policy);
+                self.world.serve(&self.cert);
+            }
             Record => self.world.issue("fra-1", "fra", &[(1, DE), (2, DE)]),
             Key => self.machine.take(BTreeMap::from([(generation(2), again(&second.key))])),
             Switch => self.world.set_states(&[(2, State::Active), (1, State::Retiring)]),
@@ -96,14 +98,11 @@ impl Node {
 
     async fn prove(&self) -> u32 {
         self.keyring.open_all().await;
-        self.keyring.prove(&self.record_index.watch()).await;
         self.keyring.proven_generation()
     }
 
     fn end_first(&mut self) {
         self.world.set_states(&[(1, State::Destroyed)]);
-        let name = self.policy.0;
-        self.world.store.end::<PolicyCiphertext>(RecordKey::PolicyCiphertext(name.id.0, name.version, generation(1)));
         self.machine.forget(&[generation(1)]);
         self.record_index.catch_up();
     }
@@ -122,75 +121,58 @@ fn orders(arrivals: &[Arrival]) -> Vec<Vec<Arrival>> {
 }
 
 #[tokio::test]
-async fn no_handshake_fails_in_whatever_order_ciphertexts_keys_and_states_arrive() {
-    let first = Node::new();
-    let second = SecondGeneration::of(&first);
+async fn a_node_signs_or_forwards_in_whatever_order_records_and_keys_arrive() {
+    let (first, second) = (Node::new(), SecondGeneration::new());
     let place = |order: &[Arrival], arrival| order.iter().position(|other| *other == arrival);
-    let all = orders(&[Prepared, Sealed, Record, Key, Switch]);
-    // The authority prepares a generation before it is active.
-    let possible: Vec<_> = all.iter().filter(|order| place(order, Prepared) < place(order, Switch)).collect();
-    assert_eq!(possible.len(), 60);
+    let all = orders(&[Prepared, Record, Key, Switch, Wrapped]);
+    // The store keeps the order of the authority's steps.
+    let is_possible = |order: &&Vec<Arrival>| [Prepared, Switch, Wrapped].map(|step| place(order, step)).is_sorted();
+    let possible: Vec<_> = all.iter().filter(is_possible).collect();
+    assert_eq!(possible.len(), 20);
     for order in possible {
         let mut node = first.copy();
         node.signs().await.unwrap();
         assert_eq!(node.prove().await, 1);
-        for arrival in order {
+        for (n, arrival) in order.iter().enumerate() {
             node.arrives(*arrival, &second);
-            node.signs().await.unwrap_or_else(|error| panic!("{order:?} after {arrival:?}: {error}"));
-            node.keyring.open_all().await;
+            let has = |arrival| order[..=n].contains(&arrival);
+            // Without its key, the router asks other machines.
+            let opens = !has(Wrapped) || (has(Key) && has(Record));
+            let expected = if opens { Ok(()) } else { Err(KeyUnavailable::NoKey) };
+            assert_eq!(node.signs().await, expected, "{order:?} after {arrival:?}");
+            let is_proven = has(Switch) && has(Key) && has(Record);
+            assert_eq!(node.prove().await == 2, is_proven, "{order:?} after {arrival:?}");
         }
-        assert_eq!(node.prove().await, 2, "{order:?}");
         node.end_first();
         node.signs().await.unwrap_or_else(|error| panic!("{order:?} at the end: {error}"));
+        node.keyring.open_all().await;
+        assert_eq!(node.keyring.opened(), [node.policy.0], "the old policy key is erased");
     }
 }
 
 #[tokio::test]
-async fn a_generation_is_proven_once_every_policy_key_was_opened_with_only_its_key() {
+async fn a_new_attribute_key_that_opens_nothing_proves_nothing() {
     let mut node = Node::new();
-    let second = SecondGeneration::of(&node);
-    let other = node.world.policy("not country: US");
-    node.record_index.catch_up();
-    assert_eq!((node.prove().await, node.keyring.decryptions()), (1, 2), "nothing is opened twice");
-    for arrival in [Prepared, Sealed, Record, Key, Switch] {
+    // The key has the right attributes, and is of another generation.
+    let second = SecondGeneration { key: node.world.key("DE"), system: LaterGeneration::new(2) };
+    for arrival in [Prepared, Record, Key, Switch, Wrapped] {
         node.arrives(arrival, &second);
     }
-    // One ciphertext is missing: if the first generation were destroyed now, its key would be lost.
-    assert_eq!((node.prove().await, node.keyring.unproven()), (1, 1));
-    assert_eq!(node.keyring.open_policies(), 2, "nothing is closed before it is open again");
-    let before = node.keyring.decryptions();
-    node.signs().await.unwrap();
-    assert_eq!(node.keyring.decryptions(), before, "no handshake waits for one");
-    node.world.store.put(second.system.encrypt("not country: US", &other));
-    node.record_index.catch_up();
-    assert_eq!((node.prove().await, node.keyring.unproven()), (2, 0));
-    assert_eq!(node.keyring.decryptions(), before + 1);
+    assert_eq!((node.prove().await, node.keyring.unproven()), (0, 1));
 }
 
 #[tokio::test]
-async fn without_a_key_of_the_new_generation_others_are_asked_and_nothing_is_proven() {
-    let mut node = Node::new();
-    let second = SecondGeneration::of(&node);
-    for arrival in [Prepared, Switch] {
+async fn holders_are_those_whose_attributes_satisfy_in_the_generation_of_the_policy_key() {
+    let (mut node, second) = (Node::new(), SecondGeneration::new());
+    let us: &[(&str, &str)] = &[("country", "US")];
+    node.arrives(Prepared, &second);
+    node.world.issue("fra-1", "fra", &[(1, DE), (2, us)]);
+    node.world.issue("iad-1", "iad", &[(1, us), (2, DE)]);
+    for (arrival, holder) in [(Switch, "fra"), (Wrapped, "iad")] {
         node.arrives(arrival, &second);
+        let holders = node.record_index.holders(&view(&node.record_index, &node.cert));
+        assert_eq!(holders.data_centers.keys().map(ToString::to_string).collect::<Vec<_>>(), [holder]);
     }
-    assert_eq!(node.prove().await, 0);
-    // A policy that was made since then is encrypted only for the new generation.
-    let made = node.world.policy("country: DE or country: FR");
-    let name = RecordKey::PolicyCiphertext(made.0.id.0, made.0.version, generation(1));
-    node.world.store.end::<PolicyCiphertext>(name);
-    node.world.store.put(second.system.encrypt("country: DE or country: FR", &made));
-    let cert = node.world.cert("b.example", 2, &made);
-    node.world.serve(&cert);
-    node.record_index.catch_up();
-    let refused = node.keyring.key(&view(&node.record_index, &cert)).await.unwrap_err();
-    assert_eq!(refused, KeyUnavailable::NoCiphertext);
-    let rejection = cinnabar_edge_api::Rejection::from(refused);
-    assert_eq!(
-        rejection.code,
-        cinnabar_edge_api::rejection::RejectionCode::NotPermitted,
-        "the router asks other machines"
-    );
 }
 
 #[tokio::test]
@@ -221,47 +203,14 @@ async fn an_attribute_key_and_the_record_about_it_arrive_in_any_order() {
 }
 
 #[tokio::test]
-async fn an_old_attribute_key_opens_nothing_of_the_new_generation() {
-    let node = Node::new();
-    let (second, name) = (SecondGeneration::of(&node), &node.policy.0);
-    let ciphertext = Ciphertext::from_bytes(&second.ciphertext.ciphertext).unwrap();
-    let open = |key: &AttributeKey| PolicySecretKey::decrypt(key, &ciphertext, b"acme", &name.id.0, name.version.0);
-    // Without any check of generations: only the encryption.
-    assert!(open(&node.world.key("DE")).is_err());
-    let opened = open(&second.key).unwrap();
-    assert_eq!(opened.public_key().as_bytes(), node.policy.1.public_key().as_bytes());
-}
-
-#[tokio::test]
-async fn a_key_opens_if_and_only_if_its_attributes_satisfy_and_its_generation_is_not_destroyed() {
-    let first = Node::new();
-    let second = SecondGeneration::of(&first);
-    for (country, satisfies) in [("DE", true), ("US", false)] {
-        let keys = [(1, first.world.key(country)), (2, second.system.key(country))];
-        for states in
-            [[State::Active, State::Prepared], [State::Retiring, State::Active], [State::Destroyed, State::Active]]
-        {
-            for held in [&[1][..], &[2], &[1, 2]] {
-                let mut node = first.copy();
-                node.arrives(Prepared, &second);
-                node.arrives(Sealed, &second);
-                let pairs: &[(&str, &str)] = &[("country", country)];
-                node.world.issue("fra-1", "fra", &[(1, pairs), (2, pairs)]);
-                if states[1] == State::Active {
-                    node.arrives(Switch, &second);
-                }
-                // Its ciphertexts still exist: only the state prevents their use.
-                node.world.set_states(&[(1, states[0])]);
-                node.record_index.catch_up();
-                let machine = MachineKeys::default();
-                let given = keys.iter().filter(|(number, _)| held.contains(number));
-                machine.take(given.map(|(number, key)| (generation(*number), again(key))).collect());
-                machine.settle();
-                let opened =
-                    Keyring::new(node.record_index.clone(), machine).key(&view(&node.record_index, &node.cert)).await;
-                let in_use = held.iter().any(|number| states[*number as usize - 1].decrypts());
-                assert_eq!(opened.is_ok(), satisfies && in_use, "{country}, keys of {held:?}, {states:?}");
-            }
-        }
+async fn a_policy_key_of_a_destroyed_generation_is_not_used() {
+    let (mut node, second) = (Node::new(), SecondGeneration::new());
+    for arrival in [Prepared, Record, Key, Switch] {
+        node.arrives(arrival, &second);
     }
+    node.signs().await.unwrap();
+    // The ciphertext and the attribute key still exist: only the state prevents their use.
+    node.world.set_states(&[(1, State::Destroyed)]);
+    node.record_index.catch_up();
+    assert_eq!(node.signs().await, Err(KeyUnavailable::NoKey));
 }

@@ -107,6 +107,9 @@ impl Authority {
             inventory: inventory_file,
             schema: None,
             canaries: false,
+            policy_key_max_age: cinnabar_runtime::config::DurationMs(
+                cinnabar_authority::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT,
+            ),
             webhook: None,
             acme: None,
             log: LogConfig::default(),

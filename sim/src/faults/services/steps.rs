@@ -17,11 +17,10 @@ const SIGN_INTERVAL_MS: u64 = 250;
 /// Number of old records that an attacker restores, in a history with such attacks.
 const ATTACKS: usize = 4;
 /// Steps of the authority's work before and after which it may end (`authority/key-storage/src/failpoint.rs`).
-const POINTS: [&str; 12] = [
+const POINTS: [&str; 11] = [
     "start",
     "write public key",
     "write secret key",
-    "encrypt",
     "issue",
     "switch",
     "renew",

@@ -70,6 +70,8 @@ fn keys(golden: &Golden) -> (PolicyRef, PolicySecretKey) {
         compiled: (&policy).into(),
         public_key: *secret.public_key().as_bytes(),
         state,
+        generation,
+        created_ms: 1_800_000_000_000,
     });
     golden.good(PolicyCiphertext {
         id,

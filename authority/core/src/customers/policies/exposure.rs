@@ -1,10 +1,9 @@
 //! Exposure: keys that may be known to others than the machines that satisfy their policies, through lost machines or a
 //! stolen system secret key.
 //!
-//! A rotation because of lost machines exposes keys from its switch on. A policy key is *exposed* if it was ever
-//! encrypted for an older generation, under a policy that one of the machines could ever open. Nothing new is wrapped
-//! to it, and all secrets that are wrapped to it are wrapped again. New versions are encrypted only for generations of
-//! which a lost machine has no key.
+//! A rotation because of lost machines exposes keys from its switch on. A policy key is *exposed* if it is of an
+//! older generation, under a policy that one of the machines could ever open. After any rotation, nothing new is
+//! wrapped to a key of an older generation.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -65,16 +64,6 @@ impl Exposure {
         Self(rotations.filter_map(|rotation| Loss::of(record_index, rotation)).collect())
     }
 
-    /// The exposure by one rotation, also before its switch.
-    pub fn by(record_index: &RecordIndex, rotation: &Rotation) -> Self {
-        Self(Loss::of(record_index, rotation).into_iter().collect())
-    }
-
-    /// Could an unauthorised party ever open this key's policy?
-    pub fn covers(&self, key: &PolicyInfo) -> bool {
-        self.0.iter().any(|loss| loss.covers(key))
-    }
-
     /// Could an unauthorised party know this key?
     pub fn reaches(&self, record_index: &RecordIndex, key: &PolicyInfo) -> bool {
         let policy = key.record.reference();
@@ -85,9 +74,12 @@ impl Exposure {
         self.0.iter().any(|loss| is_old(loss) && loss.covers(key))
     }
 
-    /// The key that secrets under a policy are wrapped to: the newest one that encrypts, unless it is exposed.
+    /// The key that secrets under a policy are wrapped to: the newest one that encrypts, if it is of the active
+    /// generation and not exposed.
     pub fn usable<'a>(&self, record_index: &'a RecordIndex, policy: &PolicyId) -> Option<&'a PolicyInfo> {
-        record_index.active_policy(policy).filter(|key| !self.reaches(record_index, key))
+        let active = record_index.active_system()?.generation;
+        let key = record_index.active_policy(policy)?;
+        (key.record.generation == active && !self.reaches(record_index, key)).then_some(key)
     }
 }
 

@@ -3,10 +3,9 @@
 //! Flow: [`Policies::key`] finds the key or creates one, before any lock is taken; [`PolicyKey::settle`] runs inside
 //! the change, because another process may have been faster. [`crate::rotation::wrapping`] creates the keys for secrets
 //! that are wrapped again.
-//! Invariant: a version's public key never changes. If a policy's newest key no longer encrypts, or is exposed, the
-//! policy gets the next version, never the same one again. A new key is encrypted for every generation that encrypts,
-//! and its entry has the set of generations as a condition: a generation that is prepared in the meantime is not
-//! missed.
+//! Invariant: a version's public key never changes. If a policy's newest key no longer encrypts, or is of an older
+//! generation, the policy gets the next version, never the same one again. A new key is encrypted for the active
+//! generation only, and its entry has the condition that this generation is still active.
 
 use std::collections::HashMap;
 
@@ -43,7 +42,7 @@ pub struct PolicyKey {
 
 impl Policies {
     /// Finds the key of a decision's policy in the store, or creates one, for a certificate or secret of a zone.
-    /// Encrypting takes milliseconds per condition and generation.
+    /// Encrypting takes milliseconds per condition.
     ///
     /// # Errors
     /// `quota`; `unavailable` without a generation that encrypts; `internal` when the cryptography fails.
@@ -57,7 +56,7 @@ impl Policies {
             // Checked again when the key is stored. This first check saves the processor time for a zone that has
             // reached its limit.
             budget(&record_index, zone, &user, &policy, now_ms)?;
-            KeyRequirements::of(&record_index, &policy.id)?
+            KeyRequirements::of(&record_index, &policy.id, now_ms)?
         };
         let new = Some(NewKey::make(&policy, next, &self.cluster, &*self.rng)?);
         Ok(PolicyKey { user, policy, new })
@@ -102,15 +101,11 @@ impl PolicyKey {
     }
 }
 
-/// Adds the conditions that the restriction and the set of generations are still those of the record index.
+/// Adds the conditions that the restriction and the active generation are still those of the record index.
 pub fn rest_on_rules(record_index: &RecordIndex, plan: &mut Plan) {
     plan.rest_on(RecordKey::Restriction);
-    for system in record_index.encrypting_generations() {
+    if let Some(system) = record_index.active_system() {
         plan.rest_on(RecordKey::System(system.generation));
-    }
-    // The next generation must still be missing: nobody has prepared one.
-    if let Some(next) = record_index.systems().last_key_value().and_then(|(newest, _)| newest.next()) {
-        plan.rest_on(RecordKey::System(next));
     }
 }
 
@@ -119,8 +114,10 @@ pub fn rest_on_rules(record_index: &RecordIndex, plan: &mut Plan) {
 /// Requirements for the next version of a policy's key.
 pub struct KeyRequirements {
     version: PolicyKeyVersion,
-    /// The generations to encrypt for, with their public keys.
-    generations: Vec<(Generation, Bytes)>,
+    /// The active generation, and its public key.
+    generation: Generation,
+    public_key: Bytes,
+    created_ms: u64,
 }
 
 impl KeyRequirements {
@@ -128,17 +125,14 @@ impl KeyRequirements {
     ///
     /// # Errors
     /// `unavailable` without a generation that encrypts; `internal` when no version is left.
-    pub fn of(record_index: &RecordIndex, policy: &PolicyId) -> Result<Self, Problem> {
+    pub fn of(record_index: &RecordIndex, policy: &PolicyId, now_ms: u64) -> Result<Self, Problem> {
         let version = match record_index.newest_version(policy) {
             None => PolicyKeyVersion::FIRST,
             Some(newest) => newest.next().ok_or_else(|| internal("a policy's key", &"no version is left"))?,
         };
-        let encrypting = record_index.encrypting_generations();
-        let generations: Vec<_> = encrypting.map(|system| (system.generation, system.public_key.clone())).collect();
-        if generations.is_empty() {
-            return Err(Problem::new(Code::Unavailable, "The system has no generation that encrypts."));
-        }
-        Ok(Self { version, generations })
+        let unready = || Problem::new(Code::Unavailable, "The system has no generation that encrypts.");
+        let system = record_index.active_system().ok_or_else(unready)?;
+        Ok(Self { version, generation: system.generation, public_key: system.public_key.clone(), created_ms: now_ms })
     }
 }
 
@@ -146,12 +140,11 @@ impl KeyRequirements {
 pub struct NewKey {
     policy: Effective,
     record: PolicyRecord,
-    /// One ciphertext for each generation, oldest first.
-    ciphertexts: Vec<PolicyCiphertext>,
+    ciphertext: PolicyCiphertext,
 }
 
 impl NewKey {
-    /// Creates the key. The private half is encrypted for each generation and then wiped.
+    /// Creates the key. The private half is encrypted for the active generation and then wiped.
     ///
     /// # Errors
     /// `internal` when the cryptography fails.
@@ -165,19 +158,16 @@ impl NewKey {
             tracing::error!(%error, policy = %policy.id, "cannot create a policy key");
             Problem::new(Code::Internal, "The policy's key could not be created.")
         };
-        let KeyRequirements { version, generations } = next;
+        let KeyRequirements { version, generation, public_key, created_ms } = next;
         let mut random = generator(rng).map_err(|error| broken(&error))?;
         let secret = PolicySecretKey::generate(&mut random);
         let id = PolicyIdField(policy.id);
-        let mut ciphertexts = Vec::with_capacity(generations.len());
-        for (generation, public) in generations {
-            let public = cinnabar_abe::PublicKey::from_bytes(&public).map_err(|error| broken(&error))?;
-            let ciphertext = secret
-                .encrypt(&public, &mut random, &policy.policy, cluster.as_str().as_bytes(), version.0)
-                .map_err(|error| broken(&error))?;
-            let ciphertext = Bytes::copy_from_slice(ciphertext.as_bytes());
-            ciphertexts.push(PolicyCiphertext { id, version, generation, ciphertext });
-        }
+        let public = cinnabar_abe::PublicKey::from_bytes(&public_key).map_err(|error| broken(&error))?;
+        let ciphertext = secret
+            .encrypt(&public, &mut random, &policy.policy, cluster.as_str().as_bytes(), version.0)
+            .map_err(|error| broken(&error))?;
+        let ciphertext = Bytes::copy_from_slice(ciphertext.as_bytes());
+        let ciphertext = PolicyCiphertext { id, version, generation, ciphertext };
         let record = PolicyRecord {
             id,
             version,
@@ -187,17 +177,18 @@ impl NewKey {
             compiled: (&policy.policy).into(),
             public_key: *secret.public_key().as_bytes(),
             state: State::Active,
+            generation,
+            created_ms,
         };
-        Ok(Self { policy: policy.clone(), record, ciphertexts })
+        Ok(Self { policy: policy.clone(), record, ciphertext })
     }
 
     /// Does the key still meet the requirements of [`KeyRequirements`]?
     pub fn is_next(&self, record_index: &RecordIndex) -> bool {
         let newest = record_index.newest_version(&self.policy.id);
         let next = newest.map_or(Some(PolicyKeyVersion::FIRST), PolicyKeyVersion::next);
-        let generations = record_index.encrypting_generations().map(|system| system.generation);
-        next == Some(self.record.version)
-            && generations.eq(self.ciphertexts.iter().map(|ciphertext| ciphertext.generation))
+        let active = record_index.active_system().map(|system| system.generation);
+        next == Some(self.record.version) && active == Some(self.record.generation)
     }
 
     /// Adds its records to the plan.
@@ -206,9 +197,7 @@ impl NewKey {
         if let Some(narrowed) = &self.policy.narrowed {
             plan.put(narrowed.clone());
         }
-        for ciphertext in &self.ciphertexts {
-            plan.put(ciphertext.clone());
-        }
+        plan.put(self.ciphertext.clone());
     }
 
     /// The record of its public half.
@@ -219,7 +208,7 @@ impl NewKey {
     /// Approximate size of its records in bytes.
     pub fn bytes(&self) -> usize {
         let texts = 4 * (self.record.canonical.len() + self.record.text.len()) + self.record.compiled.to_string().len();
-        texts + self.ciphertexts.iter().map(|one| one.ciphertext.len() + 512).sum::<usize>() + 1024
+        texts + self.ciphertext.ciphertext.len() + 1536
     }
 }
 

@@ -1,7 +1,7 @@
 //! Unused policy keys: they are retired, then destroyed.
 //!
 //! Flow: a key becomes `retiring` after [`POLICY_UNUSED_MS`] without use, or after [`POLICY_REPLACED_MS`] if the policy
-//! has a newer key or an unauthorised party may know this one. After that log entry, a write that wants to wrap to the
+//! has a newer key or this one is of an older generation. After that log entry, a write that wants to wrap to the
 //! key fails its condition and creates the next version. Writes before that entry are known once every entry up to it
 //! has been followed. If nothing is wrapped to the key then, it becomes `destroyed` and its ciphertexts are deleted.
 //! Invariant: no key is destroyed while something is wrapped to it, whatever other processes of the authority write in
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::RecordKey;
-use cinnabar_authority_api::records::{PolicyCiphertext, PolicyRef, State};
+use cinnabar_authority_api::records::{PolicyCiphertext, PolicyRecord, PolicyRef, State};
 use cinnabar_runtime::Env;
 use tokio::sync::watch;
 
@@ -106,19 +106,24 @@ fn step(record_index: &RecordIndex, policy: PolicyRef, from: State, followed: u6
     if record_index.uses().contains(&policy) || (to == State::Destroyed && followed < retired) {
         return plan;
     }
-    let mut record = info.record.clone();
-    record.state = to;
     if to == State::Destroyed {
-        // The compiled policy is kept: the record's id is checked against it. The canonical text must not be empty.
-        record.text.clear();
-        "-".clone_into(&mut record.canonical);
-        for generation in record_index.systems().keys() {
-            let ciphertext = RecordKey::PolicyCiphertext(policy.id.0, policy.version, *generation);
-            if record_index.standing(&ciphertext).live {
-                plan.end::<PolicyCiphertext>(ciphertext);
-            }
-        }
+        destroy(record_index, &mut plan, &info.record);
+    } else {
+        plan.put(PolicyRecord { state: to, ..info.record.clone() });
     }
-    plan.put(record);
     plan
+}
+
+/// Plans the end of a policy key: its ciphertext is deleted, and its record becomes destroyed. The record stays as it
+/// is while something is wrapped to the key, which then does not open any more.
+pub fn destroy(record_index: &RecordIndex, plan: &mut Plan, record: &PolicyRecord) {
+    let ciphertext = RecordKey::PolicyCiphertext(record.id.0, record.version, record.generation);
+    if record_index.standing(&ciphertext).live {
+        plan.end::<PolicyCiphertext>(ciphertext);
+    }
+    if !record_index.uses().contains(&record.reference()) {
+        // The compiled policy is kept: the record's id is checked against it. The canonical text must not be empty.
+        let (text, canonical) = (String::new(), "-".to_owned());
+        plan.put(PolicyRecord { state: State::Destroyed, text, canonical, ..record.clone() });
+    }
 }

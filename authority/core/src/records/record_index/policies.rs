@@ -39,6 +39,22 @@ impl PolicyInfo {
 }
 
 impl RecordIndex {
+    /// The same record index, with this age of a policy key at which a rotation is due, in milliseconds.
+    #[must_use]
+    pub fn with_policy_key_max_age(self, policy_key_max_age_ms: u64) -> Self {
+        Self { policy_key_max_age_ms, ..self }
+    }
+
+    /// Age of a policy key at which a rotation is due, in milliseconds.
+    pub fn policy_key_max_age_ms(&self) -> u64 {
+        self.policy_key_max_age_ms
+    }
+
+    /// Every version of every policy's key, also the destroyed ones.
+    pub fn policies_ever(&self) -> impl Iterator<Item = &PolicyInfo> {
+        self.policies.values().flat_map(BTreeMap::values)
+    }
+
     /// The newest version of a policy's key that encrypts.
     pub fn active_policy(&self, id: &PolicyId) -> Option<&PolicyInfo> {
         self.policies.get(id)?.values().rev().find(|info| info.record.state == State::Active)
@@ -68,8 +84,7 @@ impl RecordIndex {
 
     /// Every version of every policy's key that is not destroyed.
     pub fn policies(&self) -> impl Iterator<Item = &PolicyInfo> {
-        let versions = self.policies.values().flat_map(BTreeMap::values);
-        versions.filter(|info| info.record.state != State::Destroyed)
+        self.policies_ever().filter(|info| info.record.state != State::Destroyed)
     }
 
     pub(super) fn put_accepted(&mut self, accepted: Accepted) {

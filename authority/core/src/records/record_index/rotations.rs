@@ -222,12 +222,6 @@ impl RecordIndex {
         self.standing(&RecordKey::PolicyCiphertext(policy.id.0, policy.version, generation)).version > 0
     }
 
-    /// The generations that new policy keys are encrypted for, oldest first. Retiring ones are left out, because their
-    /// ciphertexts will be deleted.
-    pub fn encrypting_generations(&self) -> impl Iterator<Item = &System> {
-        self.systems.values().filter(|system| matches!(system.state, State::Prepared | State::Active))
-    }
-
     pub(super) fn put_replaced(&mut self, undo: &Undo) {
         let (zone, id, policy) = (&undo.cert.zone, &undo.cert.id, undo.cert.policy);
         // The policy key is kept as long as the certificate can be brought back.

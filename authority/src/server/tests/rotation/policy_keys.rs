@@ -1,7 +1,6 @@
 //! Tests that a policy key belongs to one generation, and ends with it.
 
 use super::*;
-use crate::server::tests::world::Who;
 
 /// Runs a routine rotation to its end. `kept` gets every ciphertext that was ever in the store.
 async fn rotate(world: &World, process: &Process, edges: &mut [Edge], kept: &mut Vec<PolicyCiphertext>) {
@@ -45,7 +44,7 @@ async fn after_a_routine_rotation_old_files_open_nothing_new_and_new_machines_no
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_says_when_a_rotation_is_due() {
     let world = World::new().await;
-    let due = async || world.call("GET", "/v1/rotation", Who::Operator, String::new()).await.json()["due_on"].clone();
+    let due = async || json!(Process::new(&world).await.rotations.status())["due_on"].clone();
     assert!(due().await.is_null(), "there is no policy key");
     add(&world, 0, "region: EU").await;
     assert!(due().await.is_string());
