@@ -36,6 +36,7 @@ mod tokens;
 mod tools;
 mod unauthenticated;
 mod undo;
+mod unrotated;
 mod watch;
 mod world;
 mod wrapping;
