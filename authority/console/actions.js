@@ -43,14 +43,9 @@ export function revoke(machine, emptied) {
   });
 }
 
-const rotateCommand = (machines) => `cinnabar rotate start${machines.map((id) => ` --because-of ${id}`).join('')}`;
-
 /** The warning about revoked machines that still need a rotation, from the answer of `/v1/alarms`. */
-export function rotationNote({ unrotated }) {
-  const text =
-    `A rotation is needed: the keys of ${listed(unrotated)} (revoked) may still open stored data. ` +
-    `Run \`${rotateCommand(unrotated)}\`. It encrypts customers’ keys again, but does not replace them.`;
-  return unrotated.length > 0 && note('warning', sentence(text));
+export function rotationNote({ unrotated, alarms }) {
+  return unrotated.length > 0 && note('warning', sentence(alarms.find((alarm) => /^(\d+ r|R)evoked /.test(alarm))));
 }
 
 function blastRadius(machine, { certificates, replaced_certificates: replaced, secrets }) {
@@ -63,7 +58,8 @@ function blastRadius(machine, { certificates, replaced_certificates: replaced, s
   ];
   return [
     note('warning', 'This cannot be undone. The machine gets no more signatures, and its id is never used again.'),
-    h('p', sentence(`Afterwards, run \`${rotateCommand([machine])}\`, so that it cannot open new uploads.`)),
+    h('p', sentence(`Afterwards, run \`cinnabar rotate start --because-of ${machine}\`.`)),
+    h('p', 'Until then, uploads that it could open are refused.'),
     h(
       'div',
       h('h3', `It could open ${count(rows.length, 'key')} of customers`),

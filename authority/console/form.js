@@ -15,27 +15,33 @@ export function policyForm(editor, { first, last, label, save }) {
   const errors = h('div', { role: 'alert' });
   const agreed = h('input', { type: 'checkbox' });
   const agreement = checkbox(agreed, 'I accept that fewer data centers hold this key than advised.');
+  const risked = h('input', { type: 'checkbox' });
+  const risk = checkbox(risked, 'I accept that a revoked machine could open this key.');
   let agreedText = null;
-  agreement.hidden = true;
+  agreement.hidden = risk.hidden = true;
   editor.onChecked = (check) => {
     // An agreement is valid for one policy only.
     if (editor.text !== agreedText) {
-      [agreedText, agreed.checked] = [editor.text, false];
-      agreement.hidden = check?.verdict !== 'needs_acknowledgement';
+      [agreedText, agreed.checked, risked.checked] = [editor.text, false, false];
+      const needs = (word) => check?.verdict === 'needs_acknowledgement' && check.warnings.some((w) => w.code === word);
+      [agreement.hidden, risk.hidden] = [!needs('few-holders'), !needs('revoked-machine')];
       render(errors);
     }
   };
   const onsubmit = submitting(errors, async () => {
     const acknowledge = agreed.checked && editor.text === agreedText ? ['few-holders'] : [];
+    if (risked.checked && editor.text === agreedText) acknowledge.push('revoked-machine');
     try {
       await save({ policy: editor.text, acknowledge });
     } catch (problem) {
       // A zone can ask for more holders than an operator's check assumes.
       if (problem.code === 'few-holders') [agreedText, agreement.hidden] = [editor.text, false];
+      if (problem.code === 'rotation-required') [agreedText, risk.hidden] = [editor.text, false];
       throw problem;
     }
   });
-  const policy = h('div.stack.tight', h('h2', h('label', { for: 'policy' }, 'Policy')), editor.controls, agreement);
+  const title = h('h2', h('label', { for: 'policy' }, 'Policy'));
+  const policy = h('div.stack.tight', title, editor.controls, agreement, risk);
   const submit = label && h('button.primary', label);
   return h('div.workbench', h('form.card.stack', { onsubmit }, first, policy, last, errors, submit), editor.preview);
 }

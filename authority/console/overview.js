@@ -1,6 +1,5 @@
 // The operators' first page: standing warnings, the data centers, and the canaries.
 
-import { rotationNote } from './actions.js';
 import { get } from './api.js';
 import { h, render } from './dom.js';
 import { legend, worldMap } from './map.js';
@@ -69,10 +68,9 @@ function totals(centers, { machines, silent }, { generation }, { total }) {
   );
 }
 
-function standingWarnings({ alarms, unrotated }, { rotation, restriction }) {
+function standingWarnings({ alarms }, { rotation, restriction }) {
   const toKeys = h('a', { href: link('keys') }, 'A rotation');
   const notes = [
-    rotationNote({ unrotated }),
     ...alarms.map((alarm) => note('warning', sentence(alarm))),
     restriction && note('info', 'All keys are restricted to ', h('code', restriction.policy), '.'),
     rotation && !rotation.ended_on && note('info', toKeys, ` to generation ${rotation.generation} has not ended yet.`),

@@ -90,9 +90,10 @@ export async function pemFiles(label) {
     const address = path`/v1/zones/${zone}/certificates` + (id ? path`/${id}` : '');
     const send = (key) => api(id ? 'PUT' : 'POST', address, { ...fields, certificate: certificatePem, ...key });
     if (!keyPem || !prewraps) return send({ private_key: keyPem });
+    const { policy, acknowledge } = fields;
     for (let n = 1; ; n++) {
       try {
-        return await send(await prewrapUpload({ api, zone, policy: fields.policy, certificatePem, keyPem, id }));
+        return await send(await prewrapUpload({ api, zone, policy, acknowledge, certificatePem, keyPem, id }));
       } catch (problem) {
         const isOutdated = problem.code === 'conflict' && problem.pointer === '/prewrapped_key';
         if (n === PREWRAP_TRIES_MAX || !isOutdated) throw problem;

@@ -31,7 +31,7 @@ export async function canPrewrap() {
  * Returns the fields that replace `private_key` in an upload with the same certificate and policy. `id` names the
  * certificate that the upload replaces. Throws the problems of `api`, and errors with the same fields for the key.
  */
-export async function prewrapUpload({ api, zone, policy, certificatePem, keyPem, id, dryRun }) {
+export async function prewrapUpload({ api, zone, policy, acknowledge, certificatePem, keyPem, id, dryRun }) {
   if (certificatePem?.includes('PRIVATE KEY')) {
     const refused = problem('certificate-malformed', 'The certificate contains a private key.', 'Remove the key from it.');
     throw Object.assign(refused, { pointer: '/certificate' });
@@ -39,7 +39,7 @@ export async function prewrapUpload({ api, zone, policy, certificatePem, keyPem,
   const { key, pkcs8, fingerprint, signing } = await readKey(keyPem);
   const path = `/v1/zones/${encodeURIComponent(zone)}/certificates:prewrap${dryRun ? '?dry_run=true' : ''}`;
   try {
-    const offer = await api('POST', path, { certificate: certificatePem || undefined, policy, id });
+    const offer = await api('POST', path, { certificate: certificatePem || undefined, policy, acknowledge, id });
     if (offer.key_fingerprint !== fingerprint) {
       throw problem('key-mismatch', 'The private key does not belong to the certificate.', 'Choose its own key file.');
     }

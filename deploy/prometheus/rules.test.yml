@@ -144,6 +144,7 @@ tests:
       - { series: 'cinnabar_authority_head_age_seconds{instance="a"}', values: "5x5 60+60x20" }
       - { series: 'cinnabar_authority_audit_log_failing{instance="a"}', values: "0x5 1x20" }
       - { series: 'cinnabar_authority_policies_without_holders{instance="a"}', values: "0x5 2x20" }
+      - { series: 'cinnabar_authority_machines_unrotated{instance="a"}', values: "0x5 2x20" }
       - { series: 'cinnabar_tls_certificate_not_after_unix_seconds{instance="a"}', values: "90000x25" }
       - { series: 'cinnabar_tls_ca_not_after_unix_seconds{instance="a"}', values: "865200x25" }
       - { series: 'cinnabar_tls_ca_not_after_unix_seconds{instance="b"}', values: "8640000x25" }
@@ -163,6 +164,13 @@ tests:
             exp_annotations:
               summary: a cannot write its audit log and refuses every change.
               action: Free space on its disk. It goes on by itself.
+      - alertname: CinnabarRevocationNotRotated
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "2 revoked machines could open new keys: uploads are refused, and ACME orders wait."
+              action: "`cinnabar status` names the rotation that ends this."
       - alertname: CinnabarPolicyWithoutHolders
         eval_time: 20m
         exp_alerts:

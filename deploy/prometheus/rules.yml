@@ -149,6 +149,14 @@ groups:
           summary: "{{ $value }} policies in use are satisfied by no live machine: their sites are dark."
           action: "`cinnabar status` names them."
 
+      - alert: CinnabarRevocationNotRotated
+        expr: max(cinnabar_authority_machines_unrotated) > 0
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value }} revoked machines could open new keys: uploads are refused, and ACME orders wait."
+          action: "`cinnabar status` names the rotation that ends this."
+
       - alert: CinnabarPolicyBelowMinimum
         expr: max(cinnabar_authority_policies_weakened) > 0
         for: 10m

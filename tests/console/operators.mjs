@@ -42,11 +42,8 @@ flow('the overview has the standing warnings and the canaries', async (page) => 
   await eventually(async () => {
     const { alarms } = await page.evaluate(async () => (await fetch('../v1/alarms')).json());
     assert.ok(alarms.length > 0, 'the demonstration has lost a holder');
-    const [rotation, ...others] = await page.locator('.note.warning').allInnerTexts();
-    // The demonstration has revoked two machines, and started a rotation because of the other one.
-    assert.match(rotation, /rotate start --because-of gru-1\./);
     assert.deepEqual(
-      others,
+      await page.locator('.note.warning').allInnerTexts(),
       alarms.map((text) => text.replaceAll('`', '')),
     );
   });
@@ -201,6 +198,12 @@ flow('a restriction shows its effect first, and can be lifted', async (page) => 
   await button(page, 'Restrict…').waitFor();
 });
 
+flow('an upload that a revoked machine could open needs an acknowledgement', async (page) => {
+  await page.goto(demo.console);
+  await reach(page, link(page, 'Upload a certificate'));
+  await page.getByLabel('I accept that a revoked machine could open this key.').waitFor();
+});
+
 flow('a revocation that fails is reported, also after attempts to close its dialog', async (page) => {
   await open(page, 'Machines');
   const held = [];
@@ -216,8 +219,11 @@ flow('a revocation that fails is reported, also after attempts to close its dial
   await page.getByText('The authority does not answer').waitFor();
 });
 
-flow('a rotation is shown while it runs', async (page) => {
-  await open(page, 'Keys');
+flow('a rotation is shown while it runs, and ends the warning about a revoked machine', async (page) => {
+  for (const view of ['Overview', 'Keys']) {
+    await open(page, view);
+    await rotationNote(page).waitFor();
+  }
   // A machine that is stopped cannot fetch its key, so the rotation cannot end before the page has shown it.
   const { pid } = demo.processes.find(({ name }) => name === 'lhr edge');
   process.kill(pid, 'SIGSTOP');
@@ -234,16 +240,7 @@ flow('a rotation is shown while it runs', async (page) => {
   await shows(page.locator('.facts'), /ended/);
   assert.equal(await page.locator('.steps li:not(.done)').count(), 0);
   assert.equal(await page.locator('progress').count(), 0);
-});
-
-flow('a revoked machine has a warning until a rotation excludes it', async (page) => {
-  // The routine rotation of the last test was not enough.
-  for (const view of ['Overview', 'Keys']) {
-    await open(page, view);
-    await rotationNote(page).waitFor();
-  }
-  await cinnabar('rotate', 'start', '--because-of', 'iad-1');
-  await rotationNote(page).waitFor({ state: 'detached' });
+  await page.locator('.note.warning', { hasText: 'iad-1' }).waitFor({ state: 'detached' });
 });
 
 flow('a list that is too long to read has a warning', async (page) => {

@@ -138,7 +138,9 @@ fn all_is_well(desk: &Workstation, host: &str) {
     let upload = || {
         let (certificate, key) = desk.fixture.certificate(host, &[host], false);
         let add = ["cert", "add", ZONE, "--certificate", &certificate, "--key-file", &key, "--policy", POLICY];
-        desk.fixture.customer(&[&add[..], &["--acknowledge", "few-holders"]].concat()).ok()
+        desk.fixture
+            .customer(&[&add[..], &["--acknowledge", "few-holders", "--acknowledge", "revoked-machine"]].concat())
+            .ok()
     };
     eventually(READY_MAX, &format!("{host} is stored"), upload);
     for edge in desk.fixture.edges.iter().filter(|edge| edge.id != SPARE) {
@@ -268,8 +270,8 @@ fn revoked_machine(desk: &mut Workstation) {
     let id = output.lines().find(|line| line.contains(&format!(" {HOST}"))).and_then(|line| line.split("shop/").nth(1));
     let id = id.and_then(|rest| rest.split(' ').next()).unwrap_or_else(|| panic!("{HOST} is not listed:\n{output}"));
     desk.name("shop ID", &format!("shop {id}"));
-    // Only a few machines are left here.
-    desk.name("--key-file new.key", "--key-file new.key --acknowledge few-holders");
+    // Only a few machines are left here, and the drill leaves out the rotation.
+    desk.name("--key-file new.key", "--key-file new.key --acknowledge few-holders --acknowledge revoked-machine");
     let refused = eventually(READY_MAX, "the revoked machine serves nobody", || {
         desk.fixture.visitor().visit(HOST, desk.fixture.edge("fra").visitors).err()
     });

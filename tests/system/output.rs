@@ -231,7 +231,15 @@ const CASES: &[Case] = &[
     ),
     (
         "machine revoke --where region:EU --reason test --dry-run",
-        &[("index", ""), ("policies/id", ""), ("versions", ""), ("policies/machines", "")],
+        &[
+            ("index", ""),
+            ("policies/id", ""),
+            ("versions", ""),
+            ("policies/machines", ""),
+            ("unrotated", "could still open"),
+            ("rotation_under_way", ""),
+            ("held_back", ""),
+        ],
     ),
     ("secret rm shop alpha", &[INDEX, ("deleted", "deleted")]),
     ("dc list", &[]),

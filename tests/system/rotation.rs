@@ -92,8 +92,8 @@ fn status(network: &Network) -> Option<(u64, Json)> {
 /// Replaces the keys because of the stolen machine; returns the steps at which the authority was killed.
 fn replace_keys(network: &mut Network, visitors: &Visitors, id: &str) -> Vec<String> {
     let fixture = &network.edge.core;
-    fixture.operate(&["machine", "revoke", LOST, "--reason", "stolen"]).unwrap();
-    fixture.operate(&["rotate", "start", "--because-of", LOST]).unwrap();
+    let revoked = fixture.operate(&["machine", "revoke", LOST, "--reason", "stolen", "--rotate"]).unwrap();
+    assert_eq!(revoked["rotation_started"], 2, "{revoked}");
     fixture.operate(&["rotate", "exclude", &format!("{OFF}-1")]).unwrap();
     let refused = fixture.operate(&["rotate", "start"]).unwrap_err();
     assert_eq!(refused.code, Some(5), "one at a time: {refused}");
@@ -127,18 +127,24 @@ fn change(edge: &EdgeFixture, step: usize, id: &str) {
     let host = "changing.shop.example";
     let (certificate, key) = edge.certificate(&format!("changed{step}"), &[host], false);
     let replace = ["cert", "replace", ZONE, id, "--certificate", &certificate, "--key-file", &key];
-    edge.customer(&[&replace[..], &["--acknowledge", "few-holders"]].concat()).unwrap();
+    // Revoked machines have keys of both generations.
+    let risks = ["--acknowledge", "few-holders", "--acknowledge", "revoked-machine"];
+    edge.customer(&[&replace[..], &risks].concat()).unwrap();
     // A new policy in every step.
     let policy =
         ["country: DE", "country: NL", "country: FR", "dc: fra or dc: mad", "not dc: fra", "dc: ams", "dc: cdg"];
-    edge.upload(&format!("new{step}"), &[&format!("new{step}.shop.example")], false, policy[step % policy.len()]);
+    let (certificate, key) = edge.certificate(&format!("new{step}"), &[&format!("new{step}.shop.example")], false);
+    let add = ["cert", "add", ZONE, "--certificate", &certificate, "--key-file", &key];
+    edge.customer(&[&add[..], &["--policy", policy[step % policy.len()]], &risks].concat()).unwrap();
     match step {
         0 => {
             // The machine gets a key of each generation, and leaves again.
             let keys = Machine::enrol(&edge.core, NEW).keys(&edge.core).unwrap();
             let generations: Vec<Generation> = keys.iter().map(|key| key.generation).collect();
             assert_eq!(generations.len(), 2, "{generations:?}");
-            edge.core.operate(&["machine", "revoke", NEW, "--reason", "not needed"]).unwrap();
+            let revoke = ["machine", "revoke", NEW, "--reason", "not needed", "--rotate"];
+            let refused = edge.core.operate(&revoke).unwrap_err();
+            assert_eq!(refused.code, Some(5), "it is revoked, and needs another rotation: {refused}");
         }
         1 => drop(edge.core.operate(&["machine", "revoke", "mad-3", "--reason", "broken"]).unwrap()),
         _ => {}

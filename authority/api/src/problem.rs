@@ -130,6 +130,7 @@ codes! {
     RotationWaits "rotation-waits" 409 80_061 "The rotation waits for something",
     StillTrusted "still-trusted" 409 80_062 "The machine would get the same keys again",
     RotationSwitched "rotation-switched" 409 80_063 "The new generation is in use already",
+    RotationRequired "rotation-required" 409 80_064 "A revoked machine could open this key",
     // Operators.
     ApprovalNeeded "approval-needed" 403 80_070 "Other operators must approve this first",
     // The authority itself.

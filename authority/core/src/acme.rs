@@ -96,6 +96,10 @@ impl Acme {
         let mut challenges = Vec::new();
         let outcome = timeout(ACME_ATTEMPT_MAX, self.obtain(&attempt, &mut challenges)).await;
         let failure = outcome.unwrap_or_else(|_| Err("The CA did not issue the certificate in time.".to_owned())).err();
+        if failure.is_some() && self.uploads.is_delayed(zone, id) {
+            tracing::info!(%zone, %id, "an ACME order waits for the rotation after a revocation");
+            return self.uploads.end_attempt(&attempt, &challenges, failure.as_deref()).await.map(|()| false);
+        }
         metrics::acme_attempt(failure.is_none()).increment(1);
         match failure {
             None => tracing::info!(%zone, %id, "the ACME CA issued a certificate"),

@@ -45,6 +45,7 @@ pub use self::revoke::Selection;
 use self::revoke::{REVOKED_AT_ONCE_MAX, blast_radius, select};
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
+use crate::customers::policies::revocation::{announce, unrotated};
 use crate::customers::tokens::{self, ENROLMENT_MS, PresentedToken, Provisioner, TokenMaker, mint};
 use crate::digest::sha256;
 use crate::failpoint;
@@ -477,9 +478,13 @@ impl Machines {
             for id in left {
                 plan.put(Revoked { id: id.clone(), at_ms, reason: reason.to_owned() });
             }
+            if !plan.is_empty() {
+                announce(record_index, &mut plan);
+            }
             Ok::<_, Problem>((plan, ()))
         });
         revocation.index = written.await?.1;
+        revocation.unrotated = unrotated(&self.record_index(), &BTreeSet::new());
         revocation.machines.iter().for_each(|id| self.deps.reports.forget(id));
         Ok(revocation)
     }
@@ -638,7 +643,16 @@ fn plan_revocation(world: World<'_>, selection: &Selection) -> Result<Revocation
             Problem::new(Code::TooMany, detail).hint("Revoke them in parts, such as `country: RU and dc: led`.")
         );
     }
-    Ok(Revocation { machines, already, blast_radius, index: 0 })
+    let unrotated = unrotated(world.record_index, &machines);
+    Ok(Revocation {
+        machines,
+        already,
+        blast_radius,
+        index: 0,
+        unrotated,
+        rotation_started: None,
+        rotation_refused: None,
+    })
 }
 
 fn last_holders(data_center: &DataCenterId, effect: &Effect) -> Problem {

@@ -47,6 +47,8 @@ cinnabar_runtime::metric_names! {
     DRAINING = "cinnabar_authority_machines_draining", describe_gauge("Machines of drained data centers");
     CHANGED = "cinnabar_authority_machines_changed",
         describe_gauge("Machines whose key attributes differ from the inventory");
+    UNROTATED = "cinnabar_authority_machines_unrotated",
+        describe_gauge("Revoked machines whose attribute keys still open new policy keys");
     /// Messages to the webhook by `result` (`sent`, `failed`).
     WEBHOOK = "cinnabar_authority_webhook_total", describe_counter("Attempts to send a message to the webhook");
     ACME_ATTEMPTS = "cinnabar_authority_acme_attempts_total", describe_counter("Attempts to get a certificate by ACME");

@@ -17,6 +17,7 @@ mod tests;
 mod work;
 pub mod wrapping;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use self::progress::Observations;
 pub use self::progress::{Next, Progress};
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
+use crate::customers::policies::revocation::unrotated;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::{GenerationReports, Reports};
 use crate::issuer::{Access, Issuer};
@@ -172,6 +174,7 @@ impl Rotations {
             due_on: due::due_on(&record_index),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
+            unrotated: unrotated(&record_index, &BTreeSet::new()).machines,
         };
         drop(record_index);
         // `waits_for` names sealed keys already.
@@ -283,6 +286,7 @@ impl Rotations {
             due_on: due::due_on(record_index),
             restriction: record_index.rotations().restriction().map(Into::into),
             record_key: record_key_view(record_index.verifier().signers()),
+            unrotated: unrotated(record_index, &BTreeSet::new()).machines,
         })
     }
 

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use self::webhook::Notice;
 use crate::customers::accepted::slower;
 use crate::customers::expiry;
+use crate::customers::policies::revocation::unrotated;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{RoundTrips, latency};
 use crate::fleet::reports::Reports;
@@ -55,6 +56,7 @@ fn show(alarms: &Alarms) {
     gauge!(metrics::LOST_HOLDERS).set(alarms.weak as f64);
     gauge!(metrics::SILENT).set(alarms.silent as f64);
     gauge!(metrics::CHANGED).set(alarms.changed as f64);
+    gauge!(metrics::UNROTATED).set(alarms.unrotated.machines.len() as f64);
     gauge!(metrics::EXPIRING).set(alarms.ending.near as f64);
     gauge!(metrics::EXPIRED).set(alarms.ending.expired as f64);
 }
@@ -112,6 +114,7 @@ pub fn evaluate(
     alarms.policies.sort_by(|a, b| (a.holders, b.keys, &a.policy).cmp(&(b.holders, a.keys, &b.policy)));
     alarms.policies.truncate(POLICIES_NAMED_MAX);
     out_of_date(record_index, inventory, &mut alarms);
+    alarms.unrotated = unrotated(record_index, &BTreeSet::new());
     alarms
 }
 

@@ -180,6 +180,10 @@ impl Rejection {
                 let hint = "Widen the policy, or upload natively, where it can be acknowledged.";
                 serde_json::to_vec(&Envelope::refused(&problem.hint(hint)))
             }
+            Style::Cloudflare if problem.code() == Code::RotationRequired => {
+                let hint = "Send it again after the rotation, or upload natively, where it can be acknowledged.";
+                serde_json::to_vec(&Envelope::refused(&problem.hint(hint)))
+            }
             Style::Cloudflare => serde_json::to_vec(&Envelope::refused(&problem)),
         };
         said.unwrap_or_default()

@@ -89,8 +89,8 @@ pub(super) async fn deploy(request: Request) -> Reply<Deployed> {
 pub(super) async fn offer(request: Request) -> Reply<Offer> {
     let (zone, uploads) = (request.zone()?, request.api.uploads.clone());
     let dry_run = request.query.flag("dry_run")?;
-    let PrewrapRequest { certificate, policy, id, deploy: is_deployment } = request.json()?;
-    let upload = Upload { certificate, policy, dry_run, ..Upload::default() };
+    let PrewrapRequest { certificate, policy, id, deploy: is_deployment, acknowledge } = request.json()?;
+    let upload = Upload { certificate, policy, acknowledge, dry_run, ..Upload::default() };
     let replaces = match id {
         Some(_) if is_deployment => {
             return Err(Problem::new(Code::ExclusiveFields, "`id` and `deploy` exclude each other.").at("/deploy"));
@@ -104,7 +104,8 @@ pub(super) async fn offer(request: Request) -> Reply<Offer> {
 
 pub(super) async fn undo(request: Request) -> Reply<Undone> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    Answer::ok(&request.api.uploads.undo(&request.actor(), &zone, &id).await?)
+    let acknowledge = Vec::from_iter(request.query.get("acknowledge").map(str::to_owned));
+    Answer::ok(&request.api.uploads.undo(&request.actor(), &zone, &id, &acknowledge).await?)
 }
 
 pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {

@@ -7,12 +7,14 @@ use cinnabar_authority_api::http::{
     AttributeSchema, DataCenterList, DataCenterView, DrainRequest, Drained, EnrolRequest, Enrolled, LabelView,
     MachinePage, MachineToken, MachineTokenRequest, Network, Revocation, RevocationRequest, SchemaChecked, SchemaFile,
 };
+use cinnabar_authority_api::records::Because;
 use cinnabar_authority_api::schema::Label;
 use cinnabar_authority_api::{DataCenterId, MachineId, Schema};
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
+use crate::customers::policies::revocation::unrotated;
 use crate::input::fields::{missing, unknown};
 use crate::limits::UPSTREAMS_MAX;
 use crate::machines::Selection;
@@ -65,7 +67,11 @@ pub(super) async fn list(request: Request) -> Reply<MachinePage> {
 
 /// `POST /v1/machines:revoke`
 pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
-    let RevocationRequest { machines: ids, policy: filter, reason, dry_run } = request.json()?;
+    let RevocationRequest { machines: ids, policy: filter, reason, rotate, dry_run } = request.json()?;
+    if rotate && request.session.is_some() {
+        let problem = Problem::new(Code::Forbidden, "A session of the console cannot start a rotation.");
+        return Err(problem.at("/rotate").hint("Run `cinnabar machine revoke --rotate`."));
+    }
     let selection = match (ids.is_empty(), filter) {
         (false, None) => {
             let parsed = ids.iter().enumerate().map(|(n, id)| machine_id(id, format!("/machines/{n}")));
@@ -78,7 +84,23 @@ pub(super) async fn revoke(request: Request) -> Reply<Revocation> {
         }
         (true, None) => return Err(missing("machines")),
     };
-    Answer::ok(&request.api.machines()?.revoke(&request.actor(), &selection, &reason, dry_run).await?)
+    let mut revocation = request.api.machines()?.revoke(&request.actor(), &selection, &reason, dry_run).await?;
+    if rotate && !dry_run && !revocation.unrotated.needs_rotation.is_empty() {
+        let because = Because::Machines(revocation.unrotated.needs_rotation.clone());
+        let started = match request.api.admin() {
+            Ok(admin) => admin.rotations.start(&request.actor(), because, false).await,
+            Err(problem) => Err(problem),
+        };
+        match started {
+            Ok(status) => revocation.rotation_started = status.rotation.map(|rotation| rotation.generation),
+            Err(problem) => {
+                let reason = format!("{} {}", problem.detail(), problem.advice().unwrap_or_default());
+                revocation.rotation_refused = Some(reason.trim_end().to_owned());
+            }
+        }
+        revocation.unrotated = unrotated(&request.api.uploads.publisher.record_index().read(), &BTreeSet::new());
+    }
+    Answer::ok(&revocation)
 }
 
 /// `GET /v1/data_centers`

@@ -5,6 +5,7 @@ use cinnabar_authority_api::http::{PolicyCheck, PolicyRequest};
 use super::Request;
 use super::answers::{Answer, Reply};
 use super::callers::Caller;
+use crate::customers::policies::revocation::Waiver;
 use crate::customers::uploads::acknowledged;
 use crate::limits::DATA_CENTERS_MIN_DEFAULT;
 
@@ -27,6 +28,9 @@ pub(super) async fn check(request: Request) -> Reply<PolicyCheck> {
     let warnings = decision.warnings(least);
     let verdict = match decision.redundancy(least, acknowledged, "/policy") {
         Err(_) => "needs_acknowledgement",
+        Ok(()) if decision.is_open_to_revoked && Waiver::of(&acknowledge, None) == Waiver::None => {
+            "needs_acknowledgement"
+        }
         Ok(()) if warnings.is_empty() => "accepted",
         Ok(()) => "accepted_with_warnings",
     };

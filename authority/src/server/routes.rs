@@ -191,7 +191,7 @@ fn key_rows() -> Vec<Route> {
         route("DELETE", CERTIFICATE, CALLERS, certificates::delete),
         route("POST", DEPLOY, CALLERS, certificates::deploy).body().query(DRY_RUN).upload(),
         route("POST", "/v1/zones/{zone}/certificates:prewrap", CALLERS, certificates::offer).body().query(DRY_RUN),
-        route("POST", UNDO, CALLERS, certificates::undo),
+        route("POST", UNDO, CALLERS, certificates::undo).query(&["acknowledge"]),
         route("GET", "/v1/certificates", OPERATORS, certificates::list_all).query(EXPIRING),
         route("POST", REQUESTS, CALLERS, requests::create).body(),
         route("GET", REQUESTS, CALLERS, requests::list).query(PAGE),

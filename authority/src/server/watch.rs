@@ -1,17 +1,20 @@
 //! The operators' calls for alarms and canaries, and to reload the inventory.
 
+use std::collections::BTreeSet;
+
 use cinnabar_authority_api::http::{AlarmsAnswer, ReloadRequest, Reloaded, Shares};
 
 use super::answers::{Answer, Reply};
 use super::{Request, not_served};
 use crate::app::reload::reload;
-use crate::machines::changes::unrotated;
+use crate::customers::policies::revocation::unrotated;
 
 /// `GET /v1/alarms`
 pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
-    let found = request.api.watch.get().ok_or_else(not_served)?.alarms();
-    let unrotated = unrotated(&request.api.uploads.publisher.record_index().read());
-    Answer::ok(&AlarmsAnswer { alarms: found.lines(), unrotated, found })
+    let mut found = request.api.watch.get().ok_or_else(not_served)?.alarms();
+    // The last evaluation may be older than a revocation that the caller has just made.
+    found.unrotated = unrotated(&request.api.uploads.publisher.record_index().read(), &BTreeSet::new());
+    Answer::ok(&AlarmsAnswer { alarms: found.lines(), found })
 }
 
 /// `GET /v1/canaries`

@@ -24,7 +24,8 @@ const NOTICE_MAX: Duration = Duration::from_secs(30);
 fn upload(fixture: &Fixture, us: &Customer, host: &str) -> Result<String, Failed> {
     let (cert, key, _) = certificate(fixture, &[host], host);
     let args = ["cert", "add", "shop", "--certificate", &cert, "--key-file", &key, "--acknowledge", "few-holders"];
-    fixture.ask_as_customer(&args, &us.token)
+    // A machine is revoked, and no rotation follows.
+    fixture.ask_as_customer(&[&args[..], &["--acknowledge", "revoked-machine"]].concat(), &us.token)
 }
 
 /// Restores the store; without `with_authority` the authority is not informed yet.

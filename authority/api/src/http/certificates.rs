@@ -229,7 +229,7 @@ pub struct OrderView {
     pub next_order_ms: u64,
     /// Attempts that failed in a row.
     pub failures: u32,
-    /// The reason of the last failure.
+    /// The reason of the last failure, or of the wait for a rotation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

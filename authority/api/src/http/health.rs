@@ -15,8 +15,6 @@ use crate::{DataCenterId, MachineId, ZoneId};
 pub struct AlarmsAnswer {
     /// One sentence each.
     pub alarms: Vec<String>,
-    /// Revoked machines that need a rotation with `--because-of`; as many as one rotation allows.
-    pub unrotated: Vec<MachineId>,
     /// The counts behind the sentences.
     #[serde(flatten)]
     pub found: Alarms,
@@ -43,6 +41,9 @@ pub struct Alarms {
     pub unlisted: usize,
     /// Keys that machines may know but may no longer use.
     pub lost: LostAccess,
+    /// Revoked machines that still open new policy keys.
+    #[serde(flatten)]
+    pub unrotated: Unrotated,
     /// Customers' certificates that expire soon, and those that have expired.
     #[serde(flatten)]
     pub ending: ExpiryCounts,
@@ -62,7 +63,7 @@ impl Alarms {
 
     /// The sentences about machines.
     pub fn about_machines(&self) -> Vec<String> {
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.unrotated.line());
         if self.all_silent {
             lines.push("No machine reports to the authority.".to_owned());
         }
@@ -81,6 +82,54 @@ impl Alarms {
         }
         lines
     }
+}
+
+/// Revoked machines whose attribute keys still open new policy keys. Each list has at most as many as one rotation
+/// allows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Unrotated {
+    /// Revoked machines with a key of the active generation, or of the next one.
+    #[serde(rename = "unrotated")]
+    pub machines: Vec<MachineId>,
+    /// Those of them that no rotation under way locks out.
+    pub needs_rotation: Vec<MachineId>,
+    /// Is a rotation under way?
+    pub rotation_under_way: bool,
+    /// Certificates and secrets that stay under an earlier restriction, because it excludes these machines.
+    pub held_back: usize,
+}
+
+impl Unrotated {
+    /// The consequences and the next step, for operators; none if there is no such machine.
+    pub fn line(&self) -> Option<String> {
+        let machines = match self.machines.as_slice() {
+            [] => return None,
+            [machine] => format!("Revoked machine {machine}"),
+            all => format!("{} revoked machines", all.len()),
+        };
+        let command = rotation_because_of(&self.needs_rotation);
+        let next = match (self.needs_rotation.is_empty(), self.rotation_under_way) {
+            (true, _) => "The switch of the rotation under way ends this: see `cinnabar rotate status`.".to_owned(),
+            (false, true) => format!("This needs another rotation: when the present one has ended, run `{command}`."),
+            (false, false) => format!("Run `{command}`."),
+        };
+        let held = match self.held_back {
+            0 => String::new(),
+            keys => format!(" {} under an earlier restriction.", count(keys, "key stays", "keys stay")),
+        };
+        Some(format!(
+            "{machines} could still open new keys. Until a rotation, uploads under the affected policies are refused \
+             and ACME orders wait.{held} {next}"
+        ))
+    }
+}
+
+fn rotation_because_of(machines: &[MachineId]) -> String {
+    const START: &str = "cinnabar rotate start";
+    if machines.len() > ROTATION_MACHINES_MAX {
+        return format!("{START} --system-compromised");
+    }
+    machines.iter().fold(START.to_owned(), |command, machine| command + " --because-of " + machine.as_str())
 }
 
 /// A policy in use that lost holders: fewer data centers hold it than its zone wants or has accepted.
@@ -128,11 +177,7 @@ impl LostAccess {
     /// Command for the rotation that gives these policies new keys, and all machines keys with the attributes of the
     /// inventory.
     pub fn rotation(&self) -> String {
-        const START: &str = "cinnabar rotate start";
-        if self.because_of.len() > ROTATION_MACHINES_MAX {
-            return format!("{START} --system-compromised");
-        }
-        self.because_of.iter().fold(START.to_owned(), |command, machine| command + " --because-of " + machine.as_str())
+        rotation_because_of(&self.because_of)
     }
 }
 

@@ -116,6 +116,13 @@ pub struct Revocation {
     pub blast_radius: BlastRadius,
     /// Log index of the revocation; 0 for a dry run, and when there was nothing to do.
     pub index: u64,
+    /// All revoked machines that still open new policy keys afterwards.
+    #[serde(flatten)]
+    pub unrotated: super::Unrotated,
+    /// With `rotate`: the generation of the rotation that was started.
+    pub rotation_started: Option<u32>,
+    /// With `rotate`: the reason why a rotation that is needed did not start. The revocation stands.
+    pub rotation_refused: Option<String>,
 }
 
 /// Keys and secrets that machines could open. If the machines are not trusted, the customers must get new ones from

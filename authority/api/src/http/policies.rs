@@ -58,7 +58,7 @@ pub struct Placement {
 /// A warning to the customer about an accepted policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Warning {
-    /// Stable name: `few-holders`, `restricted`, `single-country`, `slow-region`.
+    /// Stable name: `few-holders`, `revoked-machine`, `restricted`, `single-country`, `slow-region`.
     pub code: String,
     /// `warning` or `info`.
     #[schemars(extend("enum" = ["warning", "info"]))]

@@ -31,7 +31,7 @@ pub struct UploadRequest {
     pub min_tls_version: Option<String>,
     /// Warnings to accept.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
     pub acknowledge: Vec<String>,
     /// The key, wrapped by its owner, in place of `private_key`.
     #[serde(default, deserialize_with = "object")]
@@ -79,6 +79,10 @@ pub struct PrewrapRequest {
     /// In place of `id`: the upload will be a deployment.
     #[serde(default)]
     pub deploy: bool,
+    /// Warnings to accept, as in the upload.
+    #[serde(default)]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
+    pub acknowledge: Vec<String>,
 }
 
 /// Requests that the authority creates a key pair.
@@ -94,7 +98,7 @@ pub struct KeyPairRequest {
     pub served_by: Option<String>,
     /// Warnings to accept.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
     pub acknowledge: Vec<String>,
     /// Gets and renews the certificate automatically.
     pub acme: Option<bool>,
@@ -114,7 +118,7 @@ pub struct SecretUpload {
     pub policy: Option<String>,
     /// Warnings to accept.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
     pub acknowledge: Vec<String>,
     /// The replaced secret may be known to others.
     #[serde(default)]
@@ -129,7 +133,7 @@ pub struct PolicyRequest {
     pub policy: Option<String>,
     /// Warnings to accept.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
     pub acknowledge: Vec<String>,
     /// Adds the route of each data center and the effect of each outage.
     #[serde(default)]
@@ -288,6 +292,9 @@ pub struct RevocationRequest {
     pub machines: Vec<String>,
     /// In place of `machines`: all machines that satisfy it.
     pub policy: Option<String>,
+    /// Also starts the rotation that locks them out. Not in a session of the console.
+    #[serde(default)]
+    pub rotate: bool,
     /// Checks everything and changes nothing.
     #[serde(default)]
     pub dry_run: bool,

@@ -26,6 +26,9 @@ pub struct RotationStatus {
     pub restriction: Option<RestrictionView>,
     /// The key that signs records.
     pub record_key: RecordKeyView,
+    /// Revoked machines whose attribute keys still open new policy keys.
+    #[serde(default)]
+    pub unrotated: Vec<MachineId>,
 }
 
 /// A rotation.

@@ -11,6 +11,7 @@ pub mod exposure;
 pub mod fleet;
 pub mod key;
 pub mod retirement;
+pub mod revocation;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use parking_lot::{Mutex, RwLock};
 use self::effective::{Effective, OwnPolicy, check_restriction};
 use self::fleet::Fleet;
 pub use self::key::{PolicyKey, has_room};
+use self::revocation::{REVOKED_MACHINE, RISK, RevokedKeys, Waiver};
 use crate::fleet::inventory::Inventory;
 use crate::fleet::losses::details;
 use crate::fleet::preview::RoundTrips;
@@ -52,6 +54,10 @@ pub struct Decision {
     pub id: PolicyId,
     /// The holders, and the consequences for redundancy and latency.
     pub preview: Preview,
+    /// Could a revoked machine open a new key under the effective policy?
+    pub is_open_to_revoked: bool,
+    /// The reason to wrap the secret even then.
+    pub waiver: Waiver,
     /// The restriction in force, in canonical form.
     restriction: Option<String>,
     /// Number of data centers that would hold the key without the restriction.
@@ -118,7 +124,9 @@ impl Policies {
         let (fleet, inventory) = (self.fleet()?, self.inventory.load());
         let compiled = fleet.compile_held(text, &self.cluster, &inventory);
         let compiled = compiled.map_err(|problem| Problem::of_policy(&problem, pointer))?;
-        fleet.decide(compiled, &self.cluster, &inventory, &self.measured.load())
+        let decision = fleet.decide(compiled, &self.cluster, &inventory, &self.measured.load())?;
+        let is_open_to_revoked = RevokedKeys::of(&self.record_index.read()).open(&decision.effective.policy);
+        Ok(Decision { is_open_to_revoked, ..decision })
     }
 
     /// Compiles a text, whether or not a machine satisfies it.
@@ -259,6 +267,9 @@ impl Decision {
         if count < usize::from(least) {
             let message = format!("{} {least} or more are advised.", few(count));
             warnings.push(Warning::new("few-holders", "warning", message, Vec::new()));
+        }
+        if self.is_open_to_revoked {
+            warnings.push(Warning::new(REVOKED_MACHINE, "warning", RISK.to_owned(), Vec::new()));
         }
         if let Some(restriction) = self.restriction.as_ref().filter(|_| count < self.own_count) {
             let message = format!(

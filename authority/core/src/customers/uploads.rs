@@ -24,6 +24,7 @@ use cinnabar_runtime::{Env, Rng};
 use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
+use crate::customers::policies::revocation::REVOKED_MACHINE;
 use crate::customers::policies::{Decision, Policies};
 use crate::limits::ENDED_PER_KEY;
 use crate::problem::{Code, Problem, internal, not_found};
@@ -162,11 +163,11 @@ impl Uploads {
 /// # Errors
 /// `invalid-field` for any other word.
 pub fn acknowledged(words: &[String]) -> Result<bool, Problem> {
-    if let Some(n) = words.iter().position(|word| word != FEW_HOLDERS) {
-        let detail = format!("Only \"{FEW_HOLDERS}\" can be acknowledged.");
+    if let Some(n) = words.iter().position(|word| word != FEW_HOLDERS && word != REVOKED_MACHINE) {
+        let detail = format!("Only \"{FEW_HOLDERS}\" and \"{REVOKED_MACHINE}\" can be acknowledged.");
         return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
     }
-    Ok(!words.is_empty())
+    Ok(words.iter().any(|word| word == FEW_HOLDERS))
 }
 
 fn check_quota(record_index: &RecordIndex, zone: &Zone) -> Result<(), Problem> {

@@ -11,8 +11,7 @@ use std::sync::Arc;
 
 use cinnabar_abe::PolicyId;
 use cinnabar_authority_api::http::{ChangedLabel, ChangedMachine, Changes, Effect, LostAccess, OpenCert};
-use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
-use cinnabar_authority_api::records::{Because, MachineState, Rotation};
+use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::schema::{Facts, Schema};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
 
@@ -77,24 +76,6 @@ pub fn compare<'a>(record_index: &'a RecordIndex, schema: &Schema, inventory: &'
         Some(AttributeDiff { id, machine, held: record_index.newest_words(machine), due })
     };
     record_index.trusted().filter_map(compared).collect()
-}
-
-/// Revoked machines that had keys, and that no later rotation excludes; as many as one rotation allows.
-pub fn unrotated(record_index: &RecordIndex) -> Vec<MachineId> {
-    let rotations: Vec<_> =
-        record_index.rotations().all().filter(|rotation| !record_index.is_cancelled(rotation)).collect();
-    let needs_rotation = |id: &&MachineId| {
-        let Some(newest) = record_index.ever_issued_in(id).map(|(generation, _)| generation).max() else {
-            return false;
-        };
-        let excludes = |rotation: &Rotation| match &rotation.because {
-            Because::Routine => false,
-            Because::Machines(machines) => machines.binary_search(id).is_ok(),
-            Because::Compromised => true,
-        };
-        !rotations.iter().any(|rotation| rotation.generation > newest && excludes(rotation))
-    };
-    record_index.revoked().keys().filter(needs_rotation).take(ROTATION_MACHINES_MAX).cloned().collect()
 }
 
 /// Finds keys that machines may know but may no longer use.

@@ -176,6 +176,9 @@ impl Follower {
                             record_index.refuse(key, &error.source, record.mod_index);
                         }
                     }
+                    if let Some(key) = &key {
+                        record_index.read_ahead(key, record.mod_index);
+                    }
                     seen.extend(key);
                 }
                 drop(record_index);
@@ -293,6 +296,7 @@ pub async fn apply(
     let mut record_index = record_index.write();
     for (key, found) in unknown.iter().zip(found) {
         let taken = if found.found {
+            record_index.read_ahead(key, found.mod_index);
             record_index.take(&key.to_bytes(), &found.value, found.mod_index).unwrap_or_else(|error| {
                 tracing::error!(%error, index, "a record in the store failed verification");
                 // A newer record is read again when its own entry comes: it may be signed by a key that is not known

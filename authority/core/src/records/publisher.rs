@@ -205,7 +205,9 @@ impl Draft {
             changes.push((key, if is_unknown { record_index.index() } else { standing.version }, sign));
         }
         for name in planned.rests_on {
-            conditions.push(Condition { key: Key::new(name.to_bytes())?, mod_index: record_index.written_at(&name) });
+            // With 0 the condition fails, and the change is planned again.
+            let mod_index = if record_index.is_ahead(&name) { 0 } else { record_index.written_at(&name) };
+            conditions.push(Condition { key: Key::new(name.to_bytes())?, mod_index });
         }
         // If edge nodes find a record with an older time after a restore, they take it for one of the replaced store.
         let history = record_index.standing(&RecordKey::History);

@@ -174,6 +174,8 @@ pub struct RecordIndex {
     followed: Option<u64>,
     /// Age of a policy key at which a rotation is due, in milliseconds.
     policy_key_max_age_ms: u64,
+    /// The newest entry that wrote a generation's record which the follower has read.
+    ahead: u64,
 }
 
 impl RecordIndex {
@@ -225,6 +227,7 @@ impl RecordIndex {
             readings: 0,
             followed: None,
             policy_key_max_age_ms: POLICY_KEY_MAX_AGE_MS_DEFAULT,
+            ahead: 0,
         }
     }
 
@@ -268,6 +271,18 @@ impl RecordIndex {
     /// needs its own entry.
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Notes that a record was read from the store, perhaps before the other records of its entry.
+    pub fn read_ahead(&mut self, key: &RecordKey, mod_index: u64) {
+        if key.kind() == Kind::System {
+            self.ahead = self.ahead.max(mod_index);
+        }
+    }
+
+    /// May this record be newer than the revocations that are known? Then no change may depend on it yet.
+    pub fn is_ahead(&self, key: &RecordKey) -> bool {
+        key.kind() == Kind::System && self.followed.is_some_and(|followed| followed < self.ahead)
     }
 
     /// Number of times that a whole store was read.

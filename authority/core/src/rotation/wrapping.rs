@@ -9,7 +9,8 @@
 //! asynchronous threads, and written in batches. No state is kept between two calls.
 //! Invariant: each batch is written only while its policy key is still the right one, and never over a record that
 //! changed since it was read. It does not count towards any zone's limits. The private half of an old policy key is in
-//! memory only while the secrets under it are wrapped again.
+//! memory only while the secrets under it are wrapped again. A secret keeps an earlier restriction while only that
+//! keeps it from a revoked machine; it still moves to each new generation, so no rotation waits for it.
 
 mod records;
 
@@ -34,6 +35,7 @@ use crate::audit::actions::record_action;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::policies::exposure::{Exposure, earlier_bounded};
 use crate::customers::policies::key::{KeyRequirements, NewKey, rest_on_rules};
+use crate::customers::policies::revocation::RevokedKeys;
 use crate::customers::uploads::Uploads;
 use crate::failpoint;
 use crate::issuer::{Issuer, OURSELVES};
@@ -72,6 +74,7 @@ impl Pending {
 struct Rules<'a> {
     record_index: &'a RecordIndex,
     exposure: Exposure,
+    revoked: RevokedKeys<'a>,
     /// Has an operator paused the rotation? Then only restrictions are enforced.
     paused: bool,
 }
@@ -79,11 +82,14 @@ struct Rules<'a> {
 impl<'a> Rules<'a> {
     fn new(record_index: &'a RecordIndex) -> Self {
         let paused = record_index.rotations().current().is_some_and(|rotation| rotation.paused);
-        Self { record_index, exposure: Exposure::of(record_index), paused }
+        Self { record_index, exposure: Exposure::of(record_index), revoked: RevokedKeys::of(record_index), paused }
     }
 
     /// The key to which secrets that are wrapped to `policy` should be wrapped; none if that key does not exist yet.
     fn right(&self, policy: &PolicyRef) -> Option<&'a PolicyInfo> {
+        if self.revoked.holds_back(policy) {
+            return self.exposure.usable(self.record_index, &policy.id.0);
+        }
         let rotations = self.record_index.rotations();
         let effective = rotations.effective(&rotations.own(&policy.id.0))?;
         self.exposure.usable(self.record_index, &effective)
@@ -192,15 +198,20 @@ impl Wrapping {
 
     /// Makes the next key of every policy in use that has no usable one. The system secret keys may be sealed.
     async fn renew(&self) -> Result<(), Problem> {
-        let wanted: Vec<OwnPolicy> = {
+        let wanted: Vec<(OwnPolicy, Option<Effective>)> = {
             let record_index = self.publisher().record_index().read();
             let rules = Rules::new(&record_index);
             let mut known = HashSet::new();
             let without = rules.to_do().filter(|(policy, _)| rules.right(policy).is_none());
-            let without = without.filter(|(policy, _)| known.insert(record_index.rotations().own(&policy.id.0)));
-            without.filter_map(|(policy, _)| OwnPolicy::of(&record_index, &policy)).collect()
+            let wanted = without.filter_map(|(policy, _)| {
+                let held =
+                    rules.revoked.holds_back(&policy).then(|| Effective::stored(&record_index, &policy)).flatten();
+                let id = held.as_ref().map_or_else(|| record_index.rotations().own(&policy.id.0), |held| held.id);
+                known.insert(id).then(|| OwnPolicy::of(&record_index, &policy)).flatten().map(|own| (own, held))
+            });
+            wanted.collect()
         };
-        let mut made = stream::iter(wanted).map(|own| self.make(own)).buffer_unordered(MINTED_AT_ONCE);
+        let mut made = stream::iter(wanted).map(|(own, held)| self.make(own, held)).buffer_unordered(MINTED_AT_ONCE);
         let (mut keys, mut bytes) = (Vec::new(), 0);
         while let Some(key) = made.next().await {
             let Some(key) = key? else { continue };
@@ -214,14 +225,14 @@ impl Wrapping {
         self.put_keys(&keys).await
     }
 
-    /// Makes a policy's next key; none for a policy that cannot have one.
-    async fn make(&self, own: OwnPolicy) -> Result<Option<NewKey>, Problem> {
+    /// Makes a policy's next key; none for a policy that cannot have one. `held` replaces the restriction in force.
+    async fn make(&self, own: OwnPolicy, held: Option<Effective>) -> Result<Option<NewKey>, Problem> {
         let made = self.uploads.blocking(move |uploads| {
             let (restriction, cluster) = {
                 let record_index = uploads.publisher.record_index().read();
                 (record_index.rotations().restriction().cloned(), &uploads.cluster)
             };
-            let policy = Effective::of(own, restriction.as_ref(), cluster)?;
+            let policy = held.map_or_else(|| Effective::of(own, restriction.as_ref(), cluster), Ok)?;
             let now_ms = uploads.env.clock.unix_ms();
             let next = KeyRequirements::of(&uploads.publisher.record_index().read(), &policy.id, now_ms)?;
             NewKey::make(&policy, next, cluster, &*uploads.env.rng)

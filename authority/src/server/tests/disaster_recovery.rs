@@ -398,7 +398,9 @@ async fn the_audit_log_lists_the_changes_a_restore_must_keep_and_those_it_loses(
     call("DELETE", "/v1/zones/other".to_owned(), json!({})).await;
     call("POST", "/v1/machines:revoke".to_owned(), json!({ "machines": ["fra-1"], "reason": "stolen" })).await;
     call("POST", "/v1/data_centers:drain".to_owned(), json!({ "data_center": "ams" })).await;
-    let made = world.shop("POST", "certificates", &upload(&["www.shop.example"])).await.json();
+    let mut body = upload(&["www.shop.example"]);
+    body["acknowledge"] = json!(["revoked-machine"]);
+    let made = world.shop("POST", "certificates", &body).await.json();
     let restrictions = Arc::new(Restrictions::new(world.api.uploads.clone()));
     restrictions.set("eve", "not country: IN", true, false).await.unwrap();
 

@@ -49,6 +49,9 @@ pub enum Cert {
         zone: String,
         /// The certificate's id.
         id: String,
+        /// Accept this warning: revoked-machine.
+        #[arg(long, value_name = "WARNING", value_parser = ["revoked-machine"])]
+        acknowledge: Option<String>,
     },
     /// Replace the certificate that a new one renews. A hook for certbot, lego and acme.sh, which name the files.
     Deploy {
@@ -122,7 +125,7 @@ pub struct Upload {
     /// The oldest TLS version that visitors may use; left out of a new certificate, 1.2.
     #[arg(long, value_name = "VERSION", value_parser = ["1.2", "1.3"])]
     min_tls_version: Option<String>,
-    /// Accept this warning: few-holders.
+    /// Accept this warning: few-holders, revoked-machine.
     #[arg(long, value_name = "WARNING")]
     acknowledge: Vec<String>,
     /// Check everything and store nothing.
@@ -163,7 +166,7 @@ pub enum Secret {
         /// The secret, any bytes; '-' is standard input.
         #[arg(long, value_name = "FILE")]
         file: Source,
-        /// Accept this warning: few-holders.
+        /// Accept this warning: few-holders, revoked-machine.
         #[arg(long, value_name = "WARNING")]
         acknowledge: Vec<String>,
         /// The old secret may be compromised, and this one is different.
@@ -292,8 +295,9 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
     match command {
         Cert::Add { zone, upload } => upload.store(at, &zone, None, false, format),
         Cert::Replace { zone, id, upload, compromised } => upload.store(at, &zone, Some(id), compromised, format),
-        Cert::Undo { zone, id } => {
-            let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo", path(&zone))) };
+        Cert::Undo { zone, id, acknowledge } => {
+            let query = acknowledge.map(|word| format!("?acknowledge={word}")).unwrap_or_default();
+            let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo{query}", path(&zone))) };
             at.show(&call, format, brought_back)
         }
         Cert::Deploy { zone, upload } => deploy::run(&zone, upload, at, format),

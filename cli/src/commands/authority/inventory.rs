@@ -18,9 +18,6 @@ use crate::commands::error::CliError;
 use crate::commands::people;
 use crate::commands::report::Format;
 
-/// Most machines that are named in a suggested command.
-const TYPED_MAX: usize = 5;
-
 /// `cinnabar machine ...`
 #[derive(Subcommand)]
 pub enum Machine {
@@ -31,7 +28,7 @@ pub enum Machine {
     },
     /// List machines, their issued attributes, and their state.
     List,
-    /// Revoke machines permanently, and show which keys they could open.
+    /// Revoke machines permanently, and show which keys they could open. Only a rotation makes their keys useless.
     Revoke {
         /// The machine.
         #[arg(required_unless_present = "filter")]
@@ -42,6 +39,9 @@ pub enum Machine {
         /// The reason; it is written into the record.
         #[arg(long)]
         reason: String,
+        /// Also start the rotation. Until its switch, uploads that these machines could open are refused.
+        #[arg(long)]
+        rotate: bool,
         /// Only show what would be revoked.
         #[arg(long)]
         dry_run: bool,
@@ -114,9 +114,14 @@ pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Resu
                 "address": machine.address,
             })
         }),
-        Machine::Revoke { id, filter, reason, dry_run } => {
-            let body = RevocationRequest { reason, machines: Vec::from_iter(id), policy: filter, dry_run };
-            at.show(&Call::post("/v1/machines:revoke", &body), format, |answer| revoked(answer, dry_run))
+        Machine::Revoke { id, filter, reason, rotate, dry_run } => {
+            let body = RevocationRequest { reason, machines: Vec::from_iter(id), policy: filter, rotate, dry_run };
+            let Some(answer) = at.call::<Revocation>(&Call::post("/v1/machines:revoke", &body))? else { return Ok(()) };
+            show_as(format, &answer, |answer| revoked(answer, dry_run) + &next_step(answer, rotate, dry_run))?;
+            answer.body.rotation_refused.as_ref().map_or(Ok(()), |reason| {
+                let reason = people::plain(reason);
+                Err(CliError::Conflict(format!("the machines are revoked, but no rotation has started. {reason}")))
+            })
         }
     }
 }
@@ -150,12 +155,21 @@ fn revoked(answer: &Revocation, dry_run: bool) -> String {
     out += &certificate_lines("certificate", certificates);
     out += &certificate_lines("replaced certificate", replaced);
     out.extend(secrets.iter().map(|secret| format!("  secret {}/{}\n", secret.zone, secret.name)));
-    let machines = Vec::from_iter(answer.machines.iter().chain(&answer.already));
-    let because = match machines.len() {
-        0..=TYPED_MAX => machines.iter().map(|id| format!(" --because-of {id}")).collect(),
-        _ => " --because-of MACHINE .., each of them".to_owned(),
+    out
+}
+
+/// The state of the rotation that a revocation needs, and what is refused until then.
+fn next_step(answer: &Revocation, rotate: bool, dry_run: bool) -> String {
+    let Some(line) = answer.unrotated.line() else {
+        return "No revoked machine has a key of the active generation: no rotation is needed.\n".to_owned();
     };
-    out + &format!("Lock their keys out of all that is stored: cinnabar rotate start{because}\n")
+    let would_start = rotate && !answer.unrotated.rotation_under_way;
+    match answer.rotation_started {
+        Some(generation) => format!("The rotation to generation {generation} has started.\n{line}\n"),
+        None if dry_run && would_start => "A rotation would start, if the system keys are unsealed.\n".to_owned(),
+        None if dry_run => format!("Afterwards: {line}\n"),
+        None => format!("{line}\n"),
+    }
 }
 
 fn certificate_lines(kind: &str, certificates: &[OpenCert]) -> String {
@@ -295,6 +309,7 @@ mod tests {
         let id = "c1".repeat(16);
         let answer = json!({
             "machines": ["fra-1"], "already": [], "index": 7,
+            "unrotated": ["fra-1"], "needs_rotation": ["fra-1"], "rotation_under_way": false, "held_back": 0,
             "blast_radius": {
                 "policies": [policy("country:DE"), policy("country:NL")],
                 "certificates": [{ "zone": "shop", "id": id, "hostnames": ["a.example", "b.example"] }],
@@ -305,17 +320,18 @@ mod tests {
         let text = "1 machine revoked: fra-1, entry 7\nThey could open keys under 2 policies:\n  country:DE\n  country:NL\n\
                     They may have read the keys of 2 certificates, and 1 secret. Replace these at their issuers:\n  \
                     certificate shop/c1  a.example, b.example\n  replaced certificate shop/c1  a.example\n  \
-                    secret shop/api\n\
-                    Lock their keys out of all that is stored: cinnabar rotate start --because-of fra-1\n";
+                    secret shop/api\n";
         assert_eq!(revoked(&typed(&answer), false), text.replace("c1", &id));
-        let harmless =
-            json!({ "machines": [], "already": ["fra-1"], "blast_radius": BlastRadius::default(), "index": 0 });
+        let answer: Revocation = typed(&answer);
+        let next = next_step(&answer, false, false);
+        assert!(next.contains("are refused") && next.ends_with("`cinnabar rotate start --because-of fra-1`.\n"));
+        let (machines, already, blast_radius) = ([].into(), answer.machines.clone(), BlastRadius::default());
+        let harmless = Revocation { machines, already, blast_radius, index: 0, ..answer.clone() };
         let text = "0 machines revoked\nrevoked before: fra-1\nThey could open no stored key.\n";
-        assert_eq!(revoked(&typed(&harmless), false), text);
+        assert_eq!(revoked(&harmless, false), text);
         let secrets = json!([{ "zone": "shop", "name": "api" }]);
         let radius = json!({ "policies": [], "certificates": [], "replaced_certificates": [], "secrets": secrets });
-        let ended = json!({ "machines": ["fra-1"], "already": [], "blast_radius": radius, "index": 0 });
-        let text = revoked(&typed(&ended), false);
+        let text = revoked(&Revocation { blast_radius: typed(&radius), ..answer }, false);
         assert!(text.contains("  secret shop/api\n") && !text.contains("no stored key"), "{text}");
     }
 

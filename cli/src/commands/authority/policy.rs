@@ -68,7 +68,9 @@ pub fn preview(policy: &str, placement: &Placement, check: Option<&PolicyCheck>)
         (false, _) => "Survives no loss of a data center\n",
     };
     if check.is_some_and(|check| check.verdict == "needs_acknowledgement") {
-        out += "Refused  unless you add --acknowledge few-holders when you store a key\n";
+        let risks = placement.warnings.iter().filter(|warning| warning.severity == "warning");
+        let options: Vec<_> = risks.map(|warning| format!("--acknowledge {}", people::plain(&warning.code))).collect();
+        out += &format!("Refused  unless you add {} when you store a key\n", options.join(" "));
     }
     if check.is_some_and(|check| check.matches_new_data_centers) {
         out += "Later    new data centers like these will hold the key, too\n";

@@ -89,7 +89,8 @@ impl Prewrap {
             return Err(CliError::Usage(message.to_owned()));
         }
         let (certificate, policy, id) = (body.certificate.clone(), body.policy.clone(), target.offer.id.clone());
-        let question = PrewrapRequest { certificate, policy, id, deploy: target.offer.deploy };
+        let (deploy, acknowledge) = (target.offer.deploy, body.acknowledge.clone());
+        let question = PrewrapRequest { certificate, policy, id, deploy, acknowledge };
         let question = Call::post(format!("/v1/zones/{zone}/certificates:prewrap{query}"), &question);
         let mut offers = 0;
         loop {

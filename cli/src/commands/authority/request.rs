@@ -32,7 +32,7 @@ pub struct Request {
     /// The key pair is for this stored certificate; omitted options keep their values.
     #[arg(long, value_name = "ID")]
     replaces: Option<String>,
-    /// Accept this warning: few-holders.
+    /// Accept this warning: few-holders, revoked-machine.
     #[arg(long, value_name = "WARNING")]
     acknowledge: Vec<String>,
     /// Write the certificate signing request to this file instead of printing it.

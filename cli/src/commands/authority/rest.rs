@@ -394,6 +394,7 @@ impl Rejection {
     pub fn text(&self) -> String {
         let hint = match self.code() {
             "few-holders" => "widen the policy, or add --acknowledge few-holders",
+            "rotation-required" => "store a new key after the rotation, or add --acknowledge revoked-machine",
             "certificate-stored" => "`cinnabar cert replace` with that id changes it",
             "key-required" if self.problem["pointer"] == "/private_key" => {
                 "add --key-file with the certificate's key, or get a new key with `cinnabar cert request --replaces`"

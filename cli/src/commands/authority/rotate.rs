@@ -216,6 +216,9 @@ fn text(answer: &RotationStatus) -> String {
     let mut out = format!("generation {} is in use\n", answer.generation);
     out.extend(answer.rotation.as_ref().map(progress));
     out.extend(due(answer));
+    if !answer.unrotated.is_empty() {
+        out += &format!("revoked, and not locked out yet: {}; see `cinnabar status`\n", names(&answer.unrotated));
+    }
     out + &record_key(&answer.record_key) + &super::restrict::in_force(answer.restriction.as_ref())
 }
 

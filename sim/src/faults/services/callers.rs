@@ -331,7 +331,7 @@ impl Shared {
             "certificate": params.signed_by(&key, &self.issuer)?.pem(),
             "private_key": key.serialize_pem(),
             "policy": POLICIES[policy],
-            "acknowledge": ["few-holders"],
+            "acknowledge": ["few-holders", "revoked-machine"],
         });
         Ok((spki_sha256, body))
     }

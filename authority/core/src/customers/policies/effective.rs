@@ -101,6 +101,15 @@ impl Effective {
         Ok(Self { id: narrower, own: id, policy, text, canonical: shown, schema, narrowed: Some(narrowed) })
     }
 
+    /// The policy of a stored key, whatever restriction is in force; none if the key's record is missing.
+    pub fn stored(record_index: &RecordIndex, key: &PolicyRef) -> Option<Self> {
+        let info = record_index.policy(key)?;
+        let (text, canonical, schema) = (info.record.text.clone(), info.record.canonical.clone(), info.record.schema);
+        let (id, own) = (key.id.0, record_index.rotations().own(&key.id.0));
+        // The store has its `narrowed/` record already.
+        Some(Self { id, own, policy: info.policy()?.clone(), text, canonical, schema, narrowed: None })
+    }
+
     /// The id of the restriction's policy; none without a restriction.
     pub fn restriction(&self) -> Option<PolicyId> {
         self.narrowed.as_ref().map(|narrowed| narrowed.by.0)

@@ -5,7 +5,7 @@
 //! older generation, under a policy that one of the machines could ever open. After any rotation, nothing new is
 //! wrapped to a key of an older generation.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, PolicyId};
@@ -43,6 +43,21 @@ impl Loss {
         Some(Self { since: rotation.generation, sets })
     }
 
+    /// The losses of revoked machines that a rotation has locked out, also one that did not name them.
+    fn revoked(record_index: &RecordIndex) -> Vec<Self> {
+        let active = record_index.active_system().map(|system| system.generation);
+        let (mut known, mut losses) = (HashSet::new(), BTreeMap::<Generation, Vec<Arc<Attributes>>>::new());
+        for id in record_index.revoked().keys() {
+            let newest = record_index.ever_issued_in(id).map(|(generation, _)| generation).max();
+            let Some(since) = newest.and_then(Generation::next).filter(|since| Some(*since) <= active) else {
+                continue;
+            };
+            let sets = record_index.ever_issued(id).filter(|set| known.insert((since, Arc::as_ptr(set))));
+            losses.entry(since).or_default().extend(sets.cloned());
+        }
+        losses.into_iter().map(|(since, sets)| Self { since, sets: Some(sets) }).collect()
+    }
+
     /// Could one of the lost machines ever open this policy?
     fn covers(&self, key: &PolicyInfo) -> bool {
         let opens = |sets: &Vec<Arc<Attributes>>| {
@@ -61,7 +76,12 @@ impl Exposure {
         let switched = record_index.systems().values().filter(|system| system.state >= State::Active);
         let rotations = switched.filter_map(|system| record_index.rotations().of(system.generation));
         let rotations = rotations.filter(|rotation| !record_index.is_cancelled(rotation));
-        Self(rotations.filter_map(|rotation| Loss::of(record_index, rotation)).collect())
+        Self(
+            rotations
+                .filter_map(|rotation| Loss::of(record_index, rotation))
+                .chain(Loss::revoked(record_index))
+                .collect(),
+        )
     }
 
     /// Could an unauthorised party know this key?

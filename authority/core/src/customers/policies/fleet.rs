@@ -16,6 +16,7 @@ use cinnabar_runtime::ClusterId;
 
 use super::Decision;
 use super::effective::{Effective, OwnPolicy};
+use super::revocation::Waiver;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{RoundTrips, live_sets, preview, regions};
 use crate::problem::{Code, Problem};
@@ -118,7 +119,17 @@ impl Fleet {
         let preview = self.preview(&effective.policy, inventory, measured);
         let own_count = if effective.narrowed.is_none() { preview.holders.count } else { self.count(&compiled.policy) };
         let restriction = self.restriction.as_ref().map(|restriction| restriction.canonical.clone());
-        Ok(Decision { id: effective.id, compiled, effective, preview, restriction, own_count })
+        let (is_open_to_revoked, waiver) = (false, Waiver::None);
+        Ok(Decision {
+            id: effective.id,
+            compiled,
+            effective,
+            preview,
+            is_open_to_revoked,
+            waiver,
+            restriction,
+            own_count,
+        })
     }
 
     /// The holders of keys under a policy, and the consequences for redundancy and latency.

@@ -22,6 +22,7 @@ use cinnabar_runtime::{ClusterId, Rng};
 
 use super::effective::Effective;
 use super::exposure::Exposure;
+use super::revocation::{RevokedKeys, Waiver};
 use super::{Decision, Policies};
 use crate::limits::{ENDED_BYTES_PER_POLICY, ENDED_KEY_BYTES, KEYS_PER_POLICY, ZONE_POLICIES_MIN};
 use crate::problem::{Code, Problem, internal};
@@ -36,6 +37,7 @@ pub struct PolicyKey {
     /// The certificate or secret that will be wrapped to it.
     user: RecordKey,
     policy: Effective,
+    waiver: Waiver,
     /// None if the store already has the key.
     new: Option<NewKey>,
 }
@@ -45,13 +47,14 @@ impl Policies {
     /// Encrypting takes milliseconds per condition.
     ///
     /// # Errors
-    /// `quota`; `unavailable` without a generation that encrypts; `internal` when the cryptography fails.
+    /// `rotation-required`, `quota`; `unavailable` without a generation that encrypts; `internal`.
     pub fn key(&self, zone: &Zone, user: RecordKey, decision: &Decision, now_ms: u64) -> Result<PolicyKey, Problem> {
-        let policy = decision.effective.clone();
+        let (policy, waiver) = (decision.effective.clone(), decision.waiver);
         let next = {
             let record_index = self.record_index.read();
+            RevokedKeys::of(&record_index).check(&policy.policy, &zone.id, waiver)?;
             if Exposure::of(&record_index).usable(&record_index, &policy.id).is_some() {
-                return Ok(PolicyKey { user, policy, new: None });
+                return Ok(PolicyKey { user, policy, waiver, new: None });
             }
             // Checked again when the key is stored. This first check saves the processor time for a zone that has
             // reached its limit.
@@ -59,7 +62,7 @@ impl Policies {
             KeyRequirements::of(&record_index, &policy.id, now_ms)?
         };
         let new = Some(NewKey::make(&policy, next, &self.cluster, &*self.rng)?);
-        Ok(PolicyKey { user, policy, new })
+        Ok(PolicyKey { user, policy, waiver, new })
     }
 }
 
@@ -69,7 +72,7 @@ impl PolicyKey {
     /// policy's versions have changed.
     ///
     /// # Errors
-    /// `quota`.
+    /// `rotation-required`, `quota`.
     pub fn settle(
         &self,
         record_index: &RecordIndex,
@@ -80,6 +83,7 @@ impl PolicyKey {
         if record_index.rotations().restriction_id() != self.policy.restriction() {
             return Ok(None);
         }
+        RevokedKeys::of(record_index).check(&self.policy.policy, &zone.id, self.waiver)?;
         let usable = Exposure::of(record_index).usable(record_index, &self.policy.id);
         let record = if let Some(key) = usable {
             if !used(record_index, &zone.id).contains_key(&self.policy.own) {
@@ -101,7 +105,8 @@ impl PolicyKey {
     }
 }
 
-/// Adds the conditions that the restriction and the active generation are still those of the record index.
+/// Adds the conditions that the restriction, the active generation and, with it, the revoked machines are still those
+/// of the record index.
 pub fn rest_on_rules(record_index: &RecordIndex, plan: &mut Plan) {
     plan.rest_on(RecordKey::Restriction);
     if let Some(system) = record_index.active_system() {

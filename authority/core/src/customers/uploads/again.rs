@@ -51,9 +51,10 @@ impl Uploads {
         user: RecordKey,
         decision: &mut Decision,
     ) -> Result<PolicyKey, Problem> {
-        let (zone, text) = (zone.clone(), decision.compiled.text.clone());
+        let (zone, text, waiver) = (zone.clone(), decision.compiled.text.clone(), decision.waiver);
         let decided = self.blocking(move |this| {
-            let decision = this.policies.decide(&text, "/policy")?;
+            let mut decision = this.policies.decide(&text, "/policy")?;
+            decision.waiver = waiver;
             let key = this.policies.key(&zone, user, &decision, this.env.clock.unix_ms())?;
             Ok((decision, key))
         });

@@ -30,6 +30,7 @@ use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
+use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, PolicyKey, shown};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked, LeafSummary};
@@ -100,7 +101,8 @@ impl Uploads {
         self.check_names(zone, &checked.hostnames)?;
         let tls = changed_tls(TlsOptions::default(), upload);
         let key_server = key_servers::check(upload, &zone.id, id, &mut checked, now_s)?;
-        let decision = self.decide(zone, upload, policy)?;
+        let mut decision = self.decide(zone, upload, policy)?;
+        decision.waiver = Waiver::of(&upload.acknowledge, key_server.is_none().then_some(checked.spki_sha256));
         let prewrapped = self.check_prewrapped(upload, &zone.id, id, &checked, &decision)?;
         let served_by = upload.served_by.as_deref().filter(|text| !text.trim().is_empty());
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;

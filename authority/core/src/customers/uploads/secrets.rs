@@ -13,6 +13,7 @@ use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_bounded;
+use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, PolicyKey};
 use crate::problem::{Problem, not_found};
 use crate::records::publisher::{Plan, TRIES_MAX};
@@ -35,7 +36,8 @@ impl Uploads {
         let is_other = upload.compromised;
         let ready = self.blocking(move |this| {
             let policy = upload.policy.clone().unwrap_or_default();
-            let decision = this.decide(&owner, &upload, &policy)?;
+            let mut decision = this.decide(&owner, &upload, &policy)?;
+            decision.waiver = Waiver::of(&upload.acknowledge, None);
             let key = this.policies.key(&owner, user, &decision, this.env.clock.unix_ms())?;
             Ok((decision, key))
         });

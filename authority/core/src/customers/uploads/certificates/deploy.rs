@@ -56,7 +56,7 @@ impl Uploads {
                 if upload.policy.is_none() {
                     // The owner already knows that few data centers hold the key. If the renewal failed because of it,
                     // the certificate would expire.
-                    upload.acknowledge = vec![FEW_HOLDERS.to_owned()];
+                    upload.acknowledge.push(FEW_HOLDERS.to_owned());
                 }
                 Ok(Deployed::new(Outcome::Replaced, self.replace(actor, zone, &id, upload).await?))
             }

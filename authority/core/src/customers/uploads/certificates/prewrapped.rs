@@ -21,8 +21,9 @@ use super::to_pem;
 use crate::audit::actions::record_action;
 use crate::customers::policies::Decision;
 use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::revocation::Waiver;
 use crate::customers::uploads::again::contended;
-use crate::customers::uploads::{Upload, Uploads, check_quota};
+use crate::customers::uploads::{Upload, Uploads, acknowledged, check_quota};
 use crate::digest::sha256;
 use crate::input::certificate::{self, Checked};
 use crate::limits::PRIVATE_KEY_BYTES_MAX;
@@ -115,7 +116,8 @@ impl Uploads {
         upload: Upload,
     ) -> Result<Offer, Problem> {
         let zone = self.zone(zone)?;
-        let Upload { mut certificate, mut policy, dry_run, .. } = upload;
+        let Upload { mut certificate, mut policy, acknowledge, dry_run, .. } = upload;
+        acknowledged(&acknowledge)?;
         let mut seed = [0; 16];
         self.env.rng.fill(&mut seed).map_err(|error| internal("no randomness", &error))?;
         let prefix = if dry_run { DRY } else { "" };
@@ -138,6 +140,7 @@ impl Uploads {
             Ok((checked, this.policies.decide(&policy.unwrap_or_default(), "/policy")?))
         });
         let (checked, mut decision) = checked.await?;
+        decision.waiver = Waiver::of(&acknowledge, Some(checked.spki_sha256));
         for _ in 0..TRIES_MAX {
             let key = self.decide_again(&zone, RecordKey::Cert(zone.id.clone(), id.clone()), &mut decision).await?;
             let settle = |record_index: &RecordIndex| {

@@ -26,6 +26,7 @@ use super::undo::may_be_known;
 use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, shown};
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
@@ -62,6 +63,7 @@ struct Draft {
     served_by: Option<CompiledPolicy>,
     /// Are few holders accepted?
     is_acknowledged: bool,
+    waiver: Waiver,
 }
 
 /// Further checks and records of the log entry that stores a request.
@@ -109,7 +111,7 @@ impl Uploads {
 
     async fn draft(self: &Arc<Self>, zone: &ZoneId, new: NewRequest) -> Result<Draft, Problem> {
         let NewRequest { hostnames, policy, served_by, acknowledge, replaces, .. } = new;
-        let is_acknowledged = acknowledged(&acknowledge)?;
+        let (is_acknowledged, waiver) = (acknowledged(&acknowledge)?, Waiver::of(&acknowledge, None));
         if let Some(id) = replaces {
             if served_by.is_some() {
                 let detail = "`served_by` and `replaces` exclude each other.";
@@ -119,7 +121,7 @@ impl Uploads {
             let old = self.cert(zone, &id).await.map_err(|problem| problem.at("/replaces"))?.content;
             let hostnames = if hostnames.is_empty() { old.hostnames } else { hostnames };
             let policy = policy.unwrap_or(old.policy_text);
-            return Ok(Draft { id, hostnames, policy, served_by: None, is_acknowledged });
+            return Ok(Draft { id, hostnames, policy, served_by: None, is_acknowledged, waiver });
         }
         if hostnames.is_empty() {
             return Err(Problem::new(Code::MissingField, "`hostnames` is missing.").at("/hostnames"));
@@ -129,7 +131,14 @@ impl Uploads {
         let id = hex::encode(id).parse::<CertId>().map_err(|error| internal("an id", &error))?;
         let served_by = served_by.filter(|text| !text.trim().is_empty());
         let served_by = self.blocking(move |this| served_by.map(|text| this.policies.served_by(&text)).transpose());
-        Ok(Draft { id, hostnames, policy: policy.unwrap_or_default(), served_by: served_by.await?, is_acknowledged })
+        Ok(Draft {
+            id,
+            hostnames,
+            policy: policy.unwrap_or_default(),
+            served_by: served_by.await?,
+            is_acknowledged,
+            waiver,
+        })
     }
 
     /// Makes the key pair and writes its record, in place of an earlier one of this id.
@@ -145,7 +154,8 @@ impl Uploads {
         check_names(zone, &draft.hostnames)?;
         let owner = zone.clone();
         let made = self.blocking(move |this| {
-            let (decision, now_ms) = (this.policies.decide(&draft.policy, "/policy")?, this.env.clock.unix_ms());
+            let (mut decision, now_ms) = (this.policies.decide(&draft.policy, "/policy")?, this.env.clock.unix_ms());
+            decision.waiver = draft.waiver;
             decision.redundancy(owner.limits.data_centers_min, draft.is_acknowledged, "/policy")?;
             let pair = key_pair::make(&draft.hostnames)?;
             let fresh = CertRequest {

@@ -20,7 +20,9 @@ use crate::audit::actions::record_action;
 use crate::customers::expiry;
 use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::{Exposure, earlier};
+use crate::customers::policies::revocation::RevokedKeys;
 use crate::customers::policies::{OF_NO_POLICY, has_room};
+use crate::customers::uploads::acknowledged;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::input::certificate::validity;
 use crate::limits::{COMPARED_SETS_MAX, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
@@ -208,8 +210,15 @@ impl Uploads {
     ///
     /// # Errors
     /// `not-found` if there is none that can be brought back; `hostname-outside-zone` if the zone no longer owns one of
-    /// its names; `quota`, `conflict`, `unavailable`.
-    pub async fn undo(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<Undone, Problem> {
+    /// its names; `rotation-required`, `quota`, `conflict`, `unavailable`.
+    pub async fn undo(
+        &self,
+        actor: &str,
+        zone: &ZoneId,
+        id: &CertId,
+        acknowledge: &[String],
+    ) -> Result<Undone, Problem> {
+        acknowledged(acknowledge)?;
         let key = RecordKey::Cert(zone.clone(), id.clone());
         if !self.publisher.record_index().read().standing(&key).live {
             return Err(not_found("certificate"));
@@ -223,7 +232,9 @@ impl Uploads {
                 if record_index.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
                     return Err(Unwritten::Outdated);
                 }
-                Ok((self.bring_back(record_index, cert.clone(), self.env.clock.unix_ms())?, ()))
+                let mut plan = self.bring_back(record_index, cert.clone(), self.env.clock.unix_ms())?;
+                RevokedKeys::of(record_index).check_return(&mut plan, &cert, acknowledge)?;
+                Ok((plan, ()))
             });
             match written.await {
                 Ok((_, index)) => return Ok(Undone { certificate: self.get(zone, id).await?, index }),

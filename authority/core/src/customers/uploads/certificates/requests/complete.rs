@@ -15,6 +15,7 @@ use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 use super::orders::{self, Attempt};
 use super::{is_unusable, joined};
 use crate::audit::actions::record_action;
+use crate::customers::policies::revocation::{RevokedKeys, Waiver};
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::customers::uploads::certificates::standing::{fresh, same};
@@ -35,6 +36,14 @@ struct Completion {
     /// Version of the request's record.
     version: u64,
     old: Option<StoredCert>,
+    waiver: Waiver,
+}
+
+impl Completion {
+    /// Refuses a key that a revoked machine may know, unless its owner accepts that.
+    fn check_revoked(&self, revoked: &RevokedKeys<'_>) -> Result<(), Problem> {
+        if self.waiver == Waiver::Acknowledged { Ok(()) } else { revoked.check_request(&self.request) }
+    }
 }
 
 impl Uploads {
@@ -97,12 +106,13 @@ impl Uploads {
         actor: &str,
         zone: &ZoneId,
         id: &CertId,
-        upload: Upload,
+        mut upload: Upload,
         attempt: Option<&Attempt>,
     ) -> Result<Uploaded, Problem> {
         let zone = self.zone(zone)?;
         // The owner accepted the holders with the request.
-        let upload = Arc::new(Upload { acknowledge: vec![FEW_HOLDERS.to_owned()], ..upload });
+        upload.acknowledge.push(FEW_HOLDERS.to_owned());
+        let upload = Arc::new(upload);
         for n in 0..TRIES_MAX {
             let (request, version) = self.waiting(&zone.id, id).await?.ok_or_else(|| not_found("request"))?;
             // A certificate that was deleted in the meantime is not found, and does not come back.
@@ -119,7 +129,9 @@ impl Uploads {
                     old.may_return = this.may_return(&sent, &old.content, &ready)?;
                 }
                 let cert = certificate_of(&request, &sent, &ready, old.as_ref(), this.env.clock.unix_ms());
-                Ok((Completion { cert, request, version, old }, ready))
+                let completion = Completion { cert, request, version, old, waiver: ready.decision.waiver };
+                completion.check_revoked(&RevokedKeys::of(&this.publisher.record_index().read()))?;
+                Ok((completion, ready))
             });
             let (completion, ready) = checked.await?;
             let before = completion.old.as_ref().map(|old| old.content.policy);
@@ -163,9 +175,10 @@ impl Uploads {
     fn plan_completion(
         &self,
         record_index: &RecordIndex,
-        Completion { cert, request, version, old }: &Completion,
+        completion: &Completion,
         attempt: Option<&Attempt>,
     ) -> Result<Plan, Unwritten> {
+        let Completion { cert, request, version, old, .. } = completion;
         let (mut plan, mut cert, now_ms) = (Plan::new(), cert.clone(), self.env.clock.unix_ms());
         let owner = record_index.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
         let versions = (record_index.standing(&request.key()).version, record_index.standing(&cert.key()).version);
@@ -176,6 +189,9 @@ impl Uploads {
             let detail = "The private key of this request is lost, or a lost machine may know it.";
             return Err(Problem::new(Code::KeyRequired, detail).hint("Make a new request.").into());
         }
+        let revoked = RevokedKeys::of(record_index);
+        completion.check_revoked(&revoked)?;
+        revoked.rest_on(&mut plan);
         self.check_names(owner, &cert.hostnames)?;
         check_room(record_index, &cert)?;
         let is_remote = key_servers::is_registered(record_index, &cert.zone, &cert.id);

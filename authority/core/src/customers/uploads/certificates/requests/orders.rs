@@ -15,6 +15,7 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 use super::{Draft, is_unusable, joined, rest_on_cert};
 use crate::audit::actions::record_action;
 use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::revocation::{RISK, RevokedKeys, Waiver};
 use crate::customers::uploads::certificates::key_servers;
 use crate::customers::uploads::certificates::undo::may_be_known;
 use crate::customers::uploads::{Uploads, check_ended};
@@ -83,6 +84,15 @@ fn needed_ms(record_index: &RecordIndex, exposure: &Exposure, order: &Order) -> 
     Some(if may_be_known(record_index, exposure, &cert.policy, &cert.earlier) { 0 } else { due_ms })
 }
 
+/// Does an order wait for a rotation, because a revoked machine could open its key?
+fn is_delayed(record_index: &RecordIndex, revoked: &RevokedKeys<'_>, order: &Order) -> bool {
+    let name = (order.zone.clone(), order.id.clone());
+    match record_index.requests().waiting.get(&name).filter(|_| order.is_requested) {
+        Some(info) => revoked.delay(&info.policy, Some((&RecordKey::Request(name.0, name.1), info.created_ms))),
+        None => record_index.certs().get(&name).is_some_and(|cert| revoked.delay(&cert.policy, None)),
+    }
+}
+
 /// The end of two thirds of a certificate's lifetime, in milliseconds since 1970.
 pub(super) fn renewal_ms(first_s: u64, last_s: u64) -> u64 {
     (last_s - last_s.saturating_sub(first_s) / 3).saturating_mul(1000)
@@ -99,15 +109,18 @@ impl Uploads {
         let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
         let order = order_in(&record_index, zone, id)?;
         let needed_ms = needed_ms(&record_index, &Exposure::of(&record_index), order)?;
+        let waits = needed_ms <= now_ms && is_delayed(&record_index, &RevokedKeys::of(&record_index), order);
         let state = match order {
             Order { is_running: true, .. } if !is_free(order, now_ms) => "ordering",
+            _ if waits => "waiting",
             // Also after the request has expired: what the owner asked for did not happen.
             Order { is_requested: true, failures: 1.., .. } => "failed",
             _ if now_ms < needed_ms => "issued",
             Order { failures: 0, .. } => "waiting",
             _ => "failed",
         };
-        let problem = Some(order.problem.clone()).filter(|problem| !problem.is_empty());
+        let problem = if waits { format!("{RISK} The order waits for that.") } else { order.problem.clone() };
+        let problem = Some(problem).filter(|problem| !problem.is_empty());
         let state = state.to_owned();
         Some(OrderView { state, next_order_ms: needed_ms.max(order.next_ms), failures: order.failures, problem })
     }
@@ -116,10 +129,14 @@ impl Uploads {
     pub fn due_orders(&self) -> (Vec<(ZoneId, CertId)>, usize) {
         let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
         let (exposure, mut due, mut failing) = (Exposure::of(&record_index), Vec::new(), 0);
+        let revoked = RevokedKeys::of(&record_index);
         for (name, order) in &record_index.requests().orders {
             let Some(since_ms) = needed_ms(&record_index, &exposure, order).filter(|ms| *ms <= now_ms) else {
                 continue;
             };
+            if is_delayed(&record_index, &revoked, order) {
+                continue;
+            }
             failing += usize::from(order.failures > 0);
             due.extend(is_free(order, now_ms).then_some((since_ms.max(order.next_ms), name)));
         }
@@ -134,6 +151,13 @@ impl Uploads {
         is_waiting && order_in(&record_index, zone, id).is_some_and(|order| order.is_requested)
     }
 
+    /// Does an order wait for a rotation? Then the end of its attempt is no failure.
+    pub fn is_delayed(&self, zone: &ZoneId, id: &CertId) -> bool {
+        let record_index = self.publisher.record_index().read();
+        let revoked = RevokedKeys::of(&record_index);
+        order_in(&record_index, zone, id).is_some_and(|order| is_delayed(&record_index, &revoked, order))
+    }
+
     /// Takes an order for one attempt; none if it is not due any more, for example because another process has it.
     ///
     /// # Errors
@@ -146,7 +170,9 @@ impl Uploads {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
             let is_due = |order: &&Order| {
                 let needed_ms = needed_ms(record_index, &Exposure::of(record_index), order);
-                is_free(order, now_ms) && needed_ms.is_some_and(|needed_ms| needed_ms <= now_ms)
+                is_free(order, now_ms)
+                    && needed_ms.is_some_and(|needed_ms| needed_ms <= now_ms)
+                    && !is_delayed(record_index, &RevokedKeys::of(record_index), order)
             };
             let Some(order) = order_in(record_index, zone, id).filter(is_due) else { return Ok((plan, None)) };
             let is_waiting = record_index.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
@@ -167,7 +193,11 @@ impl Uploads {
         let (hostnames, policy, served_by) = if *is_requested {
             let (request, _) = self.waiting(zone, id).await?.ok_or_else(|| not_found("request"))?;
             self.confirm_attempt(attempt, &request.hostnames).await?;
-            if !is_unusable(&self.publisher.record_index().read(), &request) {
+            let is_usable = {
+                let record_index = self.publisher.record_index().read();
+                !is_unusable(&record_index, &request) && RevokedKeys::of(&record_index).check_request(&request).is_ok()
+            };
+            if is_usable {
                 return Ok(request);
             }
             (request.hostnames, request.policy_text, request.served_by)
@@ -183,7 +213,7 @@ impl Uploads {
             attempt.check(record_index, plan)?;
             if *is_requested { Ok(()) } else { rest_on_cert(record_index, plan, zone, id) }
         };
-        let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true };
+        let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true, waiver: Waiver::None };
         Ok(self.put_request(OURSELVES, &self.zone(zone)?, draft, &addition).await?.0)
     }
 
@@ -191,12 +221,15 @@ impl Uploads {
     /// the CA may count a name as validated because of another zone's order.
     ///
     /// # Errors
-    /// `hostname-outside-zone`, `conflict`, `not-found`, `unavailable`.
+    /// `hostname-outside-zone`, `rotation-required`, `conflict`, `not-found`, `unavailable`.
     pub async fn confirm_attempt(&self, attempt: &Attempt, names: &[Hostname]) -> Result<(), Problem> {
         let Order { zone, id, .. } = &attempt.order;
         let confirmed = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             attempt.check(record_index, &mut plan)?;
+            if is_delayed(record_index, &RevokedKeys::of(record_index), &attempt.order) {
+                return Err(Problem::new(Code::RotationRequired, RISK));
+            }
             let owner = record_index.zones().get(zone).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, names)?;
             plan.rest_on(owner.key());
@@ -264,6 +297,10 @@ impl Uploads {
                 plan.end::<Challenge>(ours.key());
             }
             if failure.is_some() && attempt.check(record_index, &mut Plan::new()).is_ok() {
+                if is_delayed(record_index, &RevokedKeys::of(record_index), &attempt.order) {
+                    plan.put(Order { is_running: false, next_ms: self.env.clock.unix_ms(), ..attempt.order.clone() });
+                    return Ok((plan, ()));
+                }
                 let pause_ms = attempt.pause_ms.saturating_mul(2_u64.saturating_pow(attempt.order.failures));
                 let next_ms = self.env.clock.unix_ms() + pause_ms.min(ACME_RETRY_MS_MAX);
                 let (failures, problem) = (attempt.order.failures.saturating_add(1), problem.clone());
