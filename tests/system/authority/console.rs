@@ -65,6 +65,7 @@ fn the_forwarder_stays_signed_in_and_gives_nobody_more_than_a_session() {
     let console = Forwarder::start(&Program::cinnabar("console", command.get_args(), fixture.directory.path()));
     assert!(console.call("GET", "/console/", "", 200).contains("content-security-policy: default-src 'self'"));
     assert!(console.call("GET", "/v1/nodes", "", 200).contains(r#""name":"voter1","role":"leader""#));
+    console.call("POST", "/v1/machines:revoke", r#"{"machines":["fra-1"],"reason":"test","rotate":true}"#, 403);
     console.call("POST", "/v1/machines:revoke", r#"{"machines":["fra-1"],"reason":"test"}"#, 200);
     assert!(console.call("GET", "/v1/audit", "", 200).contains("operator carol in console session "));
 

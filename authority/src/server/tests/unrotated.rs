@@ -1,7 +1,7 @@
 //! Tests of the time between a revocation and its rotation: the revoked machine gets no new secret by any path.
 
 use cinnabar_abe::SecretBytes;
-use cinnabar_authority_api::{CertId, Generation, ZoneId};
+use cinnabar_authority_api::{CertId, Generation, RecordKey, ZoneId};
 use serde_json::{Value, json};
 
 use super::key_servers::at_home;
@@ -111,7 +111,8 @@ async fn changes_that_give_a_revoked_machine_nothing_pass_and_the_switch_ends_th
         assert_eq!(world.shop("PUT", &path, &body).await.status, 200);
     }
     stored(&world, "de.shop.example", NOT_FRANCE).await;
-    assert_ne!(world.shop("POST", &format!("{undone}/undo"), &json!({})).await.status, 200);
+    assert_refused(&world.shop("POST", &format!("{undone}/undo"), &json!({})).await, "undo");
+    assert_eq!(world.shop("POST", &format!("{undone}/undo?acknowledge=revoked-machine"), &json!({})).await.status, 200);
 
     let next = rotate(&world).await;
     assert_refused(&world.shop("POST", "certificates", &upload(&["new.shop.example"])).await, "before the switch");
@@ -131,17 +132,33 @@ async fn a_process_that_has_not_seen_a_revocation_stores_nothing() {
     let (zone, secret) = (shop(), SecretBytes::new(b"secret".to_vec()));
     let written = rival.put_secret("test", &zone, "api".parse().unwrap(), secret, Upload::default()).await;
     assert!(written.is_err());
+    // It has read the generation's record, but not yet the revocation that was written with it.
+    let key = RecordKey::System(Generation::FIRST);
+    let (record, index) = world.store.0.lock().records[&key.to_bytes()].clone();
+    {
+        let mut record_index = rival.publisher.record_index().write();
+        record_index.follow_to(index - 1);
+        record_index.take(&key.to_bytes(), &record, index).unwrap();
+        record_index.read_ahead(&key, index);
+    }
+    let secret = SecretBytes::new(b"secret".to_vec());
+    assert!(rival.put_secret("test", &zone, "api".parse().unwrap(), secret, Upload::default()).await.is_err());
 }
 
 #[tokio::test]
 async fn an_acme_order_waits_without_a_failure_and_goes_on_at_the_switch() {
     let world = world().await;
     let uploads = &world.api.uploads;
-    let ordered = async |name: &str| -> CertId {
-        let new = NewRequest { hostnames: vec![name.parse().unwrap()], acme: Some(true), ..Default::default() };
+    let ordered = async |name: &str, acknowledge: &[&str]| -> CertId {
+        let new = NewRequest {
+            acknowledge: acknowledge.iter().map(|word| (*word).to_owned()).collect(),
+            hostnames: vec![name.parse().unwrap()],
+            acme: Some(true),
+            ..Default::default()
+        };
         uploads.request("test", &shop(), new, true).await.unwrap().request.id
     };
-    let (idle, running) = (ordered(NAME).await, ordered("b.shop.example").await);
+    let (idle, running) = (ordered(NAME, &[]).await, ordered("b.shop.example", &[]).await);
     let attempt = uploads.begin_attempt(&shop(), &running, 60_000).await.unwrap().unwrap();
     let known = uploads.key_pair_for(&attempt).await.unwrap();
     revoke(&world, json!({})).await;
@@ -153,8 +170,10 @@ async fn an_acme_order_waits_without_a_failure_and_goes_on_at_the_switch() {
         let order = get(&world, &format!("requests/{id}")).await["acme"].take();
         assert!(order["state"] == "waiting" && order["problem"].as_str().unwrap().contains("revoked"), "{order}");
     }
+    let urgent = ordered("c.shop.example", &["revoked-machine"]).await;
+    assert_eq!(uploads.due_orders().0, [(shop(), urgent)]);
     switch(&world, rotate(&world).await).await;
-    assert_eq!(uploads.due_orders().0.len(), 2);
+    assert_eq!(uploads.due_orders().0.len(), 3);
     let attempt = uploads.begin_attempt(&shop(), &running, 60_000).await.unwrap().unwrap();
     assert_ne!(uploads.key_pair_for(&attempt).await.unwrap().spki_sha256, known.spki_sha256);
 }

@@ -76,12 +76,8 @@ impl Exposure {
         let switched = record_index.systems().values().filter(|system| system.state >= State::Active);
         let rotations = switched.filter_map(|system| record_index.rotations().of(system.generation));
         let rotations = rotations.filter(|rotation| !record_index.is_cancelled(rotation));
-        Self(
-            rotations
-                .filter_map(|rotation| Loss::of(record_index, rotation))
-                .chain(Loss::revoked(record_index))
-                .collect(),
-        )
+        let named = rotations.filter_map(|rotation| Loss::of(record_index, rotation));
+        Self(named.chain(Loss::revoked(record_index)).collect())
     }
 
     /// Could an unauthorised party know this key?
