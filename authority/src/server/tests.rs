@@ -25,6 +25,7 @@ mod rejections;
 mod renewals;
 mod replacing;
 mod requests;
+mod restriction;
 mod rivals;
 mod rotation;
 mod sessions;

@@ -1,5 +1,6 @@
 //! Keys that can and cannot be opened, with real keys and real policies.
 
+mod restriction;
 mod rotation;
 
 use std::collections::BTreeMap;

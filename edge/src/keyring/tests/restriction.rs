@@ -1,0 +1,61 @@
+//! A restriction acts on an edge node before the authority has wrapped any key again.
+
+use cinnabar_abe::Policy;
+use cinnabar_authority_api::RecordKey;
+use cinnabar_authority_api::records::{Mode, Restriction};
+
+use super::{keys, view};
+use crate::fixture::World;
+use crate::keyring::Keyring;
+
+fn restriction(text: &str) -> Restriction {
+    let compiled = (&Policy::parse(text).unwrap()).into();
+    Restriction { text: text.to_owned(), canonical: text.to_owned(), compiled, since_ms: 1 }
+}
+
+#[tokio::test]
+async fn a_restricted_node_drops_its_keys_at_once_and_is_no_holder_until_the_lift() {
+    let mut world = World::new(Mode::Production);
+    let policy = world.policy("country: DE or country: US");
+    let cert = world.cert("a.example", 1, &policy);
+    world.serve(&cert);
+    world.store.cover();
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    let cert = view(&record_index, &cert);
+    let holders = || record_index.holders(&cert).data_centers.keys().map(ToString::to_string).collect::<Vec<_>>();
+    keyring.key(&cert).await.unwrap();
+    assert_eq!(holders(), ["fra", "iad"]);
+
+    let changes = record_index.watch();
+    world.store.put(restriction("not country: DE"));
+    record_index.catch_up();
+    assert!(keyring.key(&cert).await.is_err(), "the key that was in memory still signs");
+    assert!(changes.has_changed().unwrap(), "the keyring is not woken");
+    keyring.open_all().await;
+    assert_eq!((keyring.open_policies(), keyring.shared.customers.len()), (0, 0));
+    assert_eq!(holders(), ["iad"]);
+    let restarted = Keyring::new(world.store.record_index(None), keys(&world, "DE"));
+    assert!(restarted.key(&cert).await.is_err());
+
+    world.store.end::<Restriction>(RecordKey::Restriction);
+    record_index.catch_up();
+    keyring.key(&cert).await.unwrap();
+    assert_eq!(holders(), ["fra", "iad"]);
+}
+
+#[tokio::test]
+async fn only_the_authority_lifts_a_restriction() {
+    let mut world = World::new(Mode::Production);
+    let (policy, _) = world.policy("country: DE");
+    world.store.put(restriction("not country: DE"));
+    world.store.cover();
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    world.store.put_raw(&RecordKey::Restriction.to_bytes(), vec![1; 200]);
+    record_index.catch_up();
+    assert!(keyring.could_open(&policy).is_err(), "lifted by a forged record");
+    world.store.delete_raw(&RecordKey::Restriction);
+    record_index.catch_up();
+    assert!(keyring.could_open(&policy).is_err(), "lifted by a deletion");
+}
