@@ -3,7 +3,7 @@
 import { api } from './api.js';
 import { confirmAction } from './dialog.js';
 import { h } from './dom.js';
-import { announce, badge, facts, field, note, sentence, table } from './widgets.js';
+import { announce, badge, checkbox, facts, field, note, sentence, table } from './widgets.js';
 import { count, listed, number, regionName, signedMs } from './words.js';
 
 /** Rows of a table in a dialog. */
@@ -96,21 +96,34 @@ export function undrain(center) {
   });
 }
 
-export function restrict(present = '') {
-  const policy = h('input.policy', { required: true, spellcheck: 'false', autocapitalize: 'off', value: present });
+/** `present` is the restriction in force, if any. */
+export function restrict(present) {
+  const value = present?.policy ?? '';
+  const policy = h('input.policy', { required: true, spellcheck: 'false', autocapitalize: 'off', value });
+  const noServing = h('input', { type: 'checkbox', checked: Boolean(present?.no_serving) });
   const call = (agreed, fields) =>
-    api('PUT', '/v1/restriction', { policy: policy.value, acknowledge: agreed ? ['few-holders'] : [], ...fields });
+    api('PUT', '/v1/restriction', {
+      policy: policy.value,
+      no_serving: noServing.checked,
+      acknowledge: agreed ? ['few-holders'] : [],
+      ...fields,
+    });
+  const inputs = h(
+    'div.stack',
+    field('Keys may be used only where', policy, sentence('For example: `not country: DE`')),
+    checkbox(noServing, 'The excluded machines also get no signatures. Their visitors’ handshakes fail.'),
+  );
   confirmAction({
     title: 'Restrict all keys',
     label: 'Restrict keys',
-    before: field('Keys may be used only where', policy, sentence('For example: `not country: DE`')),
-    watch: policy,
+    before: inputs,
+    watch: inputs,
     async assess() {
       if (!policy.value.trim()) return null;
       const answer = await call(true, { dry_run: true });
       return { effect: restrictionEffect(answer), risk: outage(answer.few_holders) };
     },
-    perform: (agreed) => call(agreed).then(() => done('The restriction is in force.')),
+    perform: (agreed) => call(agreed).then(() => done('The restriction is in force. A rotation finishes it.')),
   });
 }
 
@@ -127,6 +140,7 @@ function restrictionEffect(answer) {
   const places = (machines) =>
     listed(Object.entries(machines).map(([id, some]) => `${id} (${count(some, 'machine')})`));
   const [losing, regaining] = [places(answer.loses_keys), places(answer.regains_keys)];
+  const [stopping, serving] = [places(answer.stops_serving), places(answer.serves_again)];
   const slower = answer.slower.map(({ region, keys, extra_ms: wait }) => [
     regionName(region),
     keys,
@@ -138,6 +152,8 @@ function restrictionEffect(answer) {
       ['Keys to wrap again', `${number(answer.keys)}, under ${count(answer.policies, 'policy', 'policies')}`],
       losing && ['Lose their keys', losing],
       regaining && ['Get their keys back', regaining],
+      stopping && ['Stop serving', stopping],
+      serving && ['Serve again', serving],
     ),
     firstRows('Slower regions', ['Slower region', 'Keys#', 'Median#', 'p95#'], slower),
     answer.few_holders.length > 0 && [

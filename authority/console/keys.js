@@ -5,7 +5,7 @@ import { get, getAll } from './api.js';
 import { h } from './dom.js';
 import { badge, button, card, empty, facts, heading, liveView, note } from './widgets.js';
 import { partialNote, sentence, table, time } from './widgets.js';
-import { count, listed, number } from './words.js';
+import { listed, number } from './words.js';
 
 /** The steps of a rotation in their order. */
 const STEPS = {
@@ -95,23 +95,26 @@ function generations({ generation: active }, machines) {
   return card('Generations', table('Generations', ['Generation', 'State', 'Machines on it#'], rows));
 }
 
-function restrictionCard({ restriction, customer_keys_left: left }, mayRestrict) {
+function restrictionCard({ restriction, lift_waits_for: liftWaits }, mayRestrict) {
   const state = restriction
     ? note(
         'warning',
-        'Keys are used only where ',
+        restriction.finished ? 'Finished: keys are used only where ' : 'Not finished: keys may be used only where ',
         h('code', restriction.policy),
-        ' holds. Set ',
+        restriction.no_serving ? ' holds, and other machines get no signatures. Set ' : ' holds. Set ',
         time(restriction.since),
         '.',
       )
     : h('p', 'None. In a crisis, a restriction stops the use of all keys in a place, whatever their policies say.');
   const actions = h(
     'div.actions',
-    button(restriction ? 'Change…' : 'Restrict…', () => restrict(restriction?.policy), { class: 'risky' }),
+    button(restriction ? 'Change…' : 'Restrict…', () => restrict(restriction), { class: 'risky' }),
     restriction && button('Lift…', lift),
   );
   const without = h('p.quiet', sentence('A token cannot restrict keys. Sign in with `cinnabar console`.'));
-  const wrapping = h('p', { hidden: left === 0 }, `${count(left, 'key')} must still be wrapped again.`);
-  return card('Restriction', h('div.stack', state, wrapping, mayRestrict ? actions : without));
+  const wait = ({ machine, reason, advice }) =>
+    h('p', sentence(`It waits for ${machine ? `${machine}: ` : ''}${reason}.${advice && ` Run \`${advice}\`.`}`));
+  const lifting = liftWaits.length > 0 && h('p', 'The end of the last restriction is not complete.');
+  const waits = (restriction?.waits_for ?? liftWaits).map(wait);
+  return card('Restriction', h('div.stack', state, lifting, waits, mayRestrict ? actions : without));
 }

@@ -68,11 +68,15 @@ function totals(centers, { machines, silent }, { generation }, { total }) {
   );
 }
 
+const waitsOf = ({ waits_for: waits }) => listed(waits.map(({ machine, reason }) => machine ?? reason));
+
 function standingWarnings({ alarms }, { rotation, restriction }) {
   const toKeys = h('a', { href: link('keys') }, 'A rotation');
   const notes = [
     ...alarms.map((alarm) => note('warning', sentence(alarm))),
-    restriction && note('info', 'All keys are restricted to ', h('code', restriction.policy), '.'),
+    restriction?.finished && note('info', 'All keys are restricted to ', h('code', restriction.policy), '.'),
+    restriction?.finished === false &&
+      note('warning', sentence(`A restriction is not finished. It waits for ${waitsOf(restriction)}.`)),
     rotation && !rotation.ended_on && note('info', toKeys, ` to generation ${rotation.generation} has not ended yet.`),
   ];
   return notes.some(Boolean) ? notes : note('good', 'Nothing needs attention.');

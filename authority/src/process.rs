@@ -373,6 +373,7 @@ fn serve_callers(
     until_shutdown(shutdown, signers.clone().run());
     let cluster_ca = replace_ca(app, ca, &renewals, &reports, shutdown)?;
     let restrictions = Arc::new(Restrictions::new(app.uploads.clone()));
+    until_shutdown(shutdown, restrictions.clone().run());
     let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
     until_shutdown(shutdown, api.canaries.get_or_init(|| Arc::new(canaries)).clone().run());
     let _ = (api.watch.set(watch_holders(app, reports, ports.webhook, shutdown)), api.app.set(app.clone()));

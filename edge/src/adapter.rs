@@ -70,6 +70,10 @@ impl Records for Adapter {
         self.record_index.is_revoked(id)
     }
 
+    fn may_serve(&self, id: &MachineId) -> bool {
+        self.record_index.may_serve(id)
+    }
+
     fn throttle(&self, zone: &ZoneId) -> Option<u32> {
         self.record_index.throttle(zone)
     }

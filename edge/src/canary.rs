@@ -104,8 +104,12 @@ impl Prober {
         CANARY_INTERVAL - CANARY_JITTER + self.part_of(2 * CANARY_JITTER)
     }
 
-    /// The canary that serves a profile's name; none if the authority keeps none.
+    /// The canary that serves a profile's name; none if the authority keeps none, or if a restriction forbids this
+    /// machine to request signatures.
     fn find(&self, profile: Profile) -> Result<Option<CertRef>, Unusable> {
+        if !self.record_index.may_serve(self.record_index.me()) {
+            return Ok(None);
+        }
         match self.record_index.serving(&profile.hostname()) {
             Ok(found) => Ok(found.into_iter().map(|(_, cert)| cert).find(|cert| canary::is_zone(&cert.cert.zone))),
             Err(Unusable::Unknown | Unusable::Ended) => Ok(None),

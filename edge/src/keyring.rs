@@ -4,7 +4,8 @@
 //! Flow: a policy's ciphertext arrives -> is the policy satisfied? (no group operation) -> one decryption, on one of a
 //! few blocking threads -> the policy key stays in memory. A certificate's key is unwrapped with it, compared with the
 //! certificate, parsed, and stays in memory, too. Invariant: decrypted keys are in memory only, limited in number, and
-//! wiped when they are dropped. A key that does not match its certificate is never used.
+//! wiped when they are dropped. A key that does not match its certificate is never used. A machine that a
+//! restriction excludes opens no key, whatever its attributes could decrypt.
 //!
 //! A policy key belongs to one generation, and is opened with the attribute key of that generation. It is dropped when
 //! the generation is destroyed. `proof` shows that the attribute key of the active generation works.
@@ -50,6 +51,9 @@ pub enum KeyUnavailable {
     /// This machine's attributes do not satisfy the policy.
     #[error("this machine's attributes do not satisfy the policy")]
     NotSatisfied,
+    /// A restriction excludes this machine.
+    #[error("a restriction forbids the use of keys on this machine")]
+    Restricted,
     /// This machine has no usable attribute key, or was revoked.
     #[error("this machine has no attribute key that may be used")]
     NoKey,
@@ -71,9 +75,10 @@ impl From<KeyUnavailable> for cinnabar_edge_api::Rejection {
     fn from(error: KeyUnavailable) -> Self {
         use cinnabar_edge_api::rejection::RejectionCode;
         let code = match error {
-            KeyUnavailable::NotSatisfied | KeyUnavailable::NoKey | KeyUnavailable::NoCiphertext => {
-                RejectionCode::NotPermitted
-            }
+            KeyUnavailable::NotSatisfied
+            | KeyUnavailable::Restricted
+            | KeyUnavailable::NoKey
+            | KeyUnavailable::NoCiphertext => RejectionCode::NotPermitted,
             KeyUnavailable::Rejected(_) => RejectionCode::UnknownCertificate,
             KeyUnavailable::Record(error) => return error.into(),
             KeyUnavailable::Busy => RejectionCode::Overloaded,
@@ -194,6 +199,18 @@ impl Keyring {
         self.shared.record_index.generations().into_iter().rev().find(usable).map_or(0, Generation::get)
     }
 
+    /// The oldest generation of which this machine has a key, in memory or on disk; 0 while that is not known.
+    pub fn oldest_generation(&self) -> u32 {
+        self.shared.machine.oldest()
+    }
+
+    /// Waits until a restriction excludes this machine.
+    pub async fn until_restricted(&self) {
+        let record_index = &self.shared.record_index;
+        // The sender lives as long as the record index.
+        let _ = record_index.watch().wait_for(|_| record_index.is_restricted()).await;
+    }
+
     /// Number of policy keys in memory.
     pub fn open_policies(&self) -> usize {
         self.shared.policies.len()
@@ -222,6 +239,9 @@ impl Keyring {
 
     /// The attribute key that opens a policy's key. Costs no group operation.
     fn opening(&self, policy: &PolicyView) -> Result<Arc<AttributeKey>, KeyUnavailable> {
+        if self.shared.record_index.is_restricted() {
+            return Err(KeyUnavailable::Restricted);
+        }
         let generation = policy.record.generation;
         if !self.shared.record_index.live_generations().contains(&generation) {
             return Err(KeyUnavailable::NoKey);

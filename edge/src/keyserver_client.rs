@@ -130,7 +130,12 @@ impl KeyServerClient {
         let (running, shutdown) = (link.clone(), self.shutdown.clone());
         self.shutdown.spawn(async move {
             let tls = async { keyring.client_tls(cert).await.map_err(|error| format!("client key: {error}")) };
-            shutdown.run_or_stop(running.run(tls)).await;
+            // The link has the client key in memory.
+            tokio::select! {
+                biased;
+                _ = shutdown.run_or_stop(running.run(tls)) => {}
+                () = keyring.until_restricted() => {}
+            }
             links.lock().remove(&id);
         });
         Some(link)

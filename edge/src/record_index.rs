@@ -250,7 +250,7 @@ struct Inner {
     forked: bool,
     /// Log index of the newest entry whose changes were applied.
     followed: u64,
-    /// Number that grows with each change of machines or generations.
+    /// Number that grows with each change of machines, generations or the restriction.
     epoch: u64,
 }
 
@@ -636,6 +636,16 @@ impl RecordIndex {
         self.shared.inner.load().world.revoked.contains(id)
     }
 
+    /// Does a restriction forbid this machine the use of keys?
+    pub fn is_restricted(&self) -> bool {
+        self.shared.inner.load().world.restriction_of(&self.shared.me).is_some()
+    }
+
+    /// May a machine request signatures, as far as the restriction is concerned?
+    pub fn may_serve(&self, id: &MachineId) -> bool {
+        self.shared.inner.load().world.restriction_of(id).is_none_or(|place| !place.no_serving)
+    }
+
     /// Signatures per second that an operator allows for a zone on this machine; none if the zone is not throttled.
     pub fn throttle(&self, zone: &ZoneId) -> Option<u32> {
         self.shared.inner.load().throttles.get(zone)
@@ -708,7 +718,7 @@ impl RecordIndex {
     }
 
     /// Counts changes of the records that decide which keys this machine can open: generations, schemas, policies,
-    /// ciphertexts, and its own record.
+    /// ciphertexts, the restriction, and its own record.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
     }

@@ -76,6 +76,7 @@ impl Reports {
             round_trips: trips.take(ROUND_TRIPS_MAX).collect(),
             record_format: FORMAT.into(),
             proven_generation: self.keyring.proven_generation(),
+            oldest_generation: self.keyring.oldest_generation(),
             refuses_record: self.record_index.refuses_own_record(),
             canaries: self.canaries.windows(self.clock.unix_ms()),
             store_id: self.record_index.local().point().store_id().map_or(Vec::new(), |id| id.0.to_vec()),
@@ -84,10 +85,10 @@ impl Reports {
 
     /// Sends reports until the shutdown.
     pub async fn run(self, shutdown: Shutdown) {
-        let (mut logged, mut accepted) = (None, (0, 0));
+        let (mut logged, mut accepted) = (None, (0, 0, 0));
         loop {
             let report = self.report();
-            let generations = (report.generation, report.proven_generation);
+            let generations = (report.generation, report.proven_generation, report.oldest_generation);
             let Some(sent) = shutdown.run_or_stop(self.authority.report(report)).await else { return };
             metrics::reports(sent.is_ok()).increment(1);
             let earliest = if sent.is_ok() { POLL_INTERVAL } else { REPORT_AGAIN };
@@ -107,10 +108,11 @@ impl Reports {
     }
 
     /// Waits until the next report is due: earlier after one of these generations has changed.
-    async fn until_next(&self, earliest: Duration, reported: (u32, u32)) {
+    async fn until_next(&self, earliest: Duration, reported: (u32, u32, u32)) {
         tokio::time::sleep(earliest).await;
         let mut left = REPORT_INTERVAL - earliest;
-        while !left.is_zero() && (self.keyring.generation(), self.keyring.proven_generation()) == reported {
+        let keys = &self.keyring;
+        while !left.is_zero() && (keys.generation(), keys.proven_generation(), keys.oldest_generation()) == reported {
             let pause = left.min(POLL_INTERVAL);
             tokio::time::sleep(pause).await;
             left -= pause;

@@ -196,6 +196,8 @@ pub struct TestRecords {
     certs: HashMap<CertId, CertRef>,
     machines: RwLock<HashMap<MachineId, Arc<MachineView>>>,
     revoked: RwLock<HashSet<MachineId>>,
+    /// Machines that a restriction forbids to request signatures.
+    pub not_serving: RwLock<HashSet<MachineId>>,
     /// Keyless clients.
     pub clients: RwLock<HashMap<CertId, Arc<Client>>>,
     holders: RwLock<Arc<Holders>>,
@@ -275,6 +277,10 @@ impl Records for TestRecords {
 
     fn is_revoked(&self, id: &MachineId) -> bool {
         self.revoked.read().contains(id)
+    }
+
+    fn may_serve(&self, id: &MachineId) -> bool {
+        !self.not_serving.read().contains(id)
     }
 
     fn throttle(&self, _: &ZoneId) -> Option<u32> {
@@ -424,6 +430,7 @@ impl Build<'_> {
             certs: certs.into(),
             machines: RwLock::default(),
             revoked: RwLock::default(),
+            not_serving: RwLock::default(),
             clients: RwLock::default(),
             holders: RwLock::default(),
             peers: RwLock::default(),

@@ -183,6 +183,7 @@ flow('a restriction shows its effect first, and can be lifted', async (page) => 
   await inspect(page, 'restrict');
   assert.equal((await cinnabar('restrict')).restriction, null);
   await button(page, 'Restrict keys').click();
+  await page.getByText('Not finished: keys may be used only where').waitFor();
   await button(page, 'Lift…').click();
   assert.equal((await cinnabar('restrict')).restriction.policy, 'not country: DE');
   await button(page, 'Cancel').click();

@@ -267,7 +267,16 @@ const CASES: &[Case] = &[
     ("rotate report fra-1", &[("serial", ""), ("fingerprint", ""), ("key_fingerprint", "")]),
     (
         "restrict region:EU --acknowledge few-holders --dry-run",
-        &[("restriction/canonical", ""), ("since", ""), ("few_holders/policy", ""), ("extra_ms", " ms"), ("index", "")],
+        &[
+            ("restriction/canonical", ""),
+            ("since", ""),
+            ("few_holders/policy", ""),
+            ("extra_ms", " ms"),
+            ("index", ""),
+            ("changed", "would be in force"),
+            ("finished", "only after a rotation"),
+            ("no_serving", ""),
+        ],
     ),
     ("restrict", &[("customer_keys_left", "customer key")]),
     (

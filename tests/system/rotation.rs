@@ -219,9 +219,15 @@ fn restrict(network: &Network, visitors: &Visitors) {
     assert!(signers().any(|visit| visit.center() == center), "{center} signs nothing anyway");
     let preview = fixture.operate(&["restrict", policy, "--acknowledge", "few-holders", "--dry-run"]).unwrap();
     assert!(preview.to_string().contains(center), "{preview}");
-    fixture.operate(&["restrict", policy, "--acknowledge", "few-holders"]).unwrap();
+    let set = fixture.operate(&["restrict", policy, "--acknowledge", "few-holders"]).unwrap();
+    let waits = set["restriction"]["waits_for"].to_string();
+    assert!(set["restriction"]["finished"] == false && waits.contains("cinnabar rotate start"), "{set}");
     eventually(REPLACED_MAX, &format!("{center} signs nothing any more"), || {
         signers().all(|visit| visit.center() != center).then_some(())
+    });
+    // Edge nodes obey before the keys are wrapped again; the lift must bring back wrapped keys, too.
+    eventually(REPLACED_MAX, "all keys are under the restriction", || {
+        (fixture.operate(&["restrict"]).ok()?["customer_keys_left"] == 0).then_some(())
     });
     visitors.are_served("restricted");
     fixture.operate(&["restrict", "--lift"]).unwrap();

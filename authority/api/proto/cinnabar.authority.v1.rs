@@ -67,6 +67,9 @@ pub struct ReportRequest {
     /// Does it refuse the store's record of this machine? It knows a newer one, and requests no keys until it has another.
     #[prost(bool, tag = "10")]
     pub refuses_record: bool,
+    /// Oldest generation that it has a key of, in memory or on disk; 0 while it does not know.
+    #[prost(uint32, tag = "11")]
+    pub oldest_generation: u32,
     /// Its probes of canaries; at most 12.
     #[prost(message, repeated, tag = "20")]
     pub canaries: ::prost::alloc::vec::Vec<CanaryCounts>,

@@ -51,7 +51,7 @@ pub use self::certs::{
 pub use self::clients::Client;
 pub use self::key_servers::KeyServer;
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked, RevokedKey};
-pub use self::rotation::{Because, Narrowed, Restriction, Rotation};
+pub use self::rotation::{Because, Narrowed, RestrictedPlace, Restriction, RestrictionAtStart, Rotation};
 pub use self::signers::{End, SignerKey, Signers};
 pub use self::system::{Head, History, Mode, SchemaRecord, State, System};
 pub use self::zones::{

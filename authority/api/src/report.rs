@@ -52,6 +52,8 @@ pub struct Report {
     pub store_id: Option<[u8; 16]>,
     /// Newest generation with which, and no other, the machine has opened all of its policy keys; 0 for none.
     pub proven_generation: u32,
+    /// Oldest generation that it has a key of, in memory or on disk; 0 while it does not know.
+    pub oldest_generation: u32,
     /// Does the machine refuse the store's record of itself, because it knows a newer one?
     pub refuses_record: bool,
     /// The machine's probes, by the id of the canary.
@@ -127,6 +129,7 @@ impl TryFrom<proto::ReportRequest> for Report {
             record_format,
             store_id,
             proven_generation,
+            oldest_generation: message.oldest_generation,
             refuses_record,
             canaries: canary::read(message.canaries).map_err(malformed)?,
         })
@@ -148,6 +151,7 @@ mod tests {
             record_format: 2,
             store_id: vec![3; 16],
             proven_generation: 1,
+            oldest_generation: 1,
             refuses_record: true,
             canaries: Vec::new(),
             upstream_path: vec!["voter1".to_owned(), "relay".to_owned()],

@@ -24,8 +24,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::http::{Blocker, RotationStatus, RotationView, Step};
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
-use cinnabar_authority_api::records::{Because, Rotation, State, System};
-use cinnabar_authority_api::{Generation, MachineId};
+use cinnabar_authority_api::records::{Because, Restriction, Rotation, State, System};
+use cinnabar_authority_api::{Generation, MachineId, RecordKey};
 use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
 use cinnabar_runtime::Env;
 use parking_lot::Mutex;
@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use self::others::{PeerTallies, Tally};
 use self::progress::Observations;
 pub use self::progress::{Next, Progress};
+use self::restriction::waits::{Evidence, needs_rotation};
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
 use crate::customers::policies::revocation::unrotated;
@@ -172,7 +173,7 @@ impl Rotations {
             generation: record_index.active_system().map_or(0, |system| system.generation.get()),
             rotation: record_index.rotations().newest().map(|one| self.progress(&record_index, one, &hearing).view),
             due_on: due::due_on(&record_index),
-            restriction: record_index.rotations().restriction().map(Into::into),
+            restriction: self.evidence(&record_index, &self.inventory.load()).view(),
             record_key: record_key_view(record_index.verifier().signers()),
             unrotated: unrotated(&record_index, &BTreeSet::new()).machines,
         };
@@ -186,6 +187,21 @@ impl Rotations {
         status
     }
 
+    fn evidence<'a>(&'a self, record_index: &'a RecordIndex, inventory: &'a Inventory) -> Evidence<'a> {
+        let access = record_index.active_system().map(|system| self.issuer.access(record_index, system.generation));
+        Evidence { record_index, inventory, reports: &self.reports, is_sealed: access == Some(Access::Sealed) }
+    }
+
+    /// What the end of the last restriction waits for.
+    pub fn lift_waits_for(&self) -> Vec<Blocker> {
+        self.evidence(&self.publisher.record_index().read(), &self.inventory.load()).lift()
+    }
+
+    /// Must another rotation start before the restriction in force can be finished?
+    pub fn restriction_needs_one(&self) -> bool {
+        needs_rotation(&self.publisher.record_index().read(), &self.inventory.load())
+    }
+
     // === Operators ===
 
     /// Starts a rotation; a dry run returns what it would have to do.
@@ -196,7 +212,7 @@ impl Rotations {
     pub async fn start(&self, actor: &str, because: Because, dry_run: bool) -> Result<RotationStatus, Problem> {
         let because = sorted(because)?;
         let started_ms = self.env.clock.unix_ms();
-        let rotation = |generation, replaces| Rotation {
+        let rotation = |record_index: &RecordIndex, generation, replaces| Rotation {
             generation,
             replaces,
             because: because.clone(),
@@ -205,12 +221,13 @@ impl Rotations {
             excluded: Vec::new(),
             forced: false,
             ended_ms: 0,
+            restriction: record_index.rotations().restriction().map(Restriction::at_start),
         };
         let active = {
             let record_index = self.publisher.record_index().read();
             let active = self.may_start(&record_index, &because)?.generation;
             if dry_run {
-                return self.foresee(&record_index, &rotation(next_number(&record_index)?, active));
+                return self.foresee(&record_index, &rotation(&record_index, next_number(&record_index)?, active));
             }
             active
         };
@@ -236,7 +253,8 @@ impl Rotations {
                 return Err(Problem::new(Code::Conflict, "Another process created this generation first."));
             }
             plan.put(System { generation, public_key: public_key.clone(), state: State::Prepared, mode });
-            plan.put(rotation(generation, replaces));
+            plan.put(rotation(record_index, generation, replaces));
+            plan.rest_on(RecordKey::Restriction);
             Ok((plan, ()))
         });
         if let Err(problem) = failpoint::step("start", written).await {
@@ -284,7 +302,7 @@ impl Rotations {
             generation: rotation.replaces.get(),
             rotation: Some(Progress::of(rotation, &seen).view),
             due_on: due::due_on(record_index),
-            restriction: record_index.rotations().restriction().map(Into::into),
+            restriction: self.evidence(record_index, &self.inventory.load()).view(),
             record_key: record_key_view(record_index.verifier().signers()),
             unrotated: unrotated(record_index, &BTreeSet::new()).machines,
         })

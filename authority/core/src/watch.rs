@@ -62,13 +62,14 @@ fn show(alarms: &Alarms) {
 }
 
 /// The machines that accept requests and report. If none of them reports, this process is assumed to be unreachable,
-/// and all of them count.
+/// and all of them count. Machines that a restriction excludes hold no key.
 pub fn answering(record_index: &RecordIndex, silent: &HashSet<MachineId>) -> HolderIndex {
     let is_cut_off = is_cut_off(record_index, silent);
     let machines = record_index.live().filter(|(id, _)| is_cut_off || !silent.contains(*id));
-    HolderIndex::new(
-        machines.filter_map(|(_, machine)| Some((&machine.data_center, record_index.newest_words(machine)?))),
-    )
+    let place = record_index.rotations().place();
+    HolderIndex::barring(machines.filter_map(|(id, machine)| {
+        Some((&machine.data_center, record_index.newest_words(machine)?, machine.is_in(id, place)))
+    }))
 }
 
 fn is_cut_off(record_index: &RecordIndex, silent: &HashSet<MachineId>) -> bool {

@@ -2,10 +2,10 @@
 //!
 //! Flow: an operator restored the voters; the authority has read the new store, and its [`StoreGuard`] refuses
 //! everything else. [`Restore::take`] writes back what a backup must not undo (revoked certificates and machines, ended
-//! tokens, the keys and attributes of enrolled machines), signs the new history twice (as a record for edge nodes, and
-//! with its certificate for relays and voters), and lists the changes that are lost. Invariant: nothing else of this
-//! authority is written before the history is signed, and every later record has a later time, so that edge nodes
-//! recognise records of the replaced store. An interrupted call can be repeated unchanged.
+//! tokens, the keys and attributes of enrolled machines, a restriction), signs the new history twice (as a record for
+//! edge nodes, and with its certificate for relays and voters), and lists the changes that are lost. Invariant: nothing
+//! else of this authority is written before the history is signed, and every later record has a later time, so that
+//! edge nodes recognise records of the replaced store. An interrupted call can be repeated unchanged.
 //!
 //! [`StoreGuard`]: crate::records::store_guard::StoreGuard
 
@@ -34,6 +34,7 @@ use crate::records::publisher::{Plan, PublishError};
 use crate::records::record_index::RecordIndex;
 use crate::restore::actions::Actions;
 use crate::restore::machines::{self, Missing, is_new, is_new_key};
+use crate::rotation::restriction::waits::moved;
 
 /// Longest wait until the new store is read, or until a voter has signed a checkpoint that covers the new records.
 const READ_MAX: Duration = Duration::from_secs(10);
@@ -187,7 +188,22 @@ impl Restore {
             revoked_certificates,
             enrolled_machines: machines.into_iter().map(|machine| machine.id).collect(),
             ended_tokens: ended.len(),
+            restriction: self.restrict_again(actions).await?,
         })
+    }
+
+    /// Sets the restriction again that the backup lacks; returns its canonical form.
+    async fn restrict_again(&self, actions: &Actions) -> Result<Option<String>, Problem> {
+        let mut missing = actions.restriction(&self.app.publisher.record_index().read());
+        if let Some(restriction) = &mut missing {
+            let inventory = self.app.inventory.load();
+            restriction.moved = moved(&self.app.publisher.record_index().read(), &inventory, restriction);
+        }
+        self.put(missing.as_slice(), 1, |_, plan, restriction| {
+            plan.put(restriction.clone());
+        })
+        .await?;
+        Ok(missing.map(|restriction| restriction.canonical))
     }
 
     /// Writes the planned changes for all items, `at_once` items in one write.

@@ -1,28 +1,50 @@
 //! The operators' calls that restrict where keys may be used.
 
 use cinnabar_authority_api::http::{Restricted, RestrictionRequest, RestrictionStatus};
+use cinnabar_authority_api::records::Because;
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::acknowledged;
+use crate::problem::Problem;
+use crate::rotation::restriction::Wanted;
 use crate::rotation::wrapping::pending;
 
 /// `GET /v1/restriction`
 pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
-    let restriction = request.api.admin()?.restrictions.current();
+    let rotations = &request.api.admin()?.rotations;
+    let (restriction, lift_waits_for) = (rotations.status().restriction, rotations.lift_waits_for());
     let pending = pending(&request.api.uploads.publisher.record_index().read());
-    Answer::ok(&RestrictionStatus { restriction, customer_keys_left: pending.customer_keys })
+    Answer::ok(&RestrictionStatus { restriction, customer_keys_left: pending.customer_keys, lift_waits_for })
 }
 
-/// `PUT /v1/restriction`
+/// `PUT /v1/restriction`. The restriction is written first: it must not wait for an unseal or for another rotation.
 pub(super) async fn restrict(request: Request) -> Reply<Restricted> {
-    let RestrictionRequest { policy: text, acknowledge, dry_run } = request.json()?;
+    let RestrictionRequest { policy: text, no_serving, rotate, acknowledge, dry_run } = request.json()?;
     let acknowledged = acknowledged(&acknowledge)?;
-    Answer::ok(&request.api.admin()?.restrictions.set(&request.actor(), &text, acknowledged, dry_run).await?)
+    let (admin, actor) = (request.api.admin()?, request.actor());
+    let mut restricted = admin.restrictions.set(&actor, Wanted { text, no_serving }, acknowledged, dry_run).await?;
+    if rotate && ((dry_run && restricted.changed) || admin.rotations.restriction_needs_one()) {
+        let started = admin.rotations.start(&actor, Because::Routine, dry_run).await;
+        started.map_err(|problem| not_rotated(&problem, dry_run))?;
+    }
+    if !dry_run {
+        restricted.restriction = admin.rotations.status().restriction;
+    }
+    Answer::ok(&restricted)
+}
+
+fn not_rotated(problem: &Problem, dry_run: bool) -> Problem {
+    let (is, has) = if dry_run { ("would be", "would not start") } else { ("is", "has not started") };
+    let detail = format!("The restriction {is} in force, but its rotation {has}. {}", problem.detail());
+    let advice = problem.advice().map(|advice| format!("{advice} ")).unwrap_or_default();
+    Problem::new(problem.code(), detail).hint(format!("{advice}Then run `cinnabar rotate start`."))
 }
 
 /// `DELETE /v1/restriction`
 pub(super) async fn lift(request: Request) -> Reply<Restricted> {
-    let dry_run = request.query.flag("dry_run")?;
-    Answer::ok(&request.api.admin()?.restrictions.lift(&request.actor(), dry_run).await?)
+    let (admin, dry_run) = (request.api.admin()?, request.query.flag("dry_run")?);
+    let mut lifted = admin.restrictions.lift(&request.actor(), dry_run).await?;
+    lifted.lift_waits_for = admin.rotations.lift_waits_for();
+    Answer::ok(&lifted)
 }

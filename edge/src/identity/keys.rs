@@ -91,7 +91,10 @@ impl Identity {
             let read = blocking(move || file.load(&cluster).map_err(|error| error.to_string()));
             match read.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(keys) if keys.is_empty() => {}
-                Ok(keys) => self.keys.take(keys),
+                Ok(keys) => {
+                    self.keys.note_stored(keys.keys().next().copied());
+                    self.keys.take(keys);
+                }
                 Err(error) => tracing::error!(%error, "the sealed attribute keys cannot be used; fetching new ones"),
             }
         }
@@ -220,8 +223,10 @@ impl Identity {
         let keys: Vec<MachineKey> =
             held.map(|(generation, key)| MachineKey { generation, key: key.to_bytes() }).collect();
         let (file, cluster) = (self.file.clone(), self.record_index.cluster().clone());
+        let oldest = keys.first().map(|key| key.generation);
         let written = blocking(move || file.store(&cluster, &keys));
         written.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        self.keys.note_stored(oldest);
         plan.is_unsaved = false;
         Ok(())
     }

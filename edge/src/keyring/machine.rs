@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::ArcSwap;
 use cinnabar_abe::AttributeKey;
@@ -48,6 +48,8 @@ pub struct MachineKeys {
     keys: Arc<ArcSwap<Keys>>,
     changed: Arc<watch::Sender<u64>>,
     settled: Arc<AtomicBool>,
+    /// The oldest generation in the file of keys; 0 while that is not known.
+    stored: Arc<AtomicU32>,
 }
 
 fn check(key: &Arc<AttributeKey>, generation: Generation, me: &MachineView) -> Result<Arc<AttributeKey>, KeyRefused> {
@@ -126,6 +128,17 @@ impl MachineKeys {
             Some(before) if newest.is_err() => check(before, generation, me).or(newest),
             _ => newest,
         }
+    }
+
+    /// Notes the oldest generation in the file of keys, after the file was read or replaced.
+    pub fn note_stored(&self, oldest: Option<Generation>) {
+        self.stored.store(oldest.map_or(0, Generation::get), Ordering::Release);
+    }
+
+    /// The oldest generation with a key in memory or in the file; 0 while that is not known.
+    pub fn oldest(&self) -> u32 {
+        let held = self.keys.load().keys().next().map_or(0, |generation| generation.get());
+        held.min(self.stored.load(Ordering::Acquire))
     }
 
     /// Notes that the keys of an earlier process are loaded, or may not be used.

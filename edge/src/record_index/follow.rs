@@ -71,7 +71,14 @@ fn system_state((_, _, taken): &Verified) -> Option<(Generation, SystemState)> {
 fn is_small(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::System | Kind::Schema | Kind::Policy | Kind::Machine | Kind::Revoked | Kind::Head | Kind::Client
+        Kind::System
+            | Kind::Schema
+            | Kind::Policy
+            | Kind::Machine
+            | Kind::Revoked
+            | Kind::Head
+            | Kind::Client
+            | Kind::Restriction
     )
 }
 
@@ -93,7 +100,6 @@ fn is_used(kind: Kind) -> bool {
             | Kind::Minted
             | Kind::Accepted
             | Kind::Rotation
-            | Kind::Restriction
             | Kind::Narrowed
             | Kind::History
     )
@@ -242,7 +248,10 @@ impl RecordIndex {
     fn decides(&self, key: &RecordKey) -> bool {
         match key {
             RecordKey::Machine(id) | RecordKey::Revoked(id) => *id == self.shared.me,
-            _ => matches!(key.kind(), Kind::System | Kind::Schema | Kind::Policy | Kind::PolicyCiphertext),
+            _ => matches!(
+                key.kind(),
+                Kind::System | Kind::Schema | Kind::Policy | Kind::PolicyCiphertext | Kind::Restriction
+            ),
         }
     }
 
@@ -377,7 +386,8 @@ impl Inner {
             // A new policy has no certificates yet.
             let concerns = key.kind() != Kind::Policy || self.standings.get(&hash).version > 0;
             self.take(&mut world, &key, hash, taken, entry.index);
-            self.epoch += u64::from(matches!(key.kind(), Kind::System | Kind::Machine | Kind::Revoked));
+            self.epoch +=
+                u64::from(matches!(key.kind(), Kind::System | Kind::Machine | Kind::Revoked | Kind::Restriction));
             changed.extend(concerns.then_some(key));
         }
         self.world = world;

@@ -1,17 +1,18 @@
-//! The records that every decision needs: generations, schemas, machines, revocations, policies. They are verified when
-//! they arrive, and kept in memory. Certificates and ciphertexts stay in the store until they are requested.
+//! The records that every decision needs: generations, schemas, machines, revocations, policies, the restriction. They
+//! are verified when they arrive, and kept in memory. Certificates and ciphertexts stay in the store until they are
+//! requested.
 //!
 //! Invariant: generations and policy keys never change their public key, and their states only move forward, even after
 //! a refused record or a new reading of the whole copy. A refused record normally disables one name, but without a
 //! generation all names would fail. So the last verified record of a generation stays in use while its newest record is
-//! refused or missing.
+//! refused or missing. So does the restriction: only a signed tombstone lifts it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::records::{
-    Client, Head, Machine, MachineState, Mode, PolicyIdField, PolicyRecord, PolicyRef, State, System,
+    Client, Head, Machine, MachineState, Mode, PolicyIdField, PolicyRecord, PolicyRef, RestrictedPlace, State, System,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{CertId, Checked, Generation, Kind, MachineId, RecordKey, Schema, SchemaVersion};
@@ -53,6 +54,8 @@ pub(super) struct World {
     pub revoked: Arc<BTreeSet<MachineId>>,
     pub clients: Arc<BTreeMap<CertId, Arc<Client>>>,
     pub policies: Arc<HashMap<PolicyRef, Arc<PolicyView>>>,
+    /// The machines that the restriction excludes.
+    restricted: Option<Arc<RestrictedPlace>>,
     /// References of destroyed policy keys; nothing else of them is kept.
     destroyed: Arc<HashSet<PolicyRef>>,
     /// Last valid records of policy keys whose records are refused or missing: the next record must follow them.
@@ -76,6 +79,7 @@ impl World {
             systems: self.systems.clone(),
             refused: self.systems.keys().copied().collect(),
             revoked: self.revoked.clone(),
+            restricted: self.restricted.clone(),
             destroyed: self.destroyed.clone(),
             former,
             ..Self::default()
@@ -98,6 +102,9 @@ impl World {
     /// Stores a verified record. The error names the part that cannot be used.
     pub(super) fn put(&mut self, key: &RecordKey, found: Checked<Option<AnyContent>>) -> Result<(), String> {
         let Some(found) = found.live() else {
+            if key.kind() == Kind::Restriction {
+                self.restricted = None;
+            }
             self.drop_key(key);
             return Ok(());
         };
@@ -136,6 +143,9 @@ impl World {
             }
             AnyContent::Client(client) => drop(Arc::make_mut(&mut self.clients).insert(client.id(), Arc::new(client))),
             AnyContent::Revoked(revoked) => self.revoke(revoked.id),
+            AnyContent::Restriction(restriction) => {
+                self.restricted = Some(Arc::new(restriction.place().map_err(|error| format!("compiled: {error}"))?));
+            }
             AnyContent::Head(head) => self.head = Some(head),
             _ => {}
         }
@@ -195,7 +205,14 @@ impl World {
         Some(if modes.all(|mode| mode == first) { first } else { Mode::Production })
     }
 
-    /// The live machines whose attributes in a generation satisfy a policy, or all live machines without one.
+    /// The restriction, if it excludes a machine.
+    pub(super) fn restriction_of(&self, id: &MachineId) -> Option<&RestrictedPlace> {
+        let place = self.restricted.as_deref()?;
+        place.contains(id, self.machines.get(id).and_then(|view| view.newest())).then_some(place)
+    }
+
+    /// The live machines whose attributes in a generation satisfy a policy and that no restriction excludes, or all
+    /// live machines without a policy.
     pub(super) fn holders(&self, policy: Option<(&Policy, Generation)>) -> Holders {
         let mut found = Holders::default();
         for (id, view) in &*self.machines {
@@ -203,6 +220,7 @@ impl World {
             let works = machine.state == MachineState::Live && !machine.address.is_empty();
             let opens = policy.is_none_or(|(policy, generation)| {
                 view.attributes(generation).is_some_and(|held| policy.is_satisfied_by(held))
+                    && self.restriction_of(id).is_none()
             });
             if !works || self.revoked.contains(id) || !opens {
                 continue;

@@ -69,6 +69,8 @@ pub trait Records: Send + Sync + 'static {
     fn client(&self, id: &CertId) -> Option<Arc<Client>>;
     /// Has this machine been revoked?
     fn is_revoked(&self, id: &MachineId) -> bool;
+    /// May this machine request signatures, as far as the restriction is concerned?
+    fn may_serve(&self, id: &MachineId) -> bool;
     /// Signatures per second that an operator allows for a zone on this node; none if the zone is not throttled.
     fn throttle(&self, zone: &ZoneId) -> Option<u32>;
     /// Holders of a certificate's key.
@@ -292,6 +294,7 @@ impl SignService {
         let request = SignRequest::try_from(message)?;
         let (zone, id) = named(&request)?;
         self.params.records.may_sign_local()?;
+        self.check_serves(&self.params.me)?;
         let cert = self.params.records.cert_shown(&zone, &id, &request.spki_sha256)?;
         check_shape(&cert, &request)?;
         self.check_input(&cert, &request, None)?;
@@ -349,6 +352,7 @@ impl SignService {
     ) -> Result<Signature, Rejection> {
         let machine = self.admitted(peer)?;
         self.params.rates.take_peer(peer)?;
+        self.check_serves(peer)?;
         self.params.records.may_sign_for_others()?;
         let sender = self.sender(&machine, &mut message)?;
         let request = SignRequest::try_from(message)?;
@@ -428,6 +432,14 @@ impl SignService {
         }
         let unknown = || Rejection::new(RejectionCode::NotPermitted, format!("there is no machine {peer}"));
         self.params.records.machine(peer).ok_or_else(unknown)
+    }
+
+    /// Refuses a machine that a restriction with `no_serving` excludes.
+    fn check_serves(&self, machine: &MachineId) -> Result<(), Rejection> {
+        if self.params.records.may_serve(machine) {
+            return Ok(());
+        }
+        refuse(RejectionCode::NotPermitted, format!("a restriction forbids {machine} to request signatures"))
     }
 
     /// Do the machine's attributes in its newest generation satisfy the certificate's `served_by`?

@@ -156,6 +156,7 @@ async fn live(
             record_format: FORMAT.into(),
             // The machine has no policy keys to open: its keys are the proof.
             proven_generation: if generation == known.active { generation } else { 0 },
+            oldest_generation: generation.min(known.active),
             version: "fleet".to_owned(),
             ..ReportRequest::default()
         };

@@ -404,6 +404,12 @@ pub struct RecordKeyRequest {
 pub struct RestrictionRequest {
     /// Such as `not country: RU`.
     pub policy: String,
+    /// The excluded machines also get no signatures from others: their visitors' handshakes fail.
+    #[serde(default)]
+    pub no_serving: bool,
+    /// Also starts the rotation that finishes the restriction, unless that has started before.
+    #[serde(default)]
+    pub rotate: bool,
     /// Warnings to accept.
     #[serde(default)]
     #[schemars(extend("items" = { "type": "string", "enum": ["few-holders"] }))]

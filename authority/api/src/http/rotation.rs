@@ -105,10 +105,10 @@ impl Share {
     }
 }
 
-/// Something that a rotation waits for.
+/// Something that a rotation or a restriction waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Blocker {
-    /// The machine; none if the rotation waits for something else.
+    /// The machine; none if the wait is for something else.
     pub machine: Option<MachineId>,
     /// Reason for the wait.
     pub reason: String,
@@ -187,6 +187,8 @@ pub struct RestrictionStatus {
     pub restriction: Option<RestrictionView>,
     /// Keys that must still be wrapped again.
     pub customer_keys_left: usize,
+    /// What the end of the last restriction still waits for; empty while one is in force.
+    pub lift_waits_for: Vec<Blocker>,
 }
 
 /// A restriction.
@@ -198,14 +200,28 @@ pub struct RestrictionView {
     pub canonical: String,
     /// Start, RFC 3339.
     pub since: String,
+    /// Do the excluded machines also get no signatures from others?
+    pub no_serving: bool,
+    /// Machines that the inventory excludes although their keys have other attributes. They obey like the others.
+    pub moved: Vec<MachineId>,
+    /// Can no attribute key in the excluded place open a customer's key any more? Until then, the restriction holds
+    /// only on machines that obey it.
+    pub finished: bool,
+    /// What it waits for until it is finished; empty in a dry run.
+    pub waits_for: Vec<Blocker>,
 }
 
+/// The record alone shows no progress: the view is not finished.
 impl From<&Restriction> for RestrictionView {
     fn from(restriction: &Restriction) -> Self {
         Self {
             policy: restriction.text.clone(),
             canonical: restriction.canonical.clone(),
             since: rfc3339(restriction.since_ms / 1_000),
+            no_serving: restriction.no_serving,
+            moved: restriction.moved.clone(),
+            finished: false,
+            waits_for: Vec::new(),
         }
     }
 }
@@ -215,9 +231,11 @@ impl From<&Restriction> for RestrictionView {
 pub struct Restricted {
     /// The restriction that is in force afterwards, if any.
     pub restriction: Option<RestrictionView>,
-    /// Certificates and secrets under all policies in use: all of them are wrapped again.
+    /// False if the same restriction was in force already, or if there was none to lift.
+    pub changed: bool,
+    /// Certificates and secrets that must be wrapped again.
     pub keys: usize,
-    /// Policies in use.
+    /// Their policies.
     pub policies: usize,
     /// Policies with fewer holders afterwards than their zones require, the worst first.
     pub few_holders: Vec<Effect>,
@@ -227,6 +245,12 @@ pub struct Restricted {
     pub loses_keys: BTreeMap<DataCenterId, usize>,
     /// Machines that get their keys back, by data center.
     pub regains_keys: BTreeMap<DataCenterId, usize>,
+    /// Machines that get no signatures any more, by data center.
+    pub stops_serving: BTreeMap<DataCenterId, usize>,
+    /// Machines that get signatures again, by data center.
+    pub serves_again: BTreeMap<DataCenterId, usize>,
+    /// What the end of the restriction waits for; empty while one is in force.
+    pub lift_waits_for: Vec<Blocker>,
     /// Log index of the change; 0 for a dry run, and when nothing changed.
     pub index: u64,
 }
@@ -318,6 +342,8 @@ pub struct WrittenBack {
     pub enrolled_machines: Vec<MachineId>,
     /// Number of ended tokens: those that were used up or revoked, and all enrolment tokens.
     pub ended_tokens: usize,
+    /// The restriction that was set after the backup, in canonical form.
+    pub restriction: Option<String>,
 }
 
 /// A change that the backup does not have.

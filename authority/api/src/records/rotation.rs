@@ -3,6 +3,7 @@
 //! Both are intents. The remaining work is always derived from the other records, so a process that dies
 //! in the middle loses no state.
 
+use cinnabar_abe::{Attributes, Policy, PolicyError};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,17 @@ pub struct Rotation {
     pub forced: bool,
     /// End, in milliseconds since 1970; 0 while it is under way.
     pub ended_ms: u64,
+    /// The restriction that was in force at its start: the place that it excludes counts as lost.
+    pub restriction: Option<RestrictionAtStart>,
+}
+
+/// The restriction under which a rotation started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestrictionAtStart {
+    /// Its condition.
+    pub compiled: CompiledPolicy,
+    /// Its start, which distinguishes it from an earlier or later restriction with the same condition.
+    pub since_ms: u64,
 }
 
 impl Rotation {
@@ -67,6 +79,9 @@ impl Content for Rotation {
             bounded("because of machines", 1, ROTATION_MACHINES_MAX, machines.len())?;
             ascending("because of machines", machines)?;
         }
+        if let Some(restriction) = &self.restriction {
+            restriction.compiled.policy().map_err(|error| format!("restriction: {error}"))?;
+        }
         ascending("excluded", &self.excluded)
     }
 }
@@ -80,14 +95,51 @@ pub struct Restriction {
     pub canonical: String,
     /// The same compiled.
     pub compiled: CompiledPolicy,
-    /// Start, in milliseconds since 1970.
+    /// Time since which this condition is in force, in milliseconds since 1970.
     pub since_ms: u64,
+    /// Do the excluded machines also lose the right to request signatures?
+    pub no_serving: bool,
+    /// Machines that the inventory excludes although their issued attributes satisfy the condition, in ascending order.
+    pub moved: Vec<MachineId>,
+}
+
+impl Restriction {
+    /// The part of it that a rotation records.
+    pub fn at_start(&self) -> RestrictionAtStart {
+        RestrictionAtStart { compiled: self.compiled.clone(), since_ms: self.since_ms }
+    }
+
+    /// The machines that it excludes.
+    ///
+    /// # Errors
+    /// As [`CompiledPolicy::policy`]; never for a verified record.
+    pub fn place(&self) -> Result<RestrictedPlace, PolicyError> {
+        Ok(RestrictedPlace { allowed: self.compiled.policy()?, moved: self.moved.clone(), no_serving: self.no_serving })
+    }
+}
+
+/// The machines that a restriction excludes. Edge nodes and the authority decide with this one rule.
+#[derive(Debug, Clone)]
+pub struct RestrictedPlace {
+    /// The condition that machines outside the place satisfy.
+    pub allowed: Policy,
+    /// As [`Restriction::no_serving`].
+    pub no_serving: bool,
+    moved: Vec<MachineId>,
+}
+
+impl RestrictedPlace {
+    /// Is a machine in the place? `newest` are its newest issued attributes; a machine without any is in the place.
+    pub fn contains(&self, id: &MachineId, newest: Option<&Attributes>) -> bool {
+        self.moved.binary_search(id).is_ok() || !newest.is_some_and(|newest| self.allowed.is_satisfied_by(newest))
+    }
 }
 
 impl Content for Restriction {
     stored_as!(ends: true, |_| Restriction);
 
     fn check(&self, _: &ClusterId) -> Result<(), String> {
+        ascending("moved", &self.moved)?;
         check_texts(&self.text, &self.canonical, &self.compiled)
     }
 }

@@ -153,15 +153,28 @@ impl Policies {
         let compiled = compiled.map_err(|problem| Problem::of_policy(&problem, "/policy"))?;
         check_restriction(&compiled.policy)?;
         let Compiled { policy, text, canonical, .. } = compiled;
-        Ok(Restriction { text, canonical, compiled: (&policy).into(), since_ms: now_ms })
+        Ok(Restriction {
+            text,
+            canonical,
+            compiled: (&policy).into(),
+            since_ms: now_ms,
+            no_serving: false,
+            moved: Vec::new(),
+        })
     }
 
-    /// Previews many policies over the live machines. Those with the same holders share one preview.
+    /// Previews many policies over the live machines, under a restriction. Those with the same holders share one
+    /// preview.
     ///
     /// # Errors
     /// `unavailable` without schema or generation.
-    pub fn previews<'a>(&self, policies: impl Iterator<Item = &'a Policy>) -> Result<Vec<Arc<Preview>>, Problem> {
-        let (fleet, inventory, measured) = (self.fleet()?, self.inventory.load(), self.measured.load());
+    pub fn previews<'a>(
+        &self,
+        policies: impl Iterator<Item = &'a Policy>,
+        restriction: Option<&Restriction>,
+    ) -> Result<Vec<Arc<Preview>>, Problem> {
+        let fleet = Fleet::under(&self.record_index.read(), restriction)?;
+        let (inventory, measured) = (self.inventory.load(), self.measured.load());
         let mut known: HashMap<Vec<bool>, Arc<Preview>> = HashMap::new();
         let preview = |policy: &Policy| {
             let holds = fleet.sets.iter().map(|(set, _)| policy.is_satisfied_by(set)).collect();

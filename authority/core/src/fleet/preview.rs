@@ -11,6 +11,7 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::http::{Holders, Latency, Preview, RegionWait, Survives, Wait};
 use cinnabar_authority_api::place::{Point, kilometres, round_trip_ms};
+use cinnabar_authority_api::records::RestrictedPlace;
 use cinnabar_authority_api::schema::{REGION, compiled_label};
 use cinnabar_authority_api::{DataCenterId, Generation};
 
@@ -47,9 +48,21 @@ pub fn counted<'a>(
 
 /// The attribute sets of live machines while a generation is active, each with its data centers.
 pub fn live_sets(record_index: &RecordIndex, generation: Generation) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
+    unmoved_sets(record_index, generation, None)
+}
+
+/// As [`live_sets`], without the machines that are in a restricted place although their attributes do not show it.
+pub fn unmoved_sets(
+    record_index: &RecordIndex,
+    generation: Generation,
+    place: Option<&RestrictedPlace>,
+) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
     let mut sets: HashMap<*const Attributes, (Arc<Attributes>, BTreeSet<DataCenterId>)> = HashMap::new();
-    for (_, machine) in record_index.live() {
+    for (id, machine) in record_index.live() {
         if let Some(attributes) = counted(record_index, machine, generation) {
+            if machine.is_in(id, place) && place.is_some_and(|place| place.allowed.is_satisfied_by(attributes)) {
+                continue;
+            }
             let entry = sets.entry(Arc::as_ptr(attributes)).or_insert_with(|| (attributes.clone(), BTreeSet::new()));
             if !entry.1.contains(&machine.data_center) {
                 entry.1.insert(machine.data_center.clone());

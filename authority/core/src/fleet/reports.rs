@@ -252,7 +252,13 @@ impl Reports {
     pub fn lately(&self) -> Vec<SharedReport> {
         let shared = |(machine, report): (MachineId, Arc<Report>)| {
             let (generation, proven) = (report.generation, report.proven_generation);
-            SharedReport { machine, generation, proven, record_format: report.record_format() }
+            SharedReport {
+                machine,
+                generation,
+                proven,
+                oldest: report.oldest_generation,
+                record_format: report.record_format(),
+            }
         };
         let mut lately: Vec<SharedReport> = self.recent().into_iter().map(shared).collect();
         lately.sort_unstable_by(|one, other| one.machine.cmp(&other.machine));
@@ -288,6 +294,14 @@ impl Reports {
         // between.
         let least = own.filter(|_| is_new).into_iter().chain(elsewhere).min();
         least.or(own).unwrap_or(1)
+    }
+
+    /// The oldest generation of which a machine last reported a key, to any process; 0 without such a report.
+    pub fn oldest_generation(&self, machine: &MachineId) -> u32 {
+        let (now, inner) = (self.clock.now(), self.inner.lock());
+        let own = inner.machines.get(machine).and_then(|held| held.reported.as_ref());
+        let own = own.map_or(0, |(reported, _)| reported.report.oldest_generation);
+        own.max(inner.said_elsewhere(machine, now).map_or(0, |said| said.oldest))
     }
 
     /// The machines among these from which no process of the authority has received a report for [`SILENT_MS`]. The
@@ -446,7 +460,7 @@ mod tests {
         let machine = id("fra-1");
         let new = proto::ReportRequest { record_format: 3, ..Default::default() };
         reports.take(&machine, &dc("fra"), new.try_into().unwrap(), |_| true).unwrap();
-        let said = SharedReport { machine: machine.clone(), generation: 1, proven: 1, record_format: 2 };
+        let said = SharedReport { machine: machine.clone(), generation: 1, proven: 1, oldest: 1, record_format: 2 };
         reports.hear_elsewhere([(machine.clone(), said)].into(), [dc("fra")].into());
         assert_eq!(reports.record_format(&machine), 2);
         tokio::time::advance(Duration::from_millis(SILENT_MS)).await;

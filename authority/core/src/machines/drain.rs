@@ -11,7 +11,7 @@ use cinnabar_authority_api::http::Effect;
 use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
 
-use crate::fleet::preview::{counted, live_sets};
+use crate::fleet::preview::{counted, unmoved_sets};
 use crate::records::publisher::split_writes;
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 
@@ -50,9 +50,13 @@ pub type PolicyUses = BTreeMap<PolicyId, Use>;
 /// Policies that gain or lose a holder when all machines of a data center get this state.
 pub fn effects(record_index: &RecordIndex, data_center: &DataCenterId, to: MachineState) -> Vec<Effect> {
     let Some(generation) = record_index.active_system().map(|system| system.generation) else { return Vec::new() };
-    let sets = live_sets(record_index, generation);
+    // Machines that a restriction excludes hold no key, also before the keys are wrapped again.
+    let place = record_index.rotations().place();
+    let mut sets = unmoved_sets(record_index, generation, place);
+    sets.retain(|(set, _)| place.is_none_or(|place| place.allowed.is_satisfied_by(set)));
     // Live machines of the data center after the change: none, or all that are not revoked.
     let there = record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center);
+    let there = there.filter(|(id, machine)| !machine.is_in(id, place));
     let there: Vec<_> = there.filter_map(|(_, machine)| counted(record_index, machine, generation)).collect();
     let uses = uses(record_index);
     let mut found: BTreeMap<PolicyId, Effect> = BTreeMap::new();

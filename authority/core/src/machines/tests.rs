@@ -384,6 +384,7 @@ fn a_machine_that_was_lost_never_gets_the_same_attributes_in_the_generation_that
         excluded: Vec::new(),
         forced: false,
         ended_ms: 0,
+        restriction: None,
     });
     let numbers = |fixture: &Fixture, machine: &str| {
         let issue = fixture.world().issue(&id(machine)).unwrap();

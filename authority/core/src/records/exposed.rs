@@ -120,11 +120,31 @@ impl<'a> Reach<'a> {
     /// Adds the keys that a rotation took away from a party. A machine that only got other attributes may use what it
     /// was issued since.
     fn add(&mut self, record_index: &'a RecordIndex, rotation: &'a Rotation) {
+        self.add_restricted(record_index, rotation);
         match &rotation.because {
             Because::Routine => {}
             Because::Compromised => self.before = self.before.max(Some(rotation.generation)),
             Because::Machines(machines) => {
                 let issued = machines.iter().flat_map(|machine| record_index.ever_issued_in(machine));
+                self.issued.extend(issued.filter(|(generation, _)| *generation < rotation.generation));
+            }
+        }
+    }
+
+    /// Adds the earlier keys of the machines in the place that was restricted at the start of a rotation. A machine
+    /// that had moved there has shown this with its key of the new generation, or is still listed as moved.
+    fn add_restricted(&mut self, record_index: &'a RecordIndex, rotation: &Rotation) {
+        let Some(start) = &rotation.restriction else { return };
+        let Ok(allowed) = start.compiled.policy() else { return };
+        let same = record_index.rotations().restriction().filter(|present| present.since_ms == start.since_ms);
+        let mut verdicts = HashMap::new();
+        for id in record_index.machines().keys() {
+            let mut sets = record_index.ever_issued_in(id).filter(|(generation, _)| *generation <= rotation.generation);
+            let fails = |(_, set): (Generation, &Arc<Attributes>)| {
+                *verdicts.entry(Arc::as_ptr(set)).or_insert_with(|| !allowed.is_satisfied_by(set))
+            };
+            if sets.any(fails) || same.is_some_and(|present| present.moved.binary_search(id).is_ok()) {
+                let issued = record_index.ever_issued_in(id);
                 self.issued.extend(issued.filter(|(generation, _)| *generation < rotation.generation));
             }
         }

@@ -164,6 +164,8 @@ impl AttributeIndex {
 #[derive(Debug, Default)]
 pub struct HolderIndex {
     sets: AttributeIndex,
+    /// The sets of machines that hold no key, whatever their attributes are.
+    barred: Bits,
     /// The data center of each set.
     places: Vec<usize>,
     /// The data centers in ascending order.
@@ -173,18 +175,26 @@ pub struct HolderIndex {
 impl HolderIndex {
     /// Builds the index over machines, each with its data center and attributes.
     pub fn new<'a>(machines: impl IntoIterator<Item = (&'a DataCenterId, &'a AttributePairs)>) -> Self {
+        Self::barring(machines.into_iter().map(|(center, words)| (center, words, false)))
+    }
+
+    /// As [`HolderIndex::new`]; machines that are marked with `true` hold no key.
+    pub fn barring<'a>(machines: impl IntoIterator<Item = (&'a DataCenterId, &'a AttributePairs, bool)>) -> Self {
         // Equal sets are shared, so their addresses identify them.
         let (mut seen, mut groups) = (HashSet::new(), Vec::new());
-        for (center, words) in machines {
-            if seen.insert((center, Arc::as_ptr(words))) {
-                groups.push((center, words));
+        for (center, words, is_barred) in machines {
+            if seen.insert((center, Arc::as_ptr(words), is_barred)) {
+                groups.push((center, words, is_barred));
             }
         }
-        let centers: BTreeSet<&DataCenterId> = groups.iter().map(|(center, _)| *center).collect();
+        let mut barred = Bits::none(groups.len());
+        (0..groups.len()).filter(|n| groups[*n].2).for_each(|n| barred.insert(n));
+        let centers: BTreeSet<&DataCenterId> = groups.iter().map(|(center, ..)| *center).collect();
         let numbers: HashMap<&DataCenterId, usize> = centers.iter().enumerate().map(|(n, id)| (*id, n)).collect();
         Self {
-            sets: AttributeIndex::new(groups.iter().map(|(_, words)| *words)),
-            places: groups.iter().map(|(center, _)| numbers[center]).collect(),
+            sets: AttributeIndex::new(groups.iter().map(|(_, words, _)| *words)),
+            barred,
+            places: groups.iter().map(|(center, ..)| numbers[center]).collect(),
             centers: centers.into_iter().cloned().collect(),
         }
     }
@@ -196,7 +206,7 @@ impl HolderIndex {
 
     /// The data centers with a machine that satisfies a policy, as positions in [`HolderIndex::centers`].
     pub fn holders(&self, circuit: &Circuit) -> Bits {
-        self.places_of(&self.sets.satisfying(circuit))
+        self.places_of(&self.sets.satisfying(circuit).without(&self.barred))
     }
 
     /// The names of data centers.

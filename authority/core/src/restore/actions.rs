@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
+use cinnabar_abe::Policy;
+use cinnabar_abe::limits::Limits;
 use cinnabar_authority_api::http::LostChange;
-use cinnabar_authority_api::records::{Enrolled, MachineState, Revoked, RevokedKey, Token, TokenScope};
+use cinnabar_authority_api::records::{Enrolled, MachineState, Restriction, Revoked, RevokedKey, Token, TokenScope};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
@@ -153,6 +155,22 @@ impl Actions {
             standing.live && standing.time_ms <= **removed_ms
         };
         self.removals.iter().filter(is_back).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// The restriction that was set after the backup and not lifted, if the store does not have it.
+    pub fn restriction(&self, record_index: &RecordIndex) -> Option<Restriction> {
+        let action = self.changes.get(&RecordKey::Restriction.to_string());
+        let action = action.filter(|action| !is_there(record_index, action))?;
+        let detail = |name: &str| action.details.get(name).cloned();
+        let policy = Policy::parse_with(&detail("compiled")?, &Limits::FORMAT).ok()?;
+        Some(Restriction {
+            text: detail("text")?,
+            canonical: detail("condition")?,
+            compiled: (&policy).into(),
+            since_ms: action.time_ms,
+            no_serving: detail("no_serving")? == "true",
+            moved: Vec::new(),
+        })
     }
 
     /// The changes after the backup that the store does not have, the oldest first. Changes that were repeated since

@@ -1,57 +1,88 @@
 //! The restriction: an additional condition of the operators for all policies, for days when access must be cut
 //! quickly.
 //!
-//! Flow: [`Restrictions::set`] computes the effects of a restriction and, except in a dry run, writes it. From
-//! that entry on, uploads are encrypted under the policy and the restriction
-//! ([`crate::customers::policies::effective`]), and [`crate::rotation::wrapping`] wraps the existing keys again.
-//! Machines that do not satisfy the restriction lose the keys, keep the certificates, and request signatures from
-//! others.
+//! Flow: [`Restrictions::set`] computes the effects of a restriction and, except in a dry run, writes it. Edge nodes
+//! obey that record at once. From that entry on, uploads are encrypted under the policy and the restriction
+//! ([`crate::customers::policies::effective`]), and [`crate::rotation::wrapping`] wraps the existing keys again. A
+//! rotation then makes the attribute keys in the excluded place useless; [`waits`] decides when that has happened.
+//! [`Restrictions::run`] keeps the record's list of moved machines up to date.
 //! Invariant: a restriction never widens a policy. After its end each customer's own policy applies again, without any
 //! action of the customer.
 
+pub mod waits;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cinnabar_abe::{Attributes, Policy, PolicyError, PolicyId};
-use cinnabar_authority_api::http::{Effect, Preview, Restricted, RestrictionView, SlowerRegion, Wait};
-use cinnabar_authority_api::records::{Content, PolicyRef, Restriction};
-use cinnabar_authority_api::{DataCenterId, RecordKey, ZoneId};
+use cinnabar_authority_api::http::{Effect, Preview, Restricted, SlowerRegion, Wait};
+use cinnabar_authority_api::records::{Content, PolicyRef, RestrictedPlace, Restriction};
+use cinnabar_authority_api::{MachineId, RecordKey, ZoneId};
+use parking_lot::Mutex;
 
+use self::waits::moved;
 use crate::audit::actions::record_action;
 use crate::customers::policies::effective::{Effective, OwnPolicy};
 use crate::customers::uploads::{FEW_HOLDERS, Uploads};
 use crate::fleet::preview::Quantiles;
+use crate::issuer::OURSELVES;
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::Plan;
 use crate::records::record_index::RecordIndex;
+
+/// Time between two comparisons of the inventory with the record's list of moved machines.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A customer's own policy in use.
 struct OwnPolicyUse {
     /// One of the policy keys that something is wrapped to.
     sample: PolicyRef,
     keys: usize,
+    /// Number of keys by the policy that they are wrapped under now.
+    under: HashMap<PolicyId, usize>,
     zones: BTreeSet<ZoneId>,
+}
+
+/// The restriction that an operator requests.
+#[derive(Debug, Clone)]
+pub struct Wanted {
+    /// The condition.
+    pub text: String,
+    /// As [`Restriction::no_serving`].
+    pub no_serving: bool,
+}
+
+impl From<&str> for Wanted {
+    fn from(text: &str) -> Self {
+        Self { text: text.to_owned(), no_serving: false }
+    }
 }
 
 /// Service that sets and ends the restriction.
 pub struct Restrictions {
     uploads: Arc<Uploads>,
+    /// The moved machines at the last comparison.
+    compared: Mutex<Option<Vec<MachineId>>>,
 }
 
 impl Restrictions {
     /// Restricts the keys and secrets that these uploads store.
     pub fn new(uploads: Arc<Uploads>) -> Self {
-        Self { uploads }
+        Self { uploads, compared: Mutex::default() }
     }
 
-    /// The restriction in force.
-    pub fn current(&self) -> Option<RestrictionView> {
-        let record_index = self.uploads.publisher.record_index().read();
-        record_index.rotations().restriction().map(Into::into)
+    fn current(&self) -> Option<Restriction> {
+        self.uploads.publisher.record_index().read().rotations().restriction().cloned()
     }
 
-    fn wanted(&self, text: &str) -> Result<Restriction, Problem> {
-        self.uploads.policies.restriction(text, self.uploads.env.clock.unix_ms())
+    fn compile(&self, wanted: &Wanted) -> Result<Restriction, Problem> {
+        let mut restriction = self.uploads.policies.restriction(&wanted.text, self.uploads.env.clock.unix_ms())?;
+        let (inventory, record_index) =
+            (self.uploads.policies.inventory(), self.uploads.publisher.record_index().read());
+        restriction.no_serving = wanted.no_serving;
+        restriction.moved = moved(&record_index, &inventory, &restriction);
+        Ok(successor(&record_index, restriction))
     }
 
     /// Restricts every policy; replaces the restriction in force, if any.
@@ -62,37 +93,83 @@ impl Restrictions {
     pub async fn set(
         self: &Arc<Self>,
         actor: &str,
-        text: &str,
+        wanted: impl Into<Wanted>,
         acknowledged: bool,
         dry_run: bool,
     ) -> Result<Restricted, Problem> {
-        let (this, text) = (self.clone(), text.to_owned());
+        let (this, wanted): (_, Wanted) = (self.clone(), wanted.into());
         let looked = self.uploads.blocking(move |_| {
-            let restriction = this.wanted(&text)?;
+            let restriction = this.compile(&wanted)?;
             Ok((this.change(Some(&restriction))?, restriction))
         });
         let (mut restricted, restriction) = looked.await?;
-        if dry_run {
-            return Ok(restricted);
-        }
         if let (false, Some(effect)) = (acknowledged, restricted.few_holders.iter().find(|effect| effect.is_fatal())) {
             return Err(no_holder(effect));
         }
-        let details = [("condition", restriction.canonical.as_str()), ("text", restriction.text.as_str())];
+        if dry_run {
+            return Ok(restricted);
+        }
+        // A restore sets the restriction again from these details.
+        let compiled = restriction.compiled.to_string();
+        let details = [
+            ("condition", restriction.canonical.as_str()),
+            ("text", restriction.text.as_str()),
+            ("compiled", compiled.as_str()),
+            ("no_serving", if restriction.no_serving { "true" } else { "false" }),
+        ];
         record_action(&self.uploads.audit, actor, "restrict keys", &RecordKey::Restriction, &details).await?;
         let written = self.uploads.publisher.transact_urgently(|record_index| {
-            let mut plan = Plan::new();
-            let before = record_index.rotations().restriction();
-            if before.is_none_or(|before| before.compiled != restriction.compiled) {
-                plan.put(restriction.clone());
+            let (mut plan, next) = (Plan::new(), successor(record_index, restriction.clone()));
+            if record_index.rotations().restriction() == Some(&next) {
+                plan.rest_on(next.key());
             } else {
-                plan.rest_on(restriction.key());
+                plan.put(next);
             }
             Ok::<_, Problem>((plan, ()))
         });
         restricted.index = written.await?.1;
-        restricted.restriction = self.current();
         Ok(restricted)
+    }
+
+    /// Keeps the record's list of moved machines up to date, until the future is dropped.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            if let Err(problem) = self.look().await {
+                tracing::warn!(problem = problem.detail(), "cannot list moved machines in the restriction; retrying");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Writes the machines that have moved into the restricted place, or have their true attributes now.
+    ///
+    /// # Errors
+    /// `unavailable`, `conflict`: call it again.
+    pub async fn look(&self) -> Result<(), Problem> {
+        let Some(present) = self.current().filter(|_| self.uploads.publisher.guard().check().is_ok()) else {
+            return Ok(());
+        };
+        let inventory = self.uploads.policies.inventory();
+        let found = moved(&self.uploads.publisher.record_index().read(), &inventory, &present);
+        // Another process may have another inventory. A machine leaves the list only when the result here changes, so
+        // that the two do not overwrite each other without end.
+        let is_known = self.compared.lock().as_ref() == Some(&found);
+        if found != present.moved && !(is_known && found.iter().all(|id| present.moved.contains(id))) {
+            let names = found.iter().map(MachineId::as_str).collect::<Vec<_>>().join(" ");
+            let details = [("machines", names.as_str())];
+            record_action(&self.uploads.audit, OURSELVES, "list moved machines", &RecordKey::Restriction, &details)
+                .await?;
+            let written = self.uploads.publisher.transact(|record_index| {
+                let mut plan = Plan::new();
+                if record_index.rotations().restriction() == Some(&present) {
+                    plan.put(Restriction { moved: found.clone(), ..present.clone() });
+                }
+                Ok::<_, Problem>((plan, ()))
+            });
+            written.await?;
+        }
+        *self.compared.lock() = Some(found);
+        Ok(())
     }
 
     /// Ends the restriction in force: every key is wrapped under its customer's own policy again.
@@ -100,9 +177,12 @@ impl Restrictions {
     /// # Errors
     /// `unavailable`.
     pub async fn lift(self: &Arc<Self>, actor: &str, dry_run: bool) -> Result<Restricted, Problem> {
+        if self.current().is_none() {
+            return Ok(Restricted::default());
+        }
         let this = self.clone();
         let mut lifted = self.uploads.blocking(move |_| this.change(None)).await?;
-        if dry_run || self.current().is_none() {
+        if dry_run {
             return Ok(lifted);
         }
         record_action(&self.uploads.audit, actor, "lift restriction", &RecordKey::Restriction, &[]).await?;
@@ -135,8 +215,8 @@ impl Restrictions {
             after.push(Effective::of(own.clone(), wanted, cluster)?);
             known.push((used, own));
         }
-        let before = self.uploads.policies.previews(before.iter())?;
-        let seen = self.uploads.policies.previews(after.iter().map(|after| &after.policy))?;
+        let before = self.uploads.policies.previews(before.iter(), present.as_ref())?;
+        let seen = self.uploads.policies.previews(after.iter().map(|after| &after.policy), wanted)?;
         let mut few_holders = Vec::new();
         let mut slower = ExtraWaits::default();
         let record_index = self.uploads.publisher.record_index().read();
@@ -157,18 +237,33 @@ impl Restrictions {
             }
         }
         few_holders.sort_by_key(|effect| (effect.after, std::cmp::Reverse(effect.keys)));
-        let (loses_keys, regains_keys) = machines(&record_index, present.as_ref(), wanted)?;
-        Ok(Restricted {
+        let left = known.iter().zip(&after).map(|((used, _), to)| used.keys - used.under.get(&to.id).unwrap_or(&0));
+        let left: Vec<usize> = left.filter(|keys| *keys > 0).collect();
+        let mut restricted = Restricted {
             restriction: wanted.map(Into::into),
-            keys: known.iter().map(|(used, _)| used.keys).sum(),
-            policies: known.len(),
+            changed: present.as_ref() != wanted,
+            keys: left.iter().sum(),
+            policies: left.len(),
             few_holders,
             slower: slower.regions(),
-            loses_keys,
-            regains_keys,
-            index: 0,
-        })
+            ..Restricted::default()
+        };
+        let owns: Vec<Policy> = known.iter().filter_map(|(_, own)| own.compiled.policy().ok()).collect();
+        count_machines(&record_index, wanted, &owns, &mut restricted)?;
+        Ok(restricted)
     }
+}
+
+/// The record that follows the one in force. The same condition keeps its text and start. Another one gets a start that
+/// no rotation has recorded, even if the clock went back.
+fn successor(record_index: &RecordIndex, wanted: Restriction) -> Restriction {
+    let rotations = record_index.rotations();
+    if let Some(same) = rotations.restriction().filter(|present| present.compiled == wanted.compiled) {
+        return Restriction { no_serving: wanted.no_serving, moved: wanted.moved, ..same.clone() };
+    }
+    let recorded = rotations.all().filter_map(|rotation| rotation.restriction.as_ref());
+    let since_ms = recorded.map(|earlier| earlier.since_ms + 1).fold(wanted.since_ms, u64::max);
+    Restriction { since_ms, ..wanted }
 }
 
 fn no_holder(effect: &Effect) -> Problem {
@@ -185,9 +280,14 @@ fn used(record_index: &RecordIndex) -> Vec<(PolicyId, OwnPolicyUse)> {
     for (zone, policies) in record_index.uses().zones() {
         for (policy, count) in policies {
             let own = record_index.rotations().own(&policy.id.0);
-            let used =
-                all.entry(own).or_insert_with(|| OwnPolicyUse { sample: *policy, keys: 0, zones: BTreeSet::new() });
+            let used = all.entry(own).or_insert_with(|| OwnPolicyUse {
+                sample: *policy,
+                keys: 0,
+                under: HashMap::new(),
+                zones: BTreeSet::new(),
+            });
             used.keys += count;
+            *used.under.entry(policy.id.0).or_default() += count;
             if !used.zones.contains(zone) {
                 used.zones.insert(zone.clone());
             }
@@ -196,34 +296,36 @@ fn used(record_index: &RecordIndex) -> Vec<(PolicyId, OwnPolicyUse)> {
     all.into_iter().collect()
 }
 
-type Machines = BTreeMap<DataCenterId, usize>;
-
-/// Machines that satisfy only the present restriction, and those that satisfy only the wanted one, by data center.
-fn machines(
+/// Counts the machines that lose or regain keys or signatures, by data center. `owns` are the policies in use.
+fn count_machines(
     record_index: &RecordIndex,
-    present: Option<&Restriction>,
     wanted: Option<&Restriction>,
-) -> Result<(Machines, Machines), Problem> {
-    let policy =
-        |restriction: Option<&Restriction>| restriction.map(|restriction| restriction.compiled.policy()).transpose();
+    owns: &[Policy],
+    restricted: &mut Restricted,
+) -> Result<(), Problem> {
     let broken = |error: PolicyError| internal("a restriction", &error);
-    let (present, wanted) = (policy(present).map_err(broken)?, policy(wanted).map_err(broken)?);
-    let meets =
-        |policy: &Option<Policy>, set: &Attributes| policy.as_ref().is_none_or(|policy| policy.is_satisfied_by(set));
-    let (mut loses, mut regains) = (Machines::new(), Machines::new());
+    let wanted = wanted.map(Restriction::place).transpose().map_err(broken)?;
+    let places: [Option<&RestrictedPlace>; 2] = [record_index.rotations().place(), wanted.as_ref()];
+    let silenced = places.map(|place| place.filter(|place| place.no_serving));
     // Machines of one kind share their attributes.
-    let mut verdicts: HashMap<*const Attributes, (bool, bool)> = HashMap::new();
-    for (_, machine) in record_index.trusted() {
-        let Some((_, set)) = machine.issued.last() else { continue };
-        let verdict = verdicts.entry(Arc::as_ptr(set)).or_insert_with(|| (meets(&present, set), meets(&wanted, set)));
-        let changed = match verdict {
-            (true, false) => &mut loses,
-            (false, true) => &mut regains,
-            _ => continue,
-        };
-        *changed.entry(machine.data_center.clone()).or_default() += 1;
+    let mut holders: HashMap<*const Attributes, bool> = HashMap::new();
+    for (id, machine) in record_index.trusted() {
+        let holds = machine.issued.iter().any(|(_, set)| {
+            *holders.entry(Arc::as_ptr(set)).or_insert_with(|| owns.iter().any(|own| own.is_satisfied_by(set)))
+        });
+        let keys = places.map(|place| holds && !machine.is_in(id, place));
+        let serving = silenced.map(|place| !machine.is_in(id, place));
+        for ([before, after], lost, regained) in [
+            (keys, &mut restricted.loses_keys, &mut restricted.regains_keys),
+            (serving, &mut restricted.stops_serving, &mut restricted.serves_again),
+        ] {
+            if before != after {
+                let changed = if before { lost } else { regained };
+                *changed.entry(machine.data_center.clone()).or_default() += 1;
+            }
+        }
     }
-    Ok((loses, regains))
+    Ok(())
 }
 
 /// Additional wait of new connections, by region: milliseconds with the number of keys.

@@ -140,6 +140,7 @@ impl Sim {
             excluded: Vec::new(),
             forced: false,
             ended_ms: 0,
+            restriction: None,
         });
         plan.apply(&mut self.record_index, &signing_key(), NOW_MS);
     }
@@ -284,7 +285,7 @@ fn no_process_decides_before_the_machines_that_report_to_another_one_are_ready()
         for (n, is_ready) in [(2, true), (3, false)] {
             let generation = if is_ready || step == Step::Destroy { 2 } else { 1 };
             let proven = if is_ready { 2 } else { 1 };
-            let said = SharedReport { machine: machine(n), generation, proven, record_format: 2 };
+            let said = SharedReport { machine: machine(n), generation, proven, oldest: 1, record_format: 2 };
             sim.hearing.elsewhere.insert(machine(n), said);
         }
         assert_eq!(sim.waits(), (vec!["m-3".to_owned()], vec![]));

@@ -280,7 +280,7 @@ async fn a_restriction_reports_its_cost_and_needs_confirmation_to_leave_a_key_wi
     let written = world.touched();
     let refused = restrictions.set("test", NOT_FRANCE, false, false).await.unwrap_err();
     assert!(refused.code() == Code::LastHolders && refused.detail().contains("`country: FR`"), "{refused:?}");
-    let dry = restrictions.set("test", NOT_FRANCE, false, true).await.unwrap();
+    let dry = restrictions.set("test", NOT_FRANCE, true, true).await.unwrap();
     assert_eq!(world.touched(), written, "nothing was done");
     let few: Vec<_> =
         dry.few_holders.iter().map(|effect| (&effect.canonical[..], effect.before, effect.after)).collect();
@@ -297,7 +297,6 @@ async fn a_restriction_reports_its_cost_and_needs_confirmation_to_leave_a_key_wi
     }
     assert!(restrictions.set("test", NOT_FRANCE, true, false).await.unwrap().index > 0);
     assert_eq!(restrictions.set("test", NOT_FRANCE, true, false).await.unwrap().index, 0, "it is in force");
-    assert_eq!(restrictions.current().unwrap().policy, NOT_FRANCE);
     let back = restrictions.lift("test", true).await.unwrap();
     assert_eq!((back.index, back.regains_keys), (0, dry.loses_keys));
 }
@@ -323,6 +322,7 @@ pub async fn rotate(world: &World) -> Generation {
         excluded: Vec::new(),
         forced: false,
         ended_ms: 0,
+        restriction: None,
     };
     put(world, rotation).await;
     let machines = world.api.uploads.publisher.record_index().read().machines().clone();

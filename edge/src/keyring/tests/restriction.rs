@@ -1,16 +1,23 @@
 //! A restriction acts on an edge node before the authority has wrapped any key again.
 
 use cinnabar_abe::Policy;
-use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::{Mode, Restriction};
+use cinnabar_authority_api::{MachineId, RecordKey};
 
 use super::{keys, view};
-use crate::fixture::World;
+use crate::fixture::{World, generation};
 use crate::keyring::Keyring;
 
 fn restriction(text: &str) -> Restriction {
     let compiled = (&Policy::parse(text).unwrap()).into();
-    Restriction { text: text.to_owned(), canonical: text.to_owned(), compiled, since_ms: 1 }
+    Restriction {
+        text: text.to_owned(),
+        canonical: text.to_owned(),
+        compiled,
+        since_ms: 1,
+        no_serving: false,
+        moved: Vec::new(),
+    }
 }
 
 #[tokio::test]
@@ -58,4 +65,33 @@ async fn only_the_authority_lifts_a_restriction() {
     world.store.delete_raw(&RecordKey::Restriction);
     record_index.catch_up();
     assert!(keyring.could_open(&policy).is_err(), "lifted by a deletion");
+}
+
+#[tokio::test]
+async fn a_moved_machine_obeys_and_serving_follows_the_flag() {
+    let mut world = World::new(Mode::Production);
+    let (policy, _) = world.policy("country: DE");
+    world.store.cover();
+    let record_index = world.store.record_index(None);
+    let keyring = Keyring::new(record_index.clone(), keys(&world, "DE"));
+    let [fra, iad]: [MachineId; 2] = ["fra-1", "iad-1"].map(|id| id.parse().unwrap());
+    for no_serving in [false, true, false] {
+        world.store.put(Restriction { no_serving, moved: vec![fra.clone()], ..restriction("not country: FR") });
+        record_index.catch_up();
+        assert!(keyring.could_open(&policy).is_err());
+        assert_eq!((record_index.may_serve(&fra), record_index.may_serve(&iad)), (!no_serving, true));
+    }
+    keyring.until_restricted().await;
+}
+
+#[test]
+fn a_key_counts_as_erased_only_when_the_file_was_replaced() {
+    let world = World::new(Mode::Production);
+    let held = keys(&world, "DE");
+    held.note_stored(Some(generation(1)));
+    held.take([(generation(2), world.key("DE"))].into());
+    held.forget(&[generation(1)]);
+    assert_eq!(held.oldest(), 1);
+    held.note_stored(Some(generation(2)));
+    assert_eq!(held.oldest(), 2);
 }

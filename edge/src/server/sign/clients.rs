@@ -27,6 +27,7 @@ impl SignService {
     pub(crate) async fn sign_for_client(&self, request: SignRequest, arrived: Instant) -> Result<Signature, Rejection> {
         let params = &self.params;
         params.records.may_sign_for_others()?;
+        self.check_serves(&params.me)?;
         let (zone, id) = named(&request)?;
         let cert = params.records.cert(&zone, &id)?;
         if !Self::may_ask(&*self.admitted(&params.me)?, &cert) {

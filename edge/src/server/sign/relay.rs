@@ -71,6 +71,7 @@ impl SignService {
                     );
                 }
                 self.params.rates.take_peer(&id)?;
+                self.check_serves(&id)?;
                 Ok(Sender::Owner(requester))
             }
             None => refuse(RejectionCode::Malformed, "relay: neither to nor requester"),

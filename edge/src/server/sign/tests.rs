@@ -96,6 +96,25 @@ async fn every_wrong_request_of_a_local_service_is_refused_for_its_reason() {
     assert_eq!(node.service.signed(SignPath::Local), 1);
 }
 
+#[tokio::test]
+async fn a_machine_that_may_not_serve_gets_no_signature_by_any_way() {
+    let cluster = Cluster::new();
+    let node = cluster.node("fra-1", "fra").start().await;
+    ["ams-1", "ams-2"].iter().for_each(|id| node.records.add(&cluster, id, "ams", &[("country", "NL")]));
+    let request = cluster.request(EC, Scheme::EcdsaSecp256r1Sha256);
+    let (peer, owner) = (cluster.peer("spiffe://acme/edge/ams-1", &node), "ams-2".parse::<MachineId>().unwrap());
+    let relay = proto::Relay { zone: "shop".to_owned(), hop: Some(proto::relay::Hop::Requester("ams-1".to_owned())) };
+    let relayed = proto::SignRequest { relay: Some(relay), ..request.clone().into() };
+    let answers = async || {
+        let relayed = node.service.sign_checked(&owner, relayed.clone(), node.service.params.clock.now()).await;
+        [node.local().sign(request.clone()).await, peer.sign(request.clone()).await, relayed].map(|one| one.is_ok())
+    };
+    node.records.not_serving.write().extend(["fra-1", "ams-1"].map(|id| id.parse::<MachineId>().unwrap()));
+    assert_eq!(answers().await, [false; 3]);
+    node.records.not_serving.write().clear();
+    assert_eq!(answers().await, [true; 3]);
+}
+
 #[test]
 fn a_scheme_fits_one_kind_of_key() {
     let kinds = [KeyType::Rsa(2048), KeyType::P256, KeyType::P384, KeyType::Ed25519];

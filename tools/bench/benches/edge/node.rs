@@ -231,6 +231,10 @@ impl Records for Facts {
         None
     }
 
+    fn may_serve(&self, _: &MachineId) -> bool {
+        true
+    }
+
     fn throttle(&self, _: &ZoneId) -> Option<u32> {
         None
     }

@@ -305,6 +305,7 @@ fn write_all(dir: PathBuf) {
 
 fn rotation(golden: &Golden) {
     let second = Generation(NonZeroU32::new(2).expect("two"));
+    let not_france = Policy::parse("not country: FR").expect("a policy");
     golden.good(Rotation {
         generation: second,
         replaces: Generation::FIRST,
@@ -314,11 +315,12 @@ fn rotation(golden: &Golden) {
         excluded: vec!["fra-3".parse().expect("an id")],
         forced: false,
         ended_ms: 0,
+        restriction: Some(RestrictionAtStart { compiled: (&not_france).into(), since_ms: TIME_MS }),
     });
-    let not_france = Policy::parse("not country: FR").expect("a policy");
     let (text, canonical) = ("not country: FR".to_owned(), "not country: FR".to_owned());
     let compiled = CompiledPolicy::from(&not_france);
-    golden.good(Restriction { text, canonical, compiled, since_ms: TIME_MS });
+    let moved = vec!["fra-4".parse().expect("an id")];
+    golden.good(Restriction { text, canonical, compiled, since_ms: TIME_MS, no_serving: true, moved });
     let eu = Policy::parse("region_EU: 1").expect("a policy");
     let (text, canonical) = ("region: EU".to_owned(), "region: EU".to_owned());
     let [id, by] = [6, 7].map(|byte| PolicyIdField(PolicyId::from_bytes([byte; 32])));

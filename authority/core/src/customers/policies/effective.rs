@@ -150,7 +150,7 @@ mod tests {
 
     fn restriction(text: &str) -> Restriction {
         let OwnPolicy { text, canonical, compiled, .. } = own(text);
-        Restriction { text, canonical, compiled, since_ms: 0 }
+        Restriction { text, canonical, compiled, since_ms: 0, no_serving: false, moved: Vec::new() }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::Decision;
 use super::effective::{Effective, OwnPolicy};
 use super::revocation::Waiver;
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{RoundTrips, live_sets, preview, regions};
+use crate::fleet::preview::{RoundTrips, live_sets, preview, regions, unmoved_sets};
 use crate::problem::{Code, Problem};
 use crate::records::holders::Regions;
 use crate::records::record_index::RecordIndex;
@@ -29,6 +29,8 @@ pub struct Fleet {
     pub(super) schema: (SchemaVersion, Schema),
     /// Each set of attributes that machines have, and the data centers with such machines.
     pub(super) sets: Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>,
+    /// The same without the machines that moved into a restricted place; none without a restriction.
+    unmoved: Option<Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>>,
     regions: Regions,
     /// Compiled labels that every live machine has.
     pub(super) held: HashSet<String>,
@@ -41,10 +43,21 @@ impl Fleet {
     /// # Errors
     /// `unavailable` without schema or generation.
     pub fn of(record_index: &RecordIndex) -> Result<Self, Problem> {
+        Self::under(record_index, record_index.rotations().restriction())
+    }
+
+    /// As [`Fleet::of`], as if this restriction were in force.
+    ///
+    /// # Errors
+    /// As [`Fleet::of`].
+    pub fn under(record_index: &RecordIndex, restriction: Option<&Restriction>) -> Result<Self, Problem> {
         let unready = || Problem::new(Code::Unavailable, "The store has no schema and no active generation yet.");
         let (version, schema) = record_index.schema().ok_or_else(unready)?;
-        let sets = live_sets(record_index, record_index.active_system().ok_or_else(unready)?.generation);
-        Ok(Self::new((version, schema.clone()), sets, record_index.rotations().restriction().cloned()))
+        let generation = record_index.active_system().ok_or_else(unready)?.generation;
+        let place = restriction.and_then(|restriction| restriction.place().ok());
+        let unmoved = place.map(|place| unmoved_sets(record_index, generation, Some(&place)));
+        let sets = live_sets(record_index, generation);
+        Ok(Self { unmoved, ..Self::new((version, schema.clone()), sets, restriction.cloned()) })
     }
 
     /// All machines of an inventory, as if each were running and had been issued the attributes listed there.
@@ -74,7 +87,7 @@ impl Fleet {
             let labels = set.labels().collect::<HashSet<String>>();
             held.retain(|label| labels.contains(label));
         }
-        Self { schema, regions: regions(&sets), sets, held, restriction }
+        Self { schema, regions: regions(&sets), sets, unmoved: None, held, restriction }
     }
 
     /// Compiles a text with the labels that every machine has.
@@ -134,7 +147,7 @@ impl Fleet {
 
     /// The holders of keys under a policy, and the consequences for redundancy and latency.
     pub fn preview(&self, policy: &Policy, inventory: &Inventory, measured: &RoundTrips) -> Preview {
-        preview(policy, &self.sets, &self.regions, inventory, measured)
+        preview(policy, self.unmoved.as_ref().unwrap_or(&self.sets), &self.regions, inventory, measured)
     }
 
     /// The data centers of each region.

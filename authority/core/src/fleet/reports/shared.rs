@@ -44,8 +44,8 @@ const _: () = assert!(4 * POLL_INTERVAL.as_millis() < SILENT_MS as u128);
 const _: () = assert!(LISTEN_FOR.as_millis() + 3 * POLL_INTERVAL.as_millis() < SILENT_MS as u128);
 /// Time without a sign of life after which a process's values are deleted.
 const GONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum size of one machine in a value, in bytes: the length of its id, the id, and three numbers.
-const MACHINE_BYTES_MAX: usize = 8 + ID_BYTES_MAX + 4 + 4 + 1;
+/// Maximum size of one machine in a value, in bytes: the length of its id, the id, and four numbers.
+const MACHINE_BYTES_MAX: usize = 8 + ID_BYTES_MAX + 4 + 4 + 4 + 1;
 /// Maximum number of machines in one value.
 const MACHINES_PER_PAGE: usize = 700;
 /// Maximum size of a value in bytes: the format, the number of machines, and the machines.
@@ -64,6 +64,8 @@ pub struct SharedReport {
     pub generation: u32,
     /// Newest generation with which it has opened all its policy keys, using no other; 0 for none.
     pub proven: u32,
+    /// Oldest generation of which it has a key; 0 while it does not know.
+    pub oldest: u32,
     /// Newest format of records that it can read.
     pub record_format: u8,
 }
@@ -73,6 +75,7 @@ impl SharedReport {
     fn lower_to(&mut self, other: &Self) {
         self.generation = self.generation.min(other.generation);
         self.proven = self.proven.min(other.proven);
+        self.oldest = self.oldest.min(other.oldest);
         self.record_format = self.record_format.min(other.record_format);
     }
 }

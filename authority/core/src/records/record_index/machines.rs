@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cinnabar_abe::Attributes;
-use cinnabar_authority_api::records::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked, RevokedKey};
+use cinnabar_authority_api::records::{
+    Enrolled, Issued, Machine, MachineState, PastIssued, RestrictedPlace, Revoked, RevokedKey,
+};
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId};
 
 use super::RecordIndex;
@@ -145,6 +147,11 @@ impl MachineInfo {
             address: self.address.clone(),
             state: self.state,
         }
+    }
+
+    /// Does a restriction exclude the machine? `id` is its id.
+    pub fn is_in(&self, id: &MachineId, place: Option<&RestrictedPlace>) -> bool {
+        place.is_some_and(|place| place.contains(id, self.issued.last().map(|(_, set)| &**set)))
     }
 
     /// Labels and values issued in a generation.

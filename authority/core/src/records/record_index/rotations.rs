@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cinnabar_abe::PolicyId;
-use cinnabar_authority_api::records::{Narrowed, PolicyRef, Restriction, Rotation, State, System, Undo};
+use cinnabar_authority_api::records::{
+    Narrowed, PolicyRef, RestrictedPlace, Restriction, Rotation, State, System, Undo,
+};
 use cinnabar_authority_api::{CertId, Generation, RecordKey, SecretName, ZoneId};
 use cinnabar_runtime::ClusterId;
 use tokio::sync::Notify;
@@ -27,8 +29,8 @@ pub struct Replaced {
 #[derive(Debug, Default)]
 pub struct Rotations {
     all: BTreeMap<Generation, Rotation>,
-    /// The restriction, with the id of its policy.
-    restriction: Option<(Restriction, PolicyId)>,
+    /// The restriction, with the id of its policy and the machines that it excludes.
+    restriction: Option<(Restriction, PolicyId, RestrictedPlace)>,
     /// The narrowed policies, each with the id of the customer's own policy.
     narrowed: HashMap<PolicyId, (Narrowed, PolicyId)>,
     /// Ids of the narrowed policies, by the ids of the restriction and of the customer's own policy.
@@ -48,8 +50,8 @@ impl Rotations {
     pub(super) fn restrict(&mut self, restriction: Option<Restriction>, cluster: &ClusterId) {
         // The verifier has already parsed the policy, so it is valid.
         self.restriction = restriction.and_then(|restriction| {
-            let id = restriction.compiled.policy().ok()?.id(cluster.as_str().as_bytes());
-            Some((restriction, id))
+            let place = restriction.place().ok()?;
+            Some((restriction, place.allowed.id(cluster.as_str().as_bytes()), place))
         });
     }
 
@@ -91,12 +93,17 @@ impl Rotations {
 
     /// The additional condition for all policies.
     pub fn restriction(&self) -> Option<&Restriction> {
-        self.restriction.as_ref().map(|(restriction, _)| restriction)
+        self.restriction.as_ref().map(|(restriction, ..)| restriction)
     }
 
     /// The id of that condition as a policy.
     pub fn restriction_id(&self) -> Option<PolicyId> {
-        self.restriction.as_ref().map(|(_, id)| *id)
+        self.restriction.as_ref().map(|(_, id, _)| *id)
+    }
+
+    /// The machines that the restriction excludes.
+    pub fn place(&self) -> Option<&RestrictedPlace> {
+        self.restriction.as_ref().map(|(.., place)| place)
     }
 
     /// The policy that a restriction narrowed to this one.
@@ -114,7 +121,7 @@ impl Rotations {
     pub fn effective(&self, own: &PolicyId) -> Option<PolicyId> {
         match &self.restriction {
             None => Some(*own),
-            Some((_, by)) => self.narrower.get(&(*by, *own)).copied(),
+            Some((_, by, _)) => self.narrower.get(&(*by, *own)).copied(),
         }
     }
 

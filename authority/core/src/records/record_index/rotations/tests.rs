@@ -52,6 +52,7 @@ fn found(states: &[State], has_ended: &[bool]) -> RecordIndex {
                 excluded: Vec::new(),
                 forced: false,
                 ended_ms: u64::from(*has_ended) * NOW_MS,
+                restriction: None,
             },
         );
     }
