@@ -88,6 +88,7 @@ fn calls() -> Vec<Vec<u8>> {
         Call::TakeStore { store: "000102030405060708090a0b0c0d0e0f".parse().expect("a store's id") },
         Call::MakeCa { fresh: true },
         Call::UseCa { certificate_pem: "CERTIFICATE".to_owned(), action: CaAction::Use { keep_last: true } },
+        Call::PublicKey { generation },
     ];
     assert!(calls.iter().map(Call::name).eq(Call::NAMES), "all of them");
     calls.iter().map(|call| codec::encode(VERSION, call)).collect()

@@ -60,6 +60,9 @@ pub enum KeyUnavailable {
     /// The ciphertext of the policy's key is not on this machine. Other machines may have it.
     #[error("this machine has no ciphertext of the policy's key")]
     NoCiphertext,
+    /// This machine's attribute key should open the policy's key, and does not. Those of other machines may.
+    #[error("the policy's key does not open with this machine's attribute key: {0}")]
+    Undecryptable(String),
     /// The key cannot be decrypted, or does not match the certificate.
     #[error("the key is refused: {0}")]
     Rejected(String),
@@ -78,7 +81,8 @@ impl From<KeyUnavailable> for cinnabar_edge_api::Rejection {
             KeyUnavailable::NotSatisfied
             | KeyUnavailable::Restricted
             | KeyUnavailable::NoKey
-            | KeyUnavailable::NoCiphertext => RejectionCode::NotPermitted,
+            | KeyUnavailable::NoCiphertext
+            | KeyUnavailable::Undecryptable(_) => RejectionCode::NotPermitted,
             KeyUnavailable::Rejected(_) => RejectionCode::UnknownCertificate,
             KeyUnavailable::Record(error) => return error.into(),
             KeyUnavailable::Busy => RejectionCode::Overloaded,
@@ -272,7 +276,7 @@ impl Keyring {
         let opened = opening.await?;
         shared.decryptions.fetch_add(1, Ordering::Relaxed);
         metrics::policies_opened(opened.is_ok()).increment(1);
-        let opened = opened.map_err(rejected)?;
+        let opened = opened.map_err(|error| KeyUnavailable::Undecryptable(error.to_string()))?;
         if opened.public_key().as_bytes() != &policy.record.public_key {
             return Err(KeyUnavailable::Rejected(
                 "the policy's ciphertext holds another key than its record".to_owned(),
@@ -360,7 +364,7 @@ impl Keyring {
                     Ok(_) | Err(KeyUnavailable::NoCiphertext) => None,
                     Err(error) => {
                         tracing::warn!(%error, policy = %policy.record.id.0, "cannot open a policy's key");
-                        matches!(error, KeyUnavailable::Rejected(_)).then_some(policy.record.generation)
+                        matches!(error, KeyUnavailable::Undecryptable(_)).then_some(policy.record.generation)
                     }
                 }
             });

@@ -281,6 +281,7 @@ impl Server {
                 record_action(&self.audit, actor, "take restored store", &store, &[]).await?;
                 Ok(Answer::Done)
             }
+            Call::PublicKey { generation } => self.public_key(generation),
             Call::MakeCa { fresh } => self.make_ca(actor, fresh).await,
             Call::UseCa { certificate_pem, action } => self.use_ca(actor, &certificate_pem, action).await,
         }
@@ -313,6 +314,12 @@ impl Server {
             system_keys(state.remaining_ms > 0, state.unattended_alarm);
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    fn public_key(&self, generation: Generation) -> Result<Answer, Problem> {
+        let public = self.keys.key_storage.unsigned_system_public(generation);
+        let public = public.map_err(|error| of_key_storage(&error))?;
+        Ok(Answer::Generation { generation, public_key: public.to_bytes() })
     }
 
     fn state(&self) -> calls::State {

@@ -107,6 +107,11 @@ pub enum Call {
         /// The action.
         action: CaAction,
     },
+    /// Return the public key of a generation, for a restored store that lacks it. The audit log has no line.
+    PublicKey {
+        /// The generation.
+        generation: Generation,
+    },
 }
 
 /// Act on a CA that was made.
@@ -125,7 +130,7 @@ pub enum CaAction {
 
 impl Call {
     /// The names of all calls.
-    pub const NAMES: [&str; 10] = [
+    pub const NAMES: [&str; 11] = [
         "State",
         "MakeGeneration",
         "MachineKey",
@@ -136,6 +141,7 @@ impl Call {
         "TakeStore",
         "MakeCa",
         "UseCa",
+        "PublicKey",
     ];
 
     /// Its name.
@@ -151,6 +157,7 @@ impl Call {
             Self::TakeStore { .. } => 7,
             Self::MakeCa { .. } => 8,
             Self::UseCa { .. } => 9,
+            Self::PublicKey { .. } => 10,
         }]
     }
 }
@@ -160,7 +167,7 @@ impl Call {
 pub enum Answer {
     /// State of the system secret keys.
     State(State),
-    /// A generation was made.
+    /// A generation that was made or requested.
     Generation {
         /// Its number.
         generation: Generation,

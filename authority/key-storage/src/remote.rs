@@ -174,6 +174,17 @@ impl Remote {
         }
     }
 
+    /// The public key of a generation.
+    ///
+    /// # Errors
+    /// As [`Remote::policy_key`].
+    pub async fn public_key(&self, generation: Generation) -> Result<Vec<u8>, Problem> {
+        match self.call(&Call::PublicKey { generation }).await? {
+            Answer::Generation { public_key, .. } => Ok(public_key),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Destroys a generation's secret key.
     ///
     /// # Errors

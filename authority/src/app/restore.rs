@@ -1,7 +1,7 @@
 //! Acceptance of a store that was restored from a backup.
 //!
 //! Flow: an operator restored the voters; the authority has read the new store, and its [`StoreGuard`] refuses
-//! everything else. [`Restore::take`] writes back what a backup must not undo (revoked certificates and machines, ended
+//! everything else. [`Restore::take`] writes back what a backup must not undo (a rotation, revocations, ended
 //! tokens, the keys and attributes of enrolled machines, a restriction), signs the new history twice (as a record for
 //! edge nodes, and with its certificate for relays and voters), and lists the changes that are lost. Invariant: nothing
 //! else of this authority is written before the history is signed, and every later record has a later time, so that
@@ -33,6 +33,7 @@ use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
 use crate::records::record_index::RecordIndex;
 use crate::restore::actions::Actions;
+use crate::restore::generations::{self, Switch};
 use crate::restore::machines::{self, Missing, is_new, is_new_key};
 use crate::rotation::restriction::waits::moved;
 
@@ -62,7 +63,8 @@ impl Restore {
     ///
     /// # Errors
     /// `unavailable` while the store is not read yet, or if it refuses a record that must be written: call again.
-    /// `approval-needed` if more operators must agree.
+    /// `approval-needed` if more operators must agree. `conflict` if the backup is from before a rotation whose old
+    /// secret key is destroyed.
     pub async fn take(&self, actor: &str, store_id: StoreId) -> Result<StoreTaken, Problem> {
         let _taking = self.taking.lock().await;
         let checkpoint = self.verified(store_id, 0).await?;
@@ -83,13 +85,18 @@ impl Restore {
         let (history, written_back) = match known {
             Some(history) => (history, WrittenBack::default()),
             None => {
-                self.app.issuer.keys.take_store(store_id).await?;
+                let keys = &self.app.issuer.keys;
+                keys.refresh().await;
+                let here = keys.state()?.here;
+                let switch = generations::missed(&publisher.record_index().read(), actions.switch(), &here)?;
+                keys.take_store(store_id).await?;
                 let ours = publisher.guard().ours().map(|(ours, _)| ours).filter(|ours| *ours != store_id);
                 let replaced = ours.unwrap_or(StoreId([0; 16]));
                 let details = [("replaced", replaced.to_string())];
                 let details = details.each_ref().map(|(name, text)| (*name, text.as_str()));
                 record_action(&self.app.audit, actor, "take restored store", &store_id, &details).await?;
-                let written_back = self.write_back(&actions).await?;
+                let generation = self.switch(switch).await?;
+                let written_back = WrittenBack { generation, ..self.write_back(&actions).await? };
                 (self.sign(replaced, store_id, actions.newest_ms).await?, written_back)
             }
         };
@@ -129,6 +136,17 @@ impl Restore {
             let detail = format!("The authority has not read store {store_id} yet; it knows {there}.");
             Problem::new(Code::Unavailable, detail).hint("Send it again; `voters` must name voters of this store.")
         })
+    }
+
+    /// Writes a switch of generations that the backup lacks; returns the new generation.
+    async fn switch(&self, switch: Option<&Switch>) -> Result<Option<u32>, Problem> {
+        let Some(switch) = switch else { return Ok(None) };
+        let public_key = bytes::Bytes::from(self.app.issuer.keys.public_key(switch.new).await?);
+        let put = |record_index: &RecordIndex, plan: &mut Plan, switch: &Switch| {
+            generations::put(record_index, plan, switch, &public_key);
+        };
+        self.put(std::slice::from_ref(switch), 1, put).await?;
+        Ok(Some(switch.new.get()))
     }
 
     async fn write_back(&self, actions: &Actions) -> Result<WrittenBack, Problem> {
@@ -187,6 +205,7 @@ impl Restore {
             revoked_machines: missing.into_iter().map(|revoked| revoked.id).collect(),
             revoked_certificates,
             enrolled_machines: machines.into_iter().map(|machine| machine.id).collect(),
+            generation: None,
             ended_tokens: ended.len(),
             restriction: self.restrict_again(actions).await?,
         })

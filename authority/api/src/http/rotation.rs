@@ -340,6 +340,9 @@ pub struct WrittenBack {
     pub revoked_certificates: Vec<String>,
     /// Machines that enrolled or got other attributes.
     pub enrolled_machines: Vec<MachineId>,
+    /// The generation that became active after the backup; the restored keys are wrapped again for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u32>,
     /// Number of ended tokens: those that were used up or revoked, and all enrolment tokens.
     pub ended_tokens: usize,
     /// The restriction that was set after the backup, in canonical form.

@@ -139,8 +139,9 @@ pub enum BundleMethod {
 pub fn wrapped_before(earlier: &[PolicyRef], last: PolicyRef, now: PolicyRef) -> Vec<PolicyRef> {
     let mut all = earlier.to_vec();
     match all.iter_mut().find(|policy| policy.id == last.id) {
+        _ if last == now => {}
         Some(first) => first.version = first.version.min(last.version),
-        None => all.extend((last != now).then_some(last)),
+        None => all.push(last),
     }
     all
 }

@@ -10,11 +10,14 @@ use std::path::Path;
 use cinnabar_abe::Policy;
 use cinnabar_abe::limits::Limits;
 use cinnabar_authority_api::http::LostChange;
-use cinnabar_authority_api::records::{Enrolled, MachineState, Restriction, Revoked, RevokedKey, Token, TokenScope};
+use cinnabar_authority_api::records::{
+    Because, Enrolled, MachineState, Restriction, Revoked, RevokedKey, Token, TokenScope,
+};
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
 
+use super::generations::Switch;
 use crate::audit::{Action, AuditError, read_actions};
 use crate::machines::issue::read_issued;
 use crate::records::record_index::RecordIndex;
@@ -60,6 +63,10 @@ pub struct Actions {
     pub issued: BTreeMap<MachineId, BTreeMap<Generation, Pairs>>,
     /// Tokens that were ever used up or revoked.
     pub ended: HashSet<CertId>,
+    /// Switches of rotations that were not cancelled, by their new generation.
+    switches: BTreeMap<Generation, Switch>,
+    /// Reason of the rotation that started last.
+    because: Option<Because>,
     /// Time of the last removal of each Keyless client, in milliseconds since 1970.
     removals: BTreeMap<CertId, u64>,
     /// Tokens of each zone.
@@ -132,7 +139,7 @@ impl Actions {
                     self.ended.insert(token);
                 }
             }
-            _ => {}
+            _ => self.take_rotation(&action),
         }
         if is_new && CHANGES.contains(&action.action.as_str()) {
             self.changes.insert(action.subject.clone(), action);
@@ -146,6 +153,35 @@ impl Actions {
             self.replaced_keys.insert(RevokedKey { id, key_sha256 });
         }
         self.replaced_keys.remove(&newest);
+    }
+
+    fn take_rotation(&mut self, action: &Action) {
+        let Some(numbers) = action.subject.strip_prefix("generation ") else { return };
+        let numbers: Vec<Generation> = numbers.split(" to ").filter_map(|n| n.parse().ok().map(Generation)).collect();
+        let detail = |name: &str| action.details.get(name).map(String::as_str).unwrap_or_default();
+        match (action.action.as_str(), &numbers[..]) {
+            ("start rotation", _) => {
+                let machines: Vec<MachineId> = detail("machines").split(' ').filter_map(|id| id.parse().ok()).collect();
+                self.because = Some(match detail("because") {
+                    "routine" => Because::Routine,
+                    "machines" if !machines.is_empty() => Because::Machines(machines),
+                    _ => Because::Compromised,
+                });
+            }
+            ("switch generation", &[old, new]) => {
+                // Another process may have started the rotation. To suspect too much is the safe mistake.
+                let known = self.switches.remove(&new).map(|switch| switch.because);
+                let because = known.or_else(|| self.because.take()).unwrap_or(Because::Compromised);
+                self.switches.insert(new, Switch { old, new, because, at_ms: action.time_ms });
+            }
+            ("cancel rotation", [new]) => drop(self.switches.remove(new)),
+            _ => {}
+        }
+    }
+
+    /// The newest switch of generations.
+    pub fn switch(&self) -> Option<&Switch> {
+        self.switches.values().next_back()
     }
 
     /// The Keyless clients of the store that were removed after their records were signed.

@@ -159,6 +159,8 @@ async fn a_new_attribute_key_that_opens_nothing_proves_nothing() {
         node.arrives(arrival, &second);
     }
     assert_eq!((node.prove().await, node.keyring.unproven()), (0, 1));
+    let rejection = cinnabar_edge_api::Rejection::from(node.signs().await.unwrap_err());
+    assert_eq!(rejection.code, cinnabar_edge_api::rejection::RejectionCode::NotPermitted, "other machines are asked");
 }
 
 #[tokio::test]

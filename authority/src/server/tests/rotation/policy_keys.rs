@@ -1,6 +1,8 @@
 //! Tests that a policy key belongs to one generation, and ends with it.
 
 use super::*;
+use crate::restore::actions::Actions;
+use crate::restore::generations::{missed, put};
 
 /// Runs a routine rotation to its end. `kept` gets every ciphertext that was ever in the store.
 async fn rotate(world: &World, process: &Process, edges: &mut [Edge], kept: &mut Vec<PolicyCiphertext>) {
@@ -48,4 +50,30 @@ async fn the_status_says_when_a_rotation_is_due() {
     assert!(due().await.is_null(), "there is no policy key");
     add(&world, 0, "region: EU").await;
     assert!(due().await.is_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_from_before_a_rotation_keeps_the_switch_or_is_refused() {
+    let (world, mut edges) = (World::new().await, Edge::all());
+    add(&world, 0, "region: EU").await;
+    // This process gets no changes from now on: it has the records of the backup.
+    let backup = world.rival_uploads();
+    let process = Process::new(&world).await;
+    rotate(&world, &process, &mut edges, &mut Vec::new()).await;
+    let actions = Actions::read(&world.audit_file(), 0).unwrap();
+    let public_key = bytes::Bytes::from(process.issuer.keys.public_key(SECOND).await.unwrap());
+    {
+        let now = process.issuer.publisher.record_index().read();
+        assert_eq!(now.systems()[&SECOND].public_key, public_key);
+        assert_eq!(missed(&now, actions.switch(), &[SECOND]).unwrap(), None, "a backup from after the rotation");
+    }
+    let record_index = backup.publisher.record_index().read();
+    let refused = missed(&record_index, actions.switch(), &[SECOND]).unwrap_err();
+    assert!(refused.detail().contains("secret key of generation 1"), "{refused:?}");
+    let switch = missed(&record_index, actions.switch(), &[Generation::FIRST, SECOND]).unwrap().unwrap();
+    assert_eq!((switch.old, switch.new, &switch.because), (Generation::FIRST, SECOND, &Because::Routine));
+    let mut plan = Plan::new();
+    put(&record_index, &mut plan, switch, &public_key);
+    let written: Vec<RecordKey> = plan.keys().cloned().collect();
+    assert_eq!(written, [RecordKey::System(Generation::FIRST), RecordKey::System(SECOND), RecordKey::Rotation(SECOND)]);
 }
