@@ -12,6 +12,7 @@ mod deploy;
 mod disaster_recovery;
 mod exposed;
 mod formats;
+mod former;
 mod issuer;
 mod key_servers;
 mod lifecycle;

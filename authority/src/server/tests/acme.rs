@@ -41,7 +41,8 @@ fn shop() -> ZoneId {
 }
 
 /// A world with a CA that answers every request with `lie`, on top of the fields of all kinds of honest answers.
-/// With `refuses`, it refuses orders, and tells how often its directory was read.
+/// With `refuses`, it refuses orders, and tells how often its directory was read. `revokes` is its error for
+/// revocations.
 async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
     let world = World::new().await;
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -60,8 +61,9 @@ async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
         "challenges": [{ "type": "tls-alpn-01", "url": url, "token": "t", "status": "pending" }],
     });
     if lie["refuses"] == true {
-        body["newOrder"] = format!("{url}refused").into();
+        body["newOrder"] = format!("{url}unauthorized").into();
     }
+    body["revokeCert"] = format!("{url}{}", lie["revokes"].as_str().unwrap_or_default()).into();
     body.as_object_mut().unwrap().extend(lie.as_object().unwrap().clone());
     let answer = hyper::Response::builder().header("replay-nonce", "n").header("location", &url);
     let answer = answer.header("retry-after", u64::MAX).body(Full::new(Bytes::from(body.to_string()))).unwrap();
@@ -72,9 +74,9 @@ async fn lied_to(lie: Value) -> (World, Arc<Acme>, Arc<Reports>) {
             let service = hyper::service::service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
                 let reads = reads.fetch_add(usize::from(request.method() == "GET"), Ordering::SeqCst);
                 let mut answer = answer.clone();
-                if request.uri() == "/refused" {
+                if let Some(error) = request.uri().path().strip_prefix('/').filter(|error| !error.is_empty()) {
                     let problem =
-                        json!({ "type": "urn:ietf:params:acme:error:unauthorized", "detail": reads.to_string() });
+                        json!({ "type": format!("urn:ietf:params:acme:error:{error}"), "detail": reads.to_string() });
                     *answer.status_mut() = hyper::StatusCode::FORBIDDEN;
                     *answer.body_mut() = Full::new(Bytes::from(problem.to_string()));
                 }
@@ -380,6 +382,34 @@ async fn a_key_that_a_lost_machine_could_open_is_renewed_at_once() {
     deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
     pass(&world, RETRY_MS);
     assert_eq!(world.api.uploads.due_orders().0, []);
+}
+
+#[tokio::test]
+async fn an_exposed_certificate_is_revoked_at_the_ca_once_it_is_replaced() {
+    for (error, is_done) in [("", true), ("alreadyRevoked", true), ("serverInternal", false), ("unauthorized", false)] {
+        let (world, acme, _) = lied_to(json!({ "revokes": error, "status": "valid", "challenges": [] })).await;
+        let id = issued(&world).await;
+        let path = format!("certificates/{id}");
+        // The owner's own certificate is not the ACME CA's.
+        let own = world.stored(&upload(&["own.shop.example"])).await;
+        world.api.uploads.delete("test", &shop(), &own.parse().unwrap()).await.unwrap();
+        world.api.uploads.cancel("test", &shop(), &id).await.unwrap();
+        super::former::revoke(&world).await;
+        pass(&world, RETRY_MS);
+        assert_eq!(run_due(&acme).await, 0, "it still serves");
+        let mut next = upload(&[NAME]);
+        next["policy"] = "not country: FR".into();
+        assert_eq!(world.shop("PUT", &path, &next).await.status, 200);
+        pass(&world, RETRY_MS);
+        assert_eq!((run_due(&acme).await, run_due(&acme).await), (1, 0), "{error}");
+        assert!(std::fs::read_to_string(world.audit_file()).unwrap().contains("revoke certificate at the CA"));
+        let former = get(&world, "former_certificates").await["certificates"].take();
+        let former = former.as_array().unwrap().iter().find(|former| former["id"] == id.as_str()).unwrap();
+        assert_eq!(former["revocation"]["state"], if is_done { "revoked" } else { "failed" }, "{former}");
+        assert_eq!(world.shop("POST", &format!("{path}/undo"), &json!({})).await.code(), "not-found");
+        pass(&world, RETRY_MS);
+        assert_eq!(run_due(&acme).await, usize::from(!is_done), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,131 @@
+//! Tests of keys that were deleted or replaced: they stay on the list of exposed keys, and their zone sees them.
+
+use cinnabar_authority_api::Generation;
+use cinnabar_authority_api::records::{Issued, Machine, Revoked};
+use rcgen::KeyPair;
+use serde_json::{Value, json};
+
+use super::requests::{get, requested};
+use super::world::{DAY_S, NOW_S, Who, World, certificate_for, new_key};
+use super::wrapping::put;
+
+const FRANCE: &str = "country: FR";
+const USA: &str = "country: US";
+
+fn body(name: &str, key: &KeyPair, policy: &str) -> Value {
+    let (certificate, private_key) = (certificate_for(&[name], key, |_| ()), key.serialize_pem());
+    json!({ "certificate": certificate, "private_key": private_key, "policy": policy, "acknowledge": ["few-holders"] })
+}
+
+async fn done(world: &World, method: &str, path: &str, body: &Value) -> Value {
+    let answer = world.shop(method, path, body).await;
+    assert_eq!(answer.status, 200, "{answer:?}");
+    answer.json()
+}
+
+async fn delete(world: &World, id: &str) -> Value {
+    done(world, "DELETE", &format!("certificates/{id}"), &json!({})).await
+}
+
+/// Revokes the machine in France.
+pub async fn revoke(world: &World) {
+    put(world, Revoked { id: "par-1".parse().unwrap(), at_ms: NOW_S * 1000, reason: "stolen".to_owned() }).await;
+}
+
+/// The default list of exposed keys.
+async fn listed(world: &World) -> Vec<Value> {
+    let answer = world.call("GET", "/v1/exposed_keys", Who::Operator, "").await;
+    answer.json()["keys"].as_array().unwrap().clone()
+}
+
+#[tokio::test]
+async fn deleted_replaced_and_undone_certificates_stay_exposed_with_their_serials() {
+    let world = World::new().await;
+    let fresh = |name: &str| body(name, &new_key(), FRANCE);
+    delete(&world, &world.stored(&fresh("deleted.shop.example")).await).await;
+    delete(&world, &world.stored(&body("safe.shop.example", &new_key(), USA)).await).await;
+    let path = format!("certificates/{}", world.stored(&fresh("first.shop.example")).await);
+    for name in ["second.shop.example", "undone.shop.example"] {
+        done(&world, "PUT", &path, &fresh(name)).await;
+    }
+    done(&world, "POST", &format!("{path}/undo"), &json!({})).await;
+    assert!(listed(&world).await.is_empty());
+    revoke(&world).await;
+
+    let mut found = Vec::new();
+    for key in listed(&world).await {
+        assert!(key["serial"].as_str().unwrap().len() > 1 && key["issuer"] == "leaf", "{key}");
+        assert_eq!(key["not_after"], NOW_S + 90 * DAY_S);
+        found.push(format!("{} {}", key["kind"].as_str().unwrap(), key["hostnames"][0].as_str().unwrap()));
+    }
+    found.sort();
+    let former = ["deleted", "first", "undone"].map(|name| format!("former-certificate {name}.shop.example"));
+    assert_eq!((found[0].as_str(), &found[1..]), ("certificate second.shop.example", &former[..]));
+}
+
+#[tokio::test]
+async fn a_deleted_key_that_is_stored_again_is_still_exposed_and_only_its_zone_learns_it() {
+    let (world, key) = (World::new().await, new_key());
+    delete(&world, &world.stored(&body("old.shop.example", &key, FRANCE)).await).await;
+    let secret = |policy: &str| json!({ "secret": "c2VjcmV0", "policy": policy, "acknowledge": ["few-holders"] });
+    done(&world, "PUT", "secrets/api", &secret(FRANCE)).await;
+    done(&world, "DELETE", "secrets/api", &json!({})).await;
+    revoke(&world).await;
+    done(&world, "PUT", "secrets/api", &secret(USA)).await;
+    let again = world.stored(&body("again.shop.example", &key, USA)).await;
+    let new = world.stored(&body("new.shop.example", &new_key(), USA)).await;
+    assert_eq!(get(&world, &format!("certificates/{again}")).await["exposed"], true);
+    assert_eq!(get(&world, &format!("certificates/{new}")).await["exposed"], false);
+    assert_eq!(get(&world, "secrets/api").await["exposed"], true);
+    let former = get(&world, "former_certificates").await;
+    assert_eq!((&former["total"], &former["certificates"][0]["exposed"]), (&json!(1), &json!(true)));
+
+    let (other, same_key) = (Who::Token(&world.other), body("www.other.example", &key, USA).to_string());
+    assert_eq!(world.call("POST", "/v1/zones/other/certificates", other, same_key).await.json()["exposed"], false);
+    assert_eq!(world.call("GET", "/v1/zones/other/former_certificates", other, "").await.json()["total"], 0);
+    assert_ne!(world.call("GET", "/v1/zones/shop/former_certificates", other, "").await.status, 200);
+}
+
+#[tokio::test]
+async fn deleted_secrets_and_the_keys_of_deleted_requests_stay_exposed() {
+    let world = World::new().await;
+    let (_, id) = requested(&world, json!({ "hostnames": ["www.shop.example"] })).await;
+    done(&world, "DELETE", &format!("requests/{id}"), &json!({})).await;
+    done(&world, "PUT", "secrets/api", &json!({ "secret": "c2VjcmV0" })).await;
+    done(&world, "DELETE", "secrets/api", &json!({})).await;
+    revoke(&world).await;
+    let mut kinds: Vec<String> = listed(&world).await.iter().map(|key| key["kind"].as_str().unwrap().into()).collect();
+    kinds.sort();
+    assert_eq!(kinds, ["former-request", "former-secret"]);
+}
+
+#[tokio::test]
+async fn deleting_and_narrowing_say_when_the_key_is_gone_and_count_revoked_and_later_machines() {
+    let (world, key) = (World::new().await, new_key());
+    let wide = "country: FR or country: US";
+    let narrowed = format!("certificates/{}", world.stored(&body("a.shop.example", &key, wide)).await);
+    let deleted = world.stored(&body("b.shop.example", &new_key(), wide)).await;
+    revoke(&world).await;
+    let answers =
+        [done(&world, "PUT", &narrowed, &body("a.shop.example", &key, USA)).await, delete(&world, &deleted).await];
+    for answer in answers {
+        assert_eq!(answer["before"]["could_open"], json!(["iad", "par"]));
+        let until = &answer["before"]["readable_until"];
+        let day = &until["rotation_due_on"].as_str().unwrap()[..10];
+        let message = until["message"].as_str().unwrap();
+        assert!(message.contains(&format!("unreadable after the next rotation, due on {day}")), "{message}");
+    }
+
+    // A machine joins while the old bytes are still readable, and another one in the next generation.
+    let id = "par-1".parse().unwrap();
+    let french = world.api.uploads.publisher.record_index().read().machines()[&id].record(&id);
+    for (name, generation) in [("mrs", Generation::FIRST), ("lys", Generation(2.try_into().unwrap()))] {
+        let issued = vec![Issued { generation, ..french.issued[0].clone() }];
+        let (id, data_center) = (format!("{name}-1").parse().unwrap(), name.parse().unwrap());
+        put(&world, Machine { id, data_center, issued, ..french.clone() }).await;
+    }
+    let former = get(&world, "former_certificates").await;
+    for shown in [&former["certificates"][0], &get(&world, &narrowed).await] {
+        assert_eq!(shown["before"]["could_open"], json!(["iad", "mrs", "par"]), "{shown}");
+    }
+}
