@@ -48,13 +48,14 @@ export function rotationNote({ unrotated, alarms }) {
   return unrotated.length > 0 && note('warning', sentence(alarms.find((alarm) => /^(\d+ r|R)evoked /.test(alarm))));
 }
 
-function blastRadius(machine, { certificates, replaced_certificates: replaced, secrets }) {
+function blastRadius(machine, { certificates, replaced_certificates: replaced, secrets, former }) {
   const shortId = (id) => h('code', { title: id }, id.slice(0, 8));
   const certificate = (kind) => (each) => [kind, each.zone, listed(each.hostnames, 3), shortId(each.id)];
   const rows = [
     ...certificates.map(certificate('certificate')),
     ...replaced.map(certificate('replaced certificate')),
     ...secrets.map(({ zone, name }) => ['secret', zone, name, '–']),
+    ...former.map(({ kind, zone, id, hostnames }) => [kind, zone, listed(hostnames ?? [id], 3), shortId(id)]),
   ];
   return [
     note('warning', 'This cannot be undone. The machine gets no more signatures, and its id is never used again.'),

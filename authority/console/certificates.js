@@ -19,7 +19,7 @@ export async function certificateList(context) {
   const { zone, picker } = await chooseZone(context, 'certificates');
   const address = path`/v1/zones/${zone}/certificates?per_page=${PAGE_LEN}&page=${context.parameters.page ?? 1}`;
   return liveView(async () => {
-    const [page, requests] = await Promise.all([get(address), requestList(zone)]);
+    const [page, requests, former] = await Promise.all([get(address), requestList(zone), formerList(zone)]);
     const rows = page.certificates.map((certificate) => [
       h('a', { href: pageOf(certificate) }, listed(certificate.hostnames, 3)),
       certificate.key_type,
@@ -40,14 +40,31 @@ export async function certificateList(context) {
       ),
       card(null, list, pager('certificates', { zone }, page)),
       requests,
+      former,
     ];
   });
 }
 
-function condition({ not_after: end, renewal_due: isDue, warnings }) {
+/** The certificates that were deleted or replaced last. */
+async function formerList(zone) {
+  const { certificates, total } = await get(path`/v1/zones/${zone}/former_certificates?per_page=${PAGE_LEN}`);
+  const rows = certificates.map(({ hostnames, serial, not_after: end, exposed, revocation, before }) => [
+    listed(hostnames, 3),
+    h('code', { title: serial }, serial.slice(0, 8)),
+    time(end * 1000),
+    h('span', { title: before.readable_until.message }, listed(before.could_open, 3)),
+    exposed ? badge('bad', revocation?.state === 'revoked' ? 'exposed, revoked' : 'exposed') : '–',
+  ]);
+  const more = total > rows.length && h('p.footnote', sentence(`\`cinnabar cert former\` lists all ${total}.`));
+  const columns = ['Host names', 'Serial', 'Expires', 'Could open it', 'State'];
+  return rows.length > 0 && card('Deleted or replaced', table('Deleted or replaced', columns, rows), more);
+}
+
+function condition({ not_after: end, renewal_due: isDue, exposed, warnings }) {
   const serious = warnings.filter(({ severity }) => severity === 'warning');
   const isExpired = end * 1000 < Date.now();
   const badges = [
+    exposed && badge('bad', 'exposed'),
     isExpired ? badge('bad', 'expired') : isDue && badge('warning', 'renewal due'),
     ...serious.map(({ code }) => badge('warning', code.replaceAll('-', ' '))),
   ];
@@ -111,7 +128,8 @@ export async function certificatePage({ parameters: { zone = '', id = '' } }) {
 const holders = ({ holders: { count: some, of } }) => `${some} of ${count(of, 'data center')} can open the key.`;
 
 /** The API's note about data centers that may have copied a key. */
-export const formerHolders = (before) => h('span.caution', sentence(before.note), ` (${listed(before.could_open)})`);
+export const formerHolders = ({ note: text, could_open: centers, readable_until: until }) =>
+  h('span.caution', sentence(text), ` (${listed(centers)}) `, until.message);
 
 function details(certificate) {
   const { active_on: active, undo_until_ms: undoUntil, not_after: end } = certificate;
@@ -138,11 +156,17 @@ function details(certificate) {
         ['Issuer', certificate.issuer],
         ['Changed', time(certificate.modified_ms)],
         certificate.acme && ['Renewal by ACME', acmeState(certificate.acme)],
+        certificate.before && [
+          'Under earlier policies',
+          listed(certificate.before.could_open),
+          h('small', certificate.before.readable_until.message),
+        ],
         certificate.served_by && ['Served by', h('code', certificate.served_by)],
         certificate.key_servers && ['Key servers', listed(certificate.key_servers)],
         certificate.hostnames.length > 3 && ['All names', certificate.hostnames.join(', ')],
       ),
     ),
+    certificate.exposed && note('warning', 'A lost machine may know this key. Replace it, and revoke the certificate.'),
     serious.map(({ message }) => note('warning', sentence(message))),
   ];
 }

@@ -6,7 +6,7 @@ import { confirmAction } from './dialog.js';
 import { h, render } from './dom.js';
 import { PolicyEditor } from './editor.js';
 import { dropField, policyForm } from './form.js';
-import { button, card, empty, field, heading, link, liveView, navigate, pager, table } from './widgets.js';
+import { badge, button, card, empty, field, heading, link, liveView, navigate, pager, table } from './widgets.js';
 import { count } from './words.js';
 import { PAGE_LEN, chooseZone } from './zone.js';
 
@@ -17,8 +17,8 @@ export async function secretList(context) {
   const address = path`/v1/zones/${zone}/secrets?per_page=${PAGE_LEN}&page=${context.parameters.page ?? 1}`;
   return liveView(async () => {
     const page = await get(address);
-    const rows = page.secrets.map(({ name, policy, version }) => [
-      h('a', { href: link('secret', { zone, name }) }, name),
+    const rows = page.secrets.map(({ name, policy, version, exposed }) => [
+      h('span', h('a', { href: link('secret', { zone, name }) }, name), exposed && badge('bad', 'exposed')),
       h('code', policy),
       version,
     ]);
@@ -44,8 +44,9 @@ export async function secretPage(context) {
     if (!stored && (await exists(address))) {
       throw new Problem({ detail: 'A secret with this name exists.', hint: 'Open it in the list to replace it.' });
     }
-    const { holders } = await api('PUT', address, { ...fields, secret: value.base64() });
-    navigate(link('secrets', { zone }), `Stored. ${count(holders.count, 'data center')} can open ${name.value}.`);
+    const { holders, before } = await api('PUT', address, { ...fields, secret: value.base64() });
+    const done = `Stored. ${count(holders.count, 'data center')} can open ${name.value}. `;
+    navigate(link('secrets', { zone }), done, before && formerHolders(before));
   }
   const first = h(
     'div.stack.tight',

@@ -43,6 +43,7 @@ use crate::customers::policies::Policies;
 use crate::customers::policies::retirement::Retirement;
 use crate::customers::uploads::Uploads;
 use crate::customers::uploads::certificates::{requests, undo};
+use crate::customers::uploads::former;
 use crate::customers::zones::Zones;
 use crate::fleet::format;
 use crate::fleet::inventory::Inventory;
@@ -400,9 +401,10 @@ fn serve_callers(
     Ok(())
 }
 
-/// Deletes expired copies and requests, and gets certificates from the ACME CA if there is one.
+/// Deletes expired copies, former keys and requests, and gets certificates from the ACME CA if there is one.
 fn keep_certificates(api: &Api, reports: &Arc<Reports>, ca: Option<acme::Ca>, shutdown: &Shutdown) {
     until_shutdown(shutdown, undo::expire(api.uploads.clone()));
+    until_shutdown(shutdown, former::expire(api.uploads.clone()));
     until_shutdown(shutdown, requests::expire(api.uploads.clone()));
     if let Some(ca) = ca {
         let acme = api.acme.get_or_init(|| Acme::new(api.uploads.clone(), reports.clone(), ca));

@@ -28,6 +28,10 @@ const TWICE: [&str; 2] = ["alpha", "omega"];
 /// it, or no word if the field is only for programs.
 type Case = (&'static str, &'static [(&'static str, &'static str)]);
 
+/// One sentence has both facts about the end of a key.
+const GONE: (&str, &str) = ("is_gone", "unreadable");
+const DUE: (&str, &str) = ("rotation_due_on", "due on");
+
 const INDEX: (&str, &str) = ("index", "entry");
 /// The text shows the times of the record-signing key only after the key was replaced.
 const FIRST_RECORD_KEY: (&str, &str) = ("record_key", "");
@@ -65,6 +69,9 @@ const NODES: &[(&str, &str)] = &[
 ];
 /// Fields of a policy's preview.
 const PREVIEW: &[(&str, &str)] = &[
+    ("exposed", ""),
+    GONE,
+    DUE,
     INDEX,
     ("id", "stored as "),
     ("zone", ""),
@@ -106,6 +113,9 @@ const REQUESTED: &[(&str, &str)] = &[
 ];
 /// Fields of a certificate that was brought back or deployed.
 const CERTIFICATE: &[(&str, &str)] = &[
+    ("exposed", ""),
+    GONE,
+    DUE,
     // Missing if nothing was changed.
     ("index", ""),
     ("id", ""),
@@ -197,6 +207,7 @@ const CASES: &[Case] = &[
     (
         "cert list shop",
         &[
+            ("exposed", ""),
             ("zone", ""),
             ("key_fingerprint", ""),
             ("issuer", ""),
@@ -212,9 +223,19 @@ const CASES: &[Case] = &[
     ("cert request shop --hosts alpha.shop.example --policy region:EU --acknowledge few-holders", REQUESTED),
     ("cert requests shop", &[("zone", ""), ("key_fingerprint", ""), ("csr", "")]),
     ("cert requests shop {request-omega}", &[("key_fingerprint", ""), ("csr", "BEGIN CERTIFICATE REQUEST")]),
-    ("cert cancel shop {request-alpha}", &[INDEX, ("id", "deleted"), ("deleted", "deleted")]),
-    ("cert show shop {cert-omega}", &[("active_on", "machine")]),
-    ("cert rm shop {cert-alpha}", &[INDEX, ("id", "deleted"), ("deleted", "deleted")]),
+    ("cert cancel shop {request-alpha}", &[INDEX, GONE, DUE, ("id", "deleted"), ("deleted", "deleted")]),
+    ("cert show shop {cert-omega}", &[("active_on", "machine"), GONE, DUE]),
+    ("cert rm shop {cert-alpha}", &[INDEX, GONE, DUE, ("id", "deleted"), ("deleted", "deleted")]),
+    (
+        "cert former shop",
+        &[
+            ("fingerprint", ""),
+            ("key_fingerprint", ""),
+            ("removed_ms", ""),
+            ("note", ""),
+            ("readable_until", "rotation due"),
+        ],
+    ),
     ("secret put shop alpha --file schema.toml --policy region:EU --acknowledge few-holders", PREVIEW),
     ("secret show shop alpha", &[]),
     ("machine token nrt-1", TOKEN),
@@ -239,9 +260,11 @@ const CASES: &[Case] = &[
             ("unrotated", "could still open"),
             ("rotation_under_way", ""),
             ("held_back", ""),
+            ("fingerprint", ""),
+            ("key_fingerprint", ""),
         ],
     ),
-    ("secret rm shop alpha", &[INDEX, ("deleted", "deleted")]),
+    ("secret rm shop alpha", &[INDEX, GONE, DUE, ("deleted", "deleted")]),
     ("dc list", &[]),
     ("dc drain ams --force --dry-run", &[("index", ""), ("policy", "")]),
     ("dc undrain ams", &[("index", "")]),

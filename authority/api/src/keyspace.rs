@@ -15,6 +15,7 @@
 //! | `order/<zone>/<certificate id>` | [`crate::records::Order`] |
 //! | `challenge/<hostname>` | [`crate::records::Challenge`] |
 //! | `undo/<zone>/<certificate id>` | [`crate::records::Undo`] |
+//! | `former/<zone>/<slot>` | [`crate::records::Former`] |
 //! | `keyserver/<zone>/<certificate id>` | [`crate::records::KeyServer`] |
 //! | `sni/<hostname>` | [`crate::records::Sni`] |
 //! | `machine/<machine>` | [`crate::records::Machine`] |
@@ -118,6 +119,8 @@ kinds! {
     Challenge(Hostname) = "challenge", "challenge/";
     /// A certificate as it was before it was replaced.
     Undo(ZoneId, CertId) = "undo", "undo/";
+    /// A certificate, request or secret that was deleted or replaced.
+    Former(ZoneId, CertId) = "former", "former/";
     /// The customer's server that has the private key of a certificate.
     KeyServer(ZoneId, CertId) = "keyserver", "keyserver/";
     /// The certificates that serve a hostname.
@@ -208,6 +211,7 @@ impl RecordKey {
             ["order", zone, id] => Self::Order(zone.parse()?, id.parse()?),
             ["challenge", hostname] => Self::Challenge(hostname.parse()?),
             ["undo", zone, id] => Self::Undo(zone.parse()?, id.parse()?),
+            ["former", zone, slot] => Self::Former(zone.parse()?, slot.parse()?),
             ["keyserver", zone, id] => Self::KeyServer(zone.parse()?, id.parse()?),
             ["sni", hostname] => Self::Sni(hostname.parse()?),
             ["machine", id] => Self::Machine(id.parse()?),
@@ -259,7 +263,7 @@ impl fmt::Display for RecordKey {
                 write!(f, "{id}/{:0WIDTH$}/{:0WIDTH$}", version.get(), generation.get())
             }
             Self::Cert(zone, id) | Self::Request(zone, id) | Self::Undo(zone, id) => write!(f, "{zone}/{id}"),
-            Self::KeyServer(zone, id) | Self::Order(zone, id) => write!(f, "{zone}/{id}"),
+            Self::KeyServer(zone, id) | Self::Order(zone, id) | Self::Former(zone, id) => write!(f, "{zone}/{id}"),
             Self::Secret(zone, name) => write!(f, "{zone}/{name}"),
             Self::Accepted(zone, id) => write!(f, "{zone}/{id}"),
             Self::Sni(hostname) | Self::Challenge(hostname) => write!(f, "{hostname}"),
@@ -296,6 +300,7 @@ mod tests {
             RecordKey::Order("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Challenge("shop.example".parse().unwrap()),
             RecordKey::Undo("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::Former("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::KeyServer("acme".parse().unwrap(), "00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Sni("*.shop.example".parse().unwrap()),
             RecordKey::Machine("fra-1".parse().unwrap()),

@@ -22,6 +22,7 @@ mod acme;
 mod ca;
 mod certs;
 mod clients;
+mod former;
 mod key_servers;
 mod machines;
 mod rotation;
@@ -49,6 +50,7 @@ pub use self::certs::{
     TlsVersion, Undo, wrapped_before,
 };
 pub use self::clients::Client;
+pub use self::former::{AcmeIssued, Former, FormerCert, FormerKey, KeyHistory};
 pub use self::key_servers::KeyServer;
 pub use self::machines::{Enrolled, Issued, Machine, MachineState, PastIssued, Revoked, RevokedKey};
 pub use self::rotation::{Because, Narrowed, RestrictedPlace, Restriction, RestrictionAtStart, Rotation};

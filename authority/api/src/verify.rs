@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Head, History,
-    KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord, Restriction,
-    Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
+    Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Former, Head,
+    History, KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord,
+    Restriction, Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
 /// The reason why a record is not used.
@@ -192,7 +192,7 @@ contents! {
     Revoked(Revoked), RevokedKey(RevokedKey),
     Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), Minted(Minted),
     Accepted(Accepted), Rotation(Rotation), Restriction(Restriction), Narrowed(Narrowed), Head(Head),
-    History(History),
+    History(History), Former(Former),
 }
 
 /// The first fields of every record's body.

@@ -2,12 +2,14 @@
 //!
 //! Flow: [`Acme::run`] starts an attempt for each order that is due. `exchange` takes it through the protocol, and
 //! `https` carries its requests. The terminators answer its challenges (RFC 8737) from the store.
+//! `revocation` revokes exposed certificates once they are replaced.
 //! Invariant: the CA is untrusted. Its time, its bytes, and the attempts in all and for each zone are bounded, and
 //! only other attempts wait for it. The account's key is only in this process's memory (docs/adr/0030-acme.md).
 
 mod budget;
 mod exchange;
 mod https;
+mod revocation;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,11 +90,29 @@ impl Acme {
                 drop(permit);
             });
         }
+        self.start_revocations(attempts);
+    }
+
+    /// Starts the revocations that are due, in zones without a running attempt: replacements come first.
+    fn start_revocations(self: &Arc<Self>, attempts: &mut JoinSet<()>) {
+        let due = revocation::due(&self.uploads.publisher.record_index().read(), self.env().clock.unix_ms());
+        for name in due {
+            let (Ok(permit), this) = (self.running.try_admit(name.0.clone()), self.clone()) else { continue };
+            attempts.spawn(async move {
+                if let Err(problem) = this.revoke(&name).await {
+                    tracing::warn!(zone = %name.0, problem = problem.detail(), "cannot write the state of a revocation");
+                }
+                drop(permit);
+            });
+        }
     }
 
     /// Runs one attempt, unless another process has the order; returns whether it failed.
     async fn attempt(&self, zone: &ZoneId, id: &CertId) -> Result<bool, Problem> {
-        let Some(attempt) = self.uploads.begin_attempt(zone, id, self.ca.retry().0).await? else { return Ok(false) };
+        let Some(mut attempt) = self.uploads.begin_attempt(zone, id, self.ca.retry().0).await? else {
+            return Ok(false);
+        };
+        self.ca.directory().clone_into(&mut attempt.directory);
         let mut challenges = Vec::new();
         let outcome = timeout(ACME_ATTEMPT_MAX, self.obtain(&attempt, &mut challenges)).await;
         let failure = outcome.unwrap_or_else(|_| Err("The CA did not issue the certificate in time.".to_owned())).err();

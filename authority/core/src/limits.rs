@@ -277,7 +277,7 @@ pub const ACME_RETRY_MS_MIN: u64 = 1000;
 /// Longest pause between two attempts, in ms.
 pub const ACME_RETRY_MS_MAX: u64 = 6 * 3600 * 1000;
 const _: () = assert!(ACME_ATTEMPT_MAX.as_secs() * 1000 < ACME_LEASE_MS && ACME_LEASE_MS < ACME_RETRY_MS_MAX);
-const _: () = assert!(3 * REQUESTS_ENDED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
+const _: () = assert!(4 * REQUESTS_ENDED_AT_ONCE <= cinnabar_kv_api::limits::BATCH_OPS_MAX);
 
 // === Replaced certificates ===
 
@@ -290,6 +290,17 @@ pub const KEYS_PER_UNDO: u32 = 4;
 pub const ZONE_UNDO_MIN: u32 = 10;
 /// Replaced certificates that are deleted in one log entry.
 pub const UNDO_ENDED_AT_ONCE: usize = 200;
+/// Former keys that a zone may have for each key of its limit.
+pub const FORMER_PER_KEY: u32 = 4;
+/// Former keys that every zone may have.
+pub const ZONE_FORMER_MIN: u32 = 200;
+/// Shortest time for which a former certificate stays on record, in ms: its key may return with a renewal.
+pub const FORMER_MS_MIN: u64 = 7 * 24 * 3600 * 1000;
+/// Time for which a former request or secret stays on record, in ms: the longest life of a public certificate.
+pub const FORMER_UNDATED_MS: u64 = 398 * 24 * 3600 * 1000;
+/// Records of former certificates that one write changes. Half of the write is left for other records.
+pub const FORMER_AT_ONCE: usize =
+    cinnabar_kv_api::limits::BATCH_BYTES_MAX / cinnabar_authority_api::limits::RECORD_BYTES_MAX / 2;
 /// Maximum number of attribute sets for the comparison of two policies; a policy that needs more counts as wider.
 pub const COMPARED_SETS_MAX: usize = 1024;
 

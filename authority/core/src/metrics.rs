@@ -54,6 +54,10 @@ cinnabar_runtime::metric_names! {
     ACME_ATTEMPTS = "cinnabar_authority_acme_attempts_total", describe_counter("Attempts to get a certificate by ACME");
     ACME_FAILING = "cinnabar_authority_acme_orders_failing",
         describe_gauge("Certificates that are due, and whose last attempt at the ACME CA failed");
+    ACME_UNREVOKED = "cinnabar_authority_acme_revocations_waiting",
+        describe_gauge("Exposed former certificates that the ACME CA has not revoked yet");
+    FORMER = "cinnabar_authority_former_keys_ratio",
+        describe_gauge("Former keys of the fullest zone, as a part of its limit");
     FORMAT = "cinnabar_authority_record_format", describe_gauge("Format in which records are written");
     FORMAT_BEHIND = "cinnabar_authority_record_format_behind",
         describe_gauge("Machines that do not read the newest format that this build knows");
@@ -114,6 +118,8 @@ pub fn describe() {
     acme_attempt(true).increment(0);
     acme_attempt(false).increment(0);
     acme_failing(0);
+    acme_unrevoked(0);
+    former_keys(0.0);
     webhook(true).increment(0);
     webhook(false).increment(0);
     healed(true).increment(0);
@@ -140,6 +146,16 @@ pub fn acme_attempt(is_issued: bool) -> Counter {
 /// Sets the number of ACME orders that are failing.
 pub fn acme_failing(orders: usize) {
     gauge!(ACME_FAILING).set(orders as f64);
+}
+
+/// Sets the number of certificates that wait for their revocation at the ACME CA.
+pub fn acme_unrevoked(certificates: usize) {
+    gauge!(ACME_UNREVOKED).set(certificates as f64);
+}
+
+/// Sets the used part of the limit of former keys, in the fullest zone.
+pub fn former_keys(part: f64) {
+    gauge!(FORMER).set(part);
 }
 
 /// Counter of messages to the webhook.

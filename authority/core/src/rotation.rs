@@ -8,7 +8,6 @@
 //! process that dies leaves nothing to resume, and several processes do no work twice.
 
 pub mod cluster_ca;
-pub mod due;
 pub(crate) mod others;
 mod progress;
 pub mod restriction;
@@ -42,6 +41,7 @@ use crate::fleet::reports::{GenerationReports, Reports};
 use crate::issuer::{Access, Issuer};
 use crate::machines::issue::World;
 use crate::problem::{Code, Problem};
+pub use crate::records::due;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::records::record_index::RecordIndex;
 use crate::records::signers::record_key_view;

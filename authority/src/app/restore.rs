@@ -1,11 +1,12 @@
 //! Acceptance of a store that was restored from a backup.
 //!
 //! Flow: an operator restored the voters; the authority has read the new store, and its [`StoreGuard`] refuses
-//! everything else. [`Restore::take`] writes back what a backup must not undo (a rotation, revocations, ended
-//! tokens, the keys and attributes of enrolled machines, a restriction), signs the new history twice (as a record for
-//! edge nodes, and with its certificate for relays and voters), and lists the changes that are lost. Invariant: nothing
-//! else of this authority is written before the history is signed, and every later record has a later time, so that
-//! edge nodes recognise records of the replaced store. An interrupted call can be repeated unchanged.
+//! everything else. [`Restore::take`] writes back what a backup must not undo (a rotation, revocations, ended tokens,
+//! the keys and attributes of enrolled machines, a restriction, former keys), signs the new history twice (as a record
+//! for edge nodes, and with its certificate for relays and voters), and lists the changes that are lost.
+//! Invariant: nothing else of this authority is written before the history is signed, and every later record has a
+//! later time, so that edge nodes recognise records of the replaced store. An interrupted call can be repeated
+//! unchanged.
 //!
 //! [`StoreGuard`]: crate::records::store_guard::StoreGuard
 
@@ -33,6 +34,7 @@ use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
 use crate::records::record_index::RecordIndex;
 use crate::restore::actions::Actions;
+use crate::restore::former;
 use crate::restore::generations::{self, Switch};
 use crate::restore::machines::{self, Missing, is_new, is_new_key};
 use crate::rotation::restriction::waits::moved;
@@ -201,6 +203,9 @@ impl Restore {
             }
         })
         .await?;
+        // One at a time: two actions may have stored the same key.
+        self.put(&actions.stored, 1, |record_index, plan, action| former::plan(record_index, plan, actions, action))
+            .await?;
         Ok(WrittenBack {
             revoked_machines: missing.into_iter().map(|revoked| revoked.id).collect(),
             revoked_certificates,

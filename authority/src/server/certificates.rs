@@ -1,8 +1,8 @@
 //! The native calls for certificates.
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, Paging, PrewrapRequest, Undone, UploadRequest,
-    Uploaded,
+    CertView, CertificateAnswer, CertificatePage, Deleted, Deployed, FormerPage, Paging, PrewrapRequest, Undone,
+    UploadRequest, Uploaded,
 };
 use cinnabar_authority_api::prewrap::Offer;
 use cinnabar_authority_api::records::TlsVersion;
@@ -30,7 +30,12 @@ async fn with_warnings(api: &Api, certificates: Vec<CertView>) -> Result<Vec<Cer
     let shown = api.uploads.blocking(move |uploads| {
         let shown = certificates.into_iter().map(|certificate| {
             let warnings = watch.as_ref().map(|watch| watch.warnings(&certificate.zone, &certificate.id));
-            CertificateAnswer { acme: uploads.order_of(&certificate.zone, &certificate.id), certificate, warnings }
+            CertificateAnswer {
+                acme: uploads.order_of(&certificate.zone, &certificate.id),
+                certificate,
+                warnings,
+                before: None,
+            }
         });
         Ok(shown.collect())
     });
@@ -112,7 +117,14 @@ pub(super) async fn get(request: Request) -> Reply<CertificateAnswer> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
     let mut view = request.api.uploads.get(&zone, &id).await?;
     view.active_on = request.api.machines.as_ref().and_then(|machines| machines.active_on(&zone, &id));
-    Answer::ok(&with_warnings(&request.api, vec![view]).await?[0])
+    let mut answers = with_warnings(&request.api, vec![view]).await?;
+    answers[0].before = request.api.uploads.earlier_access(&zone, &id);
+    Answer::ok(&answers[0])
+}
+
+pub(super) async fn former(request: Request) -> Reply<FormerPage> {
+    let (zone, paging) = (request.zone()?, request.query.paging()?);
+    Answer::ok(&request.api.uploads.blocking(move |uploads| uploads.former_certificates(&zone, paging)).await?)
 }
 
 pub(super) async fn delete(request: Request) -> Reply<Deleted> {

@@ -2,7 +2,7 @@
 
 use cinnabar_authority_api::http::{KeyPairRequest, RequestDeleted, RequestPage, RequestView, Requested};
 use cinnabar_authority_api::limits::CERT_HOSTNAMES_MAX;
-use cinnabar_authority_api::{CertId, Hostname};
+use cinnabar_authority_api::{CertId, Hostname, RecordKey};
 
 use super::Request;
 use super::answers::{Answer, Reply};
@@ -61,6 +61,7 @@ pub(super) async fn get(request: Request) -> Reply<RequestView> {
 
 pub(super) async fn delete(request: Request) -> Reply<RequestDeleted> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("request")?);
+    let before = request.api.uploads.before(&RecordKey::Request(zone.clone(), id.clone()));
     let index = request.api.uploads.cancel(&request.actor(), &zone, &id).await?;
-    Answer::ok(&RequestDeleted { id, deleted: true, index })
+    Answer::ok(&RequestDeleted { id, deleted: true, index, before })
 }

@@ -193,6 +193,7 @@ fn key_rows() -> Vec<Route> {
         route("POST", "/v1/zones/{zone}/certificates:prewrap", CALLERS, certificates::offer).body().query(DRY_RUN),
         route("POST", UNDO, CALLERS, certificates::undo).query(&["acknowledge"]),
         route("GET", "/v1/certificates", OPERATORS, certificates::list_all).query(EXPIRING),
+        route("GET", "/v1/zones/{zone}/former_certificates", CALLERS, certificates::former).query(PAGE),
         route("POST", REQUESTS, CALLERS, requests::create).body(),
         route("GET", REQUESTS, CALLERS, requests::list).query(PAGE),
         route("GET", REQUEST, CALLERS, requests::get),

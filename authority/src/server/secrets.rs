@@ -5,13 +5,14 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
 use cinnabar_authority_api::http::{Deleted, SecretPage, SecretPut, SecretText, SecretUpload, SecretView};
 use cinnabar_authority_api::records::PolicyRef;
-use cinnabar_authority_api::{SecretName, ZoneId};
+use cinnabar_authority_api::{RecordKey, SecretName, ZoneId};
 use zeroize::Zeroize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::Upload;
 use crate::problem::{Code, Problem, not_found};
+use crate::records::exposed::is_secret_exposed;
 use crate::records::record_index::RecordIndex;
 
 fn bytes(text: &SecretText) -> Result<SecretBytes, Problem> {
@@ -39,22 +40,29 @@ pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     let (zone, name) = (request.zone()?, request.name::<SecretName>("secret")?);
     let SecretUpload { secret, policy, acknowledge, compromised } = request.json()?;
     let upload = Upload { policy, policy_pointer: "/policy", acknowledge, compromised, ..Upload::default() };
+    let key = RecordKey::Secret(zone.clone(), name.clone());
+    let own = {
+        let record_index = request.api.uploads.publisher.record_index().read();
+        record_index.policy_of(&key).map(|policy| record_index.rotations().own(&policy.id.0))
+    };
+    let before = request.api.uploads.before(&key);
     let (decision, index) =
         request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
     let least = request.api.zones.get(&zone)?.limits.data_centers_min;
-    let policy = decision.shown_text().to_owned();
-    Answer::ok(&SecretPut { name, zone, policy, placement: decision.placement(least), index })
+    let (policy, before) = (decision.shown_text().to_owned(), before.filter(|_| own != Some(decision.effective.own)));
+    Answer::ok(&SecretPut { name, zone, policy, placement: decision.placement(least), index, before })
 }
 
 fn view(record_index: &RecordIndex, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> SecretView {
     let canonical = record_index.policy(policy).map(|info| info.record.canonical.clone()).unwrap_or_default();
-    let key = cinnabar_authority_api::RecordKey::Secret(zone.clone(), name.clone());
+    let key = RecordKey::Secret(zone.clone(), name.clone());
     SecretView {
         name: name.clone(),
         zone: zone.clone(),
         policy: canonical,
         policy_id: policy.id.0.to_string(),
         version: record_index.standing(&key).version,
+        exposed: is_secret_exposed(record_index, zone, name, policy),
     }
 }
 

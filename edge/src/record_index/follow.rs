@@ -92,6 +92,7 @@ fn is_used(kind: Kind) -> bool {
             | Kind::Request
             | Kind::Order
             | Kind::Undo
+            | Kind::Former
             | Kind::PastIssued
             | Kind::RevokedKey
             | Kind::Enrolled

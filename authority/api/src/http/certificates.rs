@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Paging, Placement, Warning};
+use super::{ExposedCertificate, Paging, Placement, Warning};
 use crate::records::{EchoedOptions, TlsOptions};
 use crate::{CertId, DataCenterId, Hostname, SecretName, ZoneId};
 
@@ -69,6 +69,9 @@ pub struct ActiveOn {
 /// Actions that the owner of a certificate should or can take.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Outlook {
+    /// Could a revoked or lost machine open its private key? Then it needs a new key pair.
+    #[serde(default)]
+    pub exposed: bool,
     /// Has it expired or does it expire soon, and has one of its names no other certificate that is valid longer?
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renewal_due: bool,
@@ -89,6 +92,9 @@ pub struct CertificateAnswer {
     /// Its standing order at the ACME CA; absent if it is not renewed automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme: Option<OrderView>,
+    /// Access to its key under the other policies that it had; only for a request for a single certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<PreviousAccess>,
 }
 
 /// One page of a zone's certificates.
@@ -122,10 +128,66 @@ pub struct Uploaded {
 /// Access to the key before a change.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PreviousAccess {
-    /// Data centers with a machine that could open the key.
+    /// Data centers with a machine that could open the key, also a revoked one. The list grows until the key is gone.
     pub could_open: Vec<DataCenterId>,
     /// Explanation for the customer.
     pub note: String,
+    /// The time at which the key is really gone.
+    pub readable_until: ReadableUntil,
+}
+
+/// Logs and backups keep the bytes of a deleted key. Machines can open them until their generation is destroyed.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ReadableUntil {
+    /// Is that generation destroyed?
+    pub is_gone: bool,
+    /// Time at which the rotation that destroys it is due, RFC 3339; none if that rotation has begun.
+    pub rotation_due_on: Option<String>,
+    /// The same as a sentence.
+    pub message: String,
+}
+
+/// A certificate that was deleted or replaced.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct FormerView {
+    /// The id that it was stored under.
+    pub id: CertId,
+    /// The data by which its issuer knows it.
+    #[serde(flatten)]
+    pub certificate: ExposedCertificate,
+    /// Time of its deletion or replacement, in milliseconds since 1970.
+    pub removed_ms: u64,
+    /// Could a revoked or lost machine open its private key? Then its issuer should revoke it.
+    pub exposed: bool,
+    /// Its revocation at the ACME CA; absent unless it is exposed and the authority ordered it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revocation: Option<CaRevocation>,
+    /// Access to its key.
+    pub before: PreviousAccess,
+}
+
+/// The revocation of a certificate at the ACME CA.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct CaRevocation {
+    /// `waiting`: the CA has not answered yet. `failed`: the last attempt failed, and another follows. `revoked`.
+    #[schemars(extend("enum" = ["waiting", "failed", "revoked"]))]
+    pub state: String,
+    /// Time of the CA's confirmation, in milliseconds since 1970.
+    pub revoked_ms: Option<u64>,
+    /// The reason of the last failure.
+    pub problem: Option<String>,
+}
+
+/// One page of a zone's former certificates.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FormerPage {
+    /// The certificates, the last one that was removed first.
+    pub certificates: Vec<FormerView>,
+    /// The requested page.
+    #[serde(flatten)]
+    pub paging: Paging,
+    /// Entries on all pages.
+    pub total: usize,
 }
 
 /// Outcome of a deployment.
@@ -270,6 +332,9 @@ pub struct RequestDeleted {
     pub deleted: bool,
     /// The log entry.
     pub index: u64,
+    /// Access to the key pair; absent if none was waiting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<PreviousAccess>,
 }
 
 /// A secret in a list.
@@ -286,6 +351,8 @@ pub struct SecretView {
     /// Its version.
     #[schemars(range(min = 1))]
     pub version: u64,
+    /// Could a revoked or lost machine open it? Then it needs a new value.
+    pub exposed: bool,
 }
 
 /// The result of storing a secret.
@@ -302,6 +369,9 @@ pub struct SecretPut {
     pub placement: Placement,
     /// The log entry.
     pub index: u64,
+    /// Access to the secret under the previous policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<PreviousAccess>,
 }
 
 /// One page of a zone's secrets.

@@ -137,6 +137,9 @@ pub struct BlastRadius {
     pub replaced_certificates: Vec<OpenCert>,
     /// Other secrets under them.
     pub secrets: Vec<OpenSecret>,
+    /// Certificates, requests and secrets that were deleted or replaced.
+    #[serde(default)]
+    pub former: Vec<super::ExposedKey>,
 }
 
 /// A policy that the machines could open.

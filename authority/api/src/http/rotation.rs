@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Effect, Wait};
-use crate::records::Restriction;
+use crate::records::{FormerCert, Restriction};
 use crate::{DataCenterId, Hostname, MachineId, ZoneId};
 
 /// The system's generation, the newest rotation and the restriction.
@@ -269,8 +269,7 @@ pub struct SlowerRegion {
 /// One page of the exposed keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExposedKeys {
-    /// The keys of this page: certificates by zone and id, secrets by zone and name, replaced certificates by zone and
-    /// id.
+    /// The keys of this page: certificates, secrets, replaced certificates and former keys, each by zone.
     pub keys: Vec<ExposedKey>,
     /// Number of keys on all pages.
     pub total: usize,
@@ -281,14 +280,17 @@ pub struct ExposedKeys {
 /// A key that may be known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExposedKey {
-    /// `certificate`, `secret`, or `replaced-certificate`: one that was replaced and can be brought back.
-    #[schemars(extend("enum" = ["certificate", "secret", "replaced-certificate"]))]
+    /// `certificate`, `secret`, or `replaced-certificate`: one that was replaced and can be brought back. Kinds that
+    /// begin with `former` were deleted or replaced.
+    #[schemars(extend("enum" = [
+        "certificate", "secret", "replaced-certificate", "former-certificate", "former-request", "former-secret"
+    ]))]
     pub kind: String,
     /// Its zone.
     pub zone: ZoneId,
     /// Its id, or a secret's name.
     pub id: String,
-    /// The data by which the issuer knows the certificate; none for a secret.
+    /// The data by which the issuer knows the certificate; none for a secret or a request.
     #[serde(flatten)]
     pub certificate: Option<ExposedCertificate>,
 }
@@ -308,6 +310,19 @@ pub struct ExposedCertificate {
     pub not_after: u64,
     /// Its names.
     pub hostnames: Vec<Hostname>,
+}
+
+impl From<&FormerCert> for ExposedCertificate {
+    fn from(cert: &FormerCert) -> Self {
+        Self {
+            issuer: cert.issuer.clone(),
+            serial: cert.serial.clone(),
+            fingerprint: hex::encode(cert.leaf_sha256),
+            key_fingerprint: hex::encode(cert.spki_sha256),
+            not_after: cert.not_after_s,
+            hostnames: cert.hostnames.clone(),
+        }
+    }
 }
 
 /// Result of the call: the records that it wrote, and the changes that are lost.

@@ -90,6 +90,7 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
         Order,
         Challenge,
         Undo,
+        Former,
         KeyServer,
         Sni,
         Machine,

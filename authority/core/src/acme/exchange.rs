@@ -10,7 +10,9 @@ use cinnabar_runtime::Env;
 use cinnabar_runtime::config::DurationMs;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Error, Identifier, NewAccount, NewOrder, Order, OrderStatus,
+    RevocationReason, RevocationRequest,
 };
+use rustls::pki_types::CertificateDer;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -42,6 +44,23 @@ impl Ca {
 
     pub(super) fn retry(&self) -> DurationMs {
         self.conf.retry
+    }
+
+    pub(super) fn directory(&self) -> &str {
+        &self.conf.directory
+    }
+
+    /// Revokes a leaf because its key is compromised. Returns false if this account is not authorized to.
+    pub(super) async fn revoke(&self, leaf: &[u8]) -> Result<bool, String> {
+        let (account, leaf) = (self.account().await.map_err(failed)?, CertificateDer::from(leaf));
+        let request = RevocationRequest { certificate: &leaf, reason: Some(RevocationReason::KeyCompromise) };
+        let Err(error) = account.revoke(&request).await else { return Ok(true) };
+        let kind = if let Error::Api(problem) = &error { problem.r#type.as_deref() } else { None };
+        match kind.and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:")) {
+            Some("alreadyRevoked") => Ok(true),
+            Some("unauthorized" | "accountDoesNotExist") => Ok(false),
+            _ => Err(failed(error)),
+        }
     }
 
     async fn account(&self) -> Result<Account, Error> {

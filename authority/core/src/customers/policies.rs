@@ -13,7 +13,7 @@ pub mod key;
 pub mod retirement;
 pub mod revocation;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -215,16 +215,6 @@ impl Policies {
         let compiled = self.fleet()?.compile(text, &self.cluster, &self.inventory.load());
         let compiled = compiled.map_err(|problem| Problem::of_policy(&problem, "/served_by"))?;
         Ok((&compiled.policy).into())
-    }
-
-    /// Data centers with a machine that could already open a key under this policy: all that are not revoked, draining
-    /// or not.
-    pub fn could_open(&self, compiled: &cinnabar_abe::Policy) -> Vec<DataCenterId> {
-        let record_index = self.record_index.read();
-        let opens = record_index
-            .trusted()
-            .filter(|(_, machine)| machine.issued.iter().any(|(_, attributes)| compiled.is_satisfied_by(attributes)));
-        opens.map(|(_, machine)| machine.data_center.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The round trips that machines reported.

@@ -6,6 +6,7 @@
 
 mod again;
 pub mod certificates;
+pub mod former;
 mod secrets;
 
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::envelope::{PolicyPublicKey, wrap};
-use cinnabar_authority_api::http::{Placement, PreviousAccess, SecretText};
-use cinnabar_authority_api::records::{BundleMethod, PolicyRef, TlsVersion, Zone};
+use cinnabar_authority_api::http::{Placement, SecretText};
+use cinnabar_authority_api::records::{BundleMethod, TlsVersion, Zone};
 use cinnabar_authority_api::{Kind, RecordKey, ZoneId};
 use cinnabar_key_storage::start::on_core;
 use cinnabar_kv_api::ClientError;
@@ -77,9 +78,6 @@ impl Decision {
         Placement { canonical: self.compiled.canonical, policy_id, preview: self.preview, warnings }
     }
 }
-
-const NOTE: &str = "These data centers may have read the key already; this change takes nothing back. Replace the key \
-                    at its issuer if one of them must not have it.";
 
 /// Stores, replaces and deletes certificates and other secrets.
 pub struct Uploads {
@@ -148,13 +146,6 @@ impl Uploads {
         let decision = self.policies.decide(policy, upload.policy_pointer)?;
         decision.redundancy(zone.limits.data_centers_min, acknowledged, upload.policy_pointer)?;
         Ok(decision)
-    }
-
-    fn before(&self, policy: &PolicyRef) -> PreviousAccess {
-        let info = self.publisher.record_index().read().policy(policy).cloned();
-        let compiled = info.and_then(|info| info.record.policy().ok());
-        let could_open = compiled.map(|compiled| self.policies.could_open(&compiled)).unwrap_or_default();
-        PreviousAccess { could_open, note: NOTE.to_owned() }
     }
 }
 

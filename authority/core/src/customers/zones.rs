@@ -24,6 +24,7 @@ use crate::customers::tokens::PresentedToken;
 use crate::input::hostname::domain_from_user;
 use crate::limits::{DATA_CENTERS_MIN_DEFAULT, ZONE_CHANGES_DEFAULT, ZONE_KEYS_DEFAULT};
 use crate::problem::{Code, Problem, echo, not_found};
+use crate::records::former;
 use crate::records::publisher::{Plan, Publisher};
 use crate::records::record_index::RecordIndex;
 
@@ -108,6 +109,7 @@ impl Zones {
         };
         check(&self.publisher.record_index().read())?;
         self.record_zone(actor, "add zone", &zone).await?;
+        former::disown(&self.publisher, &zone.id).await?;
         let written = self.publisher.transact(|record_index| {
             check(record_index)?;
             let mut plan = Plan::new();

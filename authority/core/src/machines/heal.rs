@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Challenge, Client, Content, KeyServer, Machine, Maker, Order, PolicyCiphertext, Restriction,
-    SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
+    Cert, CertRequest, Challenge, Client, Content, Former, KeyServer, Machine, Maker, Order, PolicyCiphertext,
+    Restriction, SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{CertId, Checked, Kind, MachineId, RecordKey, ZoneId};
 use cinnabar_kv_api::ClientError;
@@ -31,7 +31,7 @@ use crate::metrics;
 use crate::problem::Problem;
 use crate::records::publisher::{Deferred, Plan, PublishError, Publisher, deferred};
 use crate::records::record_index::{RecordIndex, Requests};
-use crate::records::serving;
+use crate::records::{former, serving};
 
 /// Longest time between two checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -211,6 +211,7 @@ impl Healer {
         let known = record_index.certs().get(&(zone.clone(), id.clone()));
         let hostnames = known.map(|info| info.hostnames.as_slice()).unwrap_or_default();
         serving::end(record_index, plan, id, hostnames);
+        former::cert(record_index, plan, zone, id, self.clock.unix_ms());
         plan.end::<Cert>(RecordKey::Cert(zone.clone(), id.clone()));
     }
 
@@ -227,9 +228,20 @@ impl Healer {
         put(plan, Some(&record)) && is_back
     }
 
+    /// Plans the `former/` record of a key whose content is lost.
+    fn remember(&self, record_index: &RecordIndex, plan: &mut Plan, key: &RecordKey) {
+        match key {
+            RecordKey::Secret(zone, name) => former::secret(record_index, plan, zone, name, self.clock.unix_ms()),
+            RecordKey::Request(zone, id) => former::request(record_index, plan, zone, id, self.clock.unix_ms()),
+            RecordKey::Undo(zone, id) => former::copy(record_index, plan, zone, id),
+            _ => {}
+        }
+    }
+
     /// Plans the replacement of a missing record; returns true if its content is restored.
     fn mend(&self, record_index: &RecordIndex, plan: &mut Plan, key: &RecordKey) -> bool {
-        let Requests { orders, challenges, .. } = record_index.requests();
+        let (Requests { orders, challenges, .. }, former) = (record_index.requests(), record_index.former().all());
+        self.remember(record_index, plan, key);
         match key {
             RecordKey::Signers => put(plan, Some(record_index.verifier().signers())),
             RecordKey::Ca => put(plan, record_index.ca()),
@@ -246,6 +258,7 @@ impl Healer {
                 false
             }
             RecordKey::Secret(..) => put_or_end::<Secret>(plan, key, None),
+            RecordKey::Former(zone, slot) => put_or_end::<Former>(plan, key, former.get(&(zone.clone(), slot.clone()))),
             RecordKey::Request(..) => put_or_end::<CertRequest>(plan, key, None),
             RecordKey::Order(zone, id) => put_or_end::<Order>(plan, key, orders.get(&(zone.clone(), id.clone()))),
             RecordKey::Challenge(name) => put_or_end::<Challenge>(plan, key, challenges.get(name)),

@@ -15,7 +15,7 @@ use cinnabar_authority_api::{CertId, DataCenterId, MachineId, ZoneId};
 
 use super::issue::World;
 use crate::problem::{Code, Problem};
-use crate::records::exposed::{Opened, Suspect};
+use crate::records::exposed::{Opened, Suspect, listed};
 use crate::records::record_index::{CertInfo, RecordIndex};
 
 /// Largest number of machines in one revocation, which is one write to the store.
@@ -144,5 +144,6 @@ pub fn blast_radius(record_index: &RecordIndex, machines: &BTreeSet<MachineId>) 
     let secrets = record_index.secrets().iter().filter(|((zone, name), policy)| opened.has_secret(zone, name, policy));
     let secrets = secrets.map(|((zone, name), _)| OpenSecret { zone: zone.clone(), name: name.clone() });
     let (policies, secrets) = (open.into_values().collect(), secrets.collect());
-    BlastRadius { policies, certificates, replaced_certificates, secrets }
+    let former = opened.former().into_iter().map(listed).collect();
+    BlastRadius { policies, certificates, replaced_certificates, secrets, former }
 }

@@ -3,17 +3,19 @@
 //!
 //! Invariant: a key is checked under every policy key that it was ever wrapped to, and with every certificate that it
 //! was stored with. A machine can open what its attributes satisfied, in each generation in which it was issued a key.
-//! So a new key under a policy key that the machine could never open is not exposed.
+//! So a new key under a policy key that the machine could never open is not exposed. Former keys count like
+//! stored ones.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use cinnabar_abe::Attributes;
 use cinnabar_authority_api::http::{ExposedCertificate, ExposedKey, ExposedKeys};
-use cinnabar_authority_api::records::{Because, PolicyRef, Rotation};
+use cinnabar_authority_api::records::{Because, Former, FormerKey, PolicyRef, Rotation};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey, SecretName, ZoneId};
 
-use crate::records::record_index::{CertInfo, PolicyInfo, RecordIndex};
+use crate::records::former::{history_of, policy_keys};
+use crate::records::record_index::{CertInfo, PolicyInfo, RecordIndex, key_digest, secret_digest};
 
 /// The parties that may know keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +24,7 @@ pub enum Suspect {
     Machines(BTreeSet<MachineId>),
     /// Anybody who has the system secret keys.
     System,
-    /// Every party because of whom a rotation replaced keys, with what it had until then.
+    /// Every revoked machine, and every party because of whom a rotation replaced keys, with what it had until then.
     Rotations,
 }
 
@@ -60,41 +62,106 @@ impl<'a> Opened<'a> {
                 opened.key_pairs.insert((is_remote.then(|| zone.clone()), info.spki_sha256));
             }
         }
+        for former in record_index.former().all().values() {
+            if former_keys(record_index, former).iter().any(|key| opened.opens(key)) {
+                let is_own =
+                    matches!(former.subject, FormerKey::Secret(_)) || former.cert().is_some_and(|c| c.is_remote);
+                opened.key_pairs.insert((is_own.then(|| former.zone.clone()), key_digest(&former.subject)));
+            }
+        }
         opened
+    }
+
+    fn has_key(&self, zone: &ZoneId, digest: [u8; 32]) -> bool {
+        [None, Some(zone.clone())].into_iter().any(|zone| self.key_pairs.contains(&(zone, digest)))
+    }
+
+    /// The former keys that the suspect could open, without those that a stored record or a copy stands for.
+    pub fn former(&self) -> Vec<&'a Former> {
+        let record_index = self.record_index;
+        let has_copy = |former: &Former| {
+            former.cert().is_some_and(|cert| {
+                let copy = record_index.rotations().replaced().get(&(former.zone.clone(), cert.id.clone()));
+                copy.is_some_and(|copy| copy.cert.leaf_sha256 == cert.leaf_sha256)
+            })
+        };
+        let open = record_index.former().all().values().filter(|one| self.has_key(&one.zone, key_digest(&one.subject)));
+        open.filter(|former| !record_index.is_stored(former) && !has_copy(former)).collect()
     }
 
     /// Could the suspect ever open a certificate's private key?
     pub fn has_cert(&self, info: &CertInfo) -> bool {
-        [None, Some(info.candidate.zone.clone())]
-            .into_iter()
-            .any(|zone| self.key_pairs.contains(&(zone, info.spki_sha256)))
+        self.has_key(&info.candidate.zone, info.spki_sha256)
     }
 
     /// Could the suspect ever open another secret, which is now under this policy?
     pub fn has_secret(&mut self, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> bool {
         let record_index = self.record_index;
-        self.was_open(policy, record_index.rotations().earlier(zone, name))
+        self.has_key(zone, secret_digest(name)) || self.was_open(policy, record_index.rotations().earlier(zone, name))
     }
 
-    /// Could the suspect ever open a secret that is wrapped to `now`, and before that to `earlier`? `earlier` has the
-    /// first version of each policy's key; the secret may have been wrapped to every later one.
     fn was_open(&mut self, now: &PolicyRef, earlier: &[PolicyRef]) -> bool {
-        let record_index = self.record_index;
-        self.opens(now)
-            || earlier.iter().any(|first| {
-                // A policy key without a record counts as open.
-                let Some(versions) = record_index.policies_of(&first.id.0) else { return true };
-                let is_past = |policy: &PolicyRef| policy.id != now.id || policy.version < now.version;
-                let versions =
-                    versions.range(first.version..).map(|(version, _)| PolicyRef { version: *version, ..*first });
-                self.opens(first) || versions.take_while(is_past).any(|policy| self.opens(&policy))
-            })
+        self.opens(now) || earlier_keys(self.record_index, now, earlier).iter().any(|key| self.opens(key))
     }
 
     fn opens(&mut self, key: &PolicyRef) -> bool {
         let (record_index, reach) = (self.record_index, &self.reach);
         *self.policy_keys.entry(*key).or_insert_with(|| reach.opened(record_index, key))
     }
+}
+
+/// The policy keys that a secret may have been wrapped to before `now`. `earlier` has the first version of each
+/// policy's key; the secret may have been wrapped to every later one.
+fn earlier_keys(record_index: &RecordIndex, now: &PolicyRef, earlier: &[PolicyRef]) -> Vec<PolicyRef> {
+    let mut keys = earlier.to_vec();
+    for first in earlier {
+        let versions = record_index.policies_of(&first.id.0).into_iter().flat_map(|all| all.range(first.version..));
+        let later = versions.map(|(version, _)| PolicyRef { version: *version, ..*first });
+        keys.extend(later.take_while(|policy| policy.id != now.id || policy.version < now.version));
+    }
+    keys
+}
+
+fn former_keys(record_index: &RecordIndex, former: &Former) -> Vec<PolicyRef> {
+    policy_keys(record_index, &history_of(record_index, former))
+}
+
+/// Could [`Suspect::Rotations`] open one of these policy keys? The record index keeps each answer.
+fn is_any_exposed(record_index: &RecordIndex, keys: &[PolicyRef]) -> bool {
+    let (mut verdicts, mut reach) = (record_index.former().verdicts.lock(), None);
+    keys.iter().any(|key| {
+        *verdicts.entry(*key).or_insert_with(|| {
+            reach.get_or_insert_with(|| Reach::of(record_index, &Suspect::Rotations)).opened(record_index, key)
+        })
+    })
+}
+
+fn is_wrapping_exposed(record_index: &RecordIndex, now: &PolicyRef, earlier: &[PolicyRef]) -> bool {
+    is_any_exposed(record_index, &[*now]) || is_any_exposed(record_index, &earlier_keys(record_index, now, earlier))
+}
+
+/// Is a key pair exposed, as far as the records of this zone show? Reads only the records that have it.
+pub fn is_key_exposed(record_index: &RecordIndex, zone: &ZoneId, digest: [u8; 32]) -> bool {
+    let (stored, former) = (record_index.stored_with_key(zone, digest), record_index.former().with_key(zone, digest));
+    stored.iter().any(|info| is_wrapping_exposed(record_index, &info.policy, &info.earlier))
+        || former.iter().any(|former| is_any_exposed(record_index, &former_keys(record_index, former)))
+}
+
+/// As [`is_key_exposed`], for another secret, which is now under this policy.
+pub fn is_secret_exposed(record_index: &RecordIndex, zone: &ZoneId, name: &SecretName, policy: &PolicyRef) -> bool {
+    is_wrapping_exposed(record_index, policy, record_index.rotations().earlier(zone, name))
+        || is_key_exposed(record_index, zone, secret_digest(name))
+}
+
+/// A former key in a list.
+pub fn listed(former: &Former) -> ExposedKey {
+    let (kind, id) = match &former.subject {
+        FormerKey::Cert(cert) => ("former-certificate", cert.id.as_str()),
+        FormerKey::Request(id, _) => ("former-request", id.as_str()),
+        FormerKey::Secret(name) => ("former-secret", name.as_str()),
+    };
+    let certificate = former.cert().map(ExposedCertificate::from);
+    ExposedKey { kind: kind.to_owned(), zone: former.zone.clone(), id: id.to_owned(), certificate }
 }
 
 impl<'a> Reach<'a> {
@@ -106,6 +173,9 @@ impl<'a> Reach<'a> {
                 reach.issued.extend(machines.iter().flat_map(|machine| record_index.ever_issued_in(machine)));
             }
             Suspect::Rotations => {
+                reach
+                    .issued
+                    .extend(record_index.revoked().keys().flat_map(|machine| record_index.ever_issued_in(machine)));
                 for rotation in record_index.rotations().all().filter(|rotation| !record_index.is_cancelled(rotation)) {
                     reach.add(record_index, rotation);
                 }
@@ -152,8 +222,10 @@ impl<'a> Reach<'a> {
 
     /// Could the suspect ever open a policy key?
     fn opened(&self, record_index: &RecordIndex, key: &PolicyRef) -> bool {
-        // The record of a destroyed key still has the policy. A missing record counts as open.
-        let Some(policy) = record_index.policy(key).and_then(PolicyInfo::policy) else { return true };
+        // The record of a destroyed key still has the policy. A missing record is open to every suspect.
+        let Some(policy) = record_index.policy(key).and_then(PolicyInfo::policy) else {
+            return self.all || self.before.is_some() || !self.issued.is_empty();
+        };
         let was_for = |generation: Generation| record_index.was_encrypted_for(key, generation);
         let is_lost = !record_index.systems().keys().any(|generation| was_for(*generation));
         let is_before = |before: Generation| {
@@ -180,6 +252,13 @@ struct PageBuilder<'a> {
 
 impl PageBuilder<'_> {
     fn add(&mut self, key: RecordKey, kind: &str, zone: &ZoneId, id: &str, info: Option<&CertInfo>) {
+        self.push(key, || {
+            let certificate = info.map(ExposedCertificate::from);
+            ExposedKey { kind: kind.to_owned(), zone: zone.clone(), id: id.to_owned(), certificate }
+        });
+    }
+
+    fn push(&mut self, key: RecordKey, entry: impl FnOnce() -> ExposedKey) {
         self.total += 1;
         if self.after.is_some_and(|after| key <= *after) {
             return;
@@ -188,9 +267,9 @@ impl PageBuilder<'_> {
             self.is_more = true;
             return;
         }
-        self.names += 1 + info.map_or(0, |info| info.hostnames.len());
-        let certificate = info.map(ExposedCertificate::from);
-        self.keys.push(ExposedKey { kind: kind.to_owned(), zone: zone.clone(), id: id.to_owned(), certificate });
+        let entry = entry();
+        self.names += 1 + entry.certificate.as_ref().map_or(0, |certificate| certificate.hostnames.len());
+        self.keys.push(entry);
         self.last = Some(key);
     }
 }
@@ -220,6 +299,9 @@ pub fn exposed(
             let key = RecordKey::Undo(zone.clone(), id.clone());
             page.add(key, "replaced-certificate", zone, id.as_str(), Some(&replaced.cert));
         }
+    }
+    for former in opened.former() {
+        page.push(RecordKey::Former(former.zone.clone(), former.slot.clone()), || listed(former));
     }
     let next = page.last.filter(|_| page.is_more).map(|key| key.to_string());
     ExposedKeys { keys: page.keys, total: page.total, next }

@@ -5,6 +5,7 @@
 //! Invariant: the record index contains only records that the verifier accepted. Chains and ciphertexts stay in the
 //! store: the record index keeps only what decisions need.
 
+mod former;
 mod machines;
 mod missing;
 pub mod names;
@@ -31,6 +32,7 @@ use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::Revocations;
 use tokio::sync::Notify;
 
+pub use self::former::{FormerKeys, key_digest, secret_digest};
 pub use self::machines::MachineInfo;
 use self::names::{Candidate, Names};
 pub use self::policies::PolicyInfo;
@@ -127,6 +129,7 @@ pub struct RecordIndex {
     certs: BTreeMap<(ZoneId, CertId), CertInfo>,
     secrets: BTreeMap<(ZoneId, SecretName), PolicyRef>,
     requests: Requests,
+    former: FormerKeys,
     rotations: Rotations,
     names: Names,
     sni: HashMap<Hostname, Sni>,
@@ -195,6 +198,7 @@ impl RecordIndex {
             certs: BTreeMap::new(),
             secrets: BTreeMap::new(),
             requests: Requests::default(),
+            former: FormerKeys::default(),
             rotations: Rotations::default(),
             names: Names::default(),
             sni: HashMap::new(),
@@ -399,6 +403,7 @@ impl RecordIndex {
             Some(AnyContent::Order(order)) => self.requests.put_order(order),
             Some(AnyContent::Challenge(challenge)) => self.requests.put_challenge(challenge),
             Some(AnyContent::Undo(undo)) => self.put_replaced(&undo),
+            Some(AnyContent::Former(former)) => self.former.put(former),
             Some(AnyContent::Sni(sni)) => drop(self.sni.insert(sni.hostname.clone(), sni)),
             Some(AnyContent::Machine(machine)) => self.put_machine(machine),
             Some(AnyContent::PastIssued(past)) => {
@@ -424,6 +429,10 @@ impl RecordIndex {
 
     /// Counts changes that can affect decisions about policies, and wakes the task that wraps keys again.
     fn count_change(&mut self, kind: Kind) {
+        if !matches!(kind, Kind::Cert | Kind::Secret | Kind::Sni | Kind::Undo | Kind::Former | Kind::Order | Kind::Head)
+        {
+            self.former.verdicts.get_mut().clear();
+        }
         if matches!(kind, Kind::System | Kind::Schema | Kind::Machine | Kind::Revoked | Kind::Restriction) {
             self.changes += 1;
         }
@@ -455,6 +464,10 @@ impl RecordIndex {
         self.names.add(&info.hostnames, &info.candidate);
         *self.leaves.entry((zone.clone(), info.leaf_sha256)).or_default() += 1;
         self.uses.add(&zone, info.policy);
+        if let Some(before) = self.certs.get(&(zone.clone(), id.clone())) {
+            self.former.stored.remove(&(zone.clone(), before.spki_sha256, id.clone()));
+        }
+        self.former.stored.insert((zone.clone(), info.spki_sha256, id.clone()));
         match self.certs.insert((zone.clone(), id), info) {
             Some(before) => {
                 self.names.remove(&before.hostnames, &before.candidate);
@@ -488,6 +501,7 @@ impl RecordIndex {
                 if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
                     self.names.remove(&info.hostnames, &info.candidate);
                     release(&mut self.leaves, &(zone.clone(), info.leaf_sha256));
+                    self.former.stored.remove(&(zone.clone(), info.spki_sha256, id.clone()));
                     release(&mut self.keys, zone);
                     self.uses.remove(zone, info.policy);
                 }
@@ -501,6 +515,7 @@ impl RecordIndex {
             }
             RecordKey::Request(..) | RecordKey::Order(..) | RecordKey::Challenge(_) => self.end_request(key),
             RecordKey::Undo(zone, id) => self.end_replaced(zone, id),
+            RecordKey::Former(zone, slot) => self.former.end(zone, slot),
             RecordKey::KeyServer(..) => {}
             RecordKey::Restriction => self.rotations.restrict(None, self.verifier.cluster()),
             RecordKey::Sni(hostname) => drop(self.sni.remove(hostname)),

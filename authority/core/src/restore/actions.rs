@@ -67,6 +67,8 @@ pub struct Actions {
     switches: BTreeMap<Generation, Switch>,
     /// Reason of the rotation that started last.
     because: Option<Because>,
+    /// The actions that stored a key after the backup.
+    pub stored: Vec<Action>,
     /// Time of the last removal of each Keyless client, in milliseconds since 1970.
     removals: BTreeMap<CertId, u64>,
     /// Tokens of each zone.
@@ -140,6 +142,9 @@ impl Actions {
                 }
             }
             _ => self.take_rotation(&action),
+        }
+        if is_new && action.details.contains_key("policy_id") {
+            self.stored.push(action.clone());
         }
         if is_new && CHANGES.contains(&action.action.as_str()) {
             self.changes.insert(action.subject.clone(), action);

@@ -32,6 +32,7 @@ const MEANT: &[(&str, &str)] = &[
     ("POST /v1/zones/{zone}/certificates:prewrap", "zto"),
     ("POST /v1/zones/{zone}/certificates/{id}/undo", "zto"),
     ("GET /v1/certificates", "to"),
+    ("GET /v1/zones/{zone}/former_certificates", "zto"),
     ("POST /v1/zones/{zone}/requests", "zto"),
     ("GET /v1/zones/{zone}/requests", "zto"),
     ("GET /v1/zones/{zone}/requests/{id}", "zto"),

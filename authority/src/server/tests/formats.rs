@@ -32,8 +32,8 @@ async fn a_new_format_waits_for_the_last_machine_and_then_stays() {
     let old_edge = publisher.record_index().read().verifier().clone().reading(FORMAT);
     let refused = || {
         let store = world.store.0.lock();
-        // Edge nodes ignore replaced certificates.
-        let read = store.records.iter().filter(|(key, _)| !key.starts_with(b"undo/"));
+        // Edge nodes ignore replaced and former certificates.
+        let read = store.records.iter().filter(|(key, _)| !key.starts_with(b"undo/") && !key.starts_with(b"former/"));
         read.filter(|(key, (record, _))| old_edge.read_any(key, record).is_err()).count()
     };
     let reports = Reports::new(Arc::new(SystemClock), Arc::default());

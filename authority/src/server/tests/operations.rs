@@ -119,6 +119,7 @@ fn key_operations() -> Vec<Operation> {
             "Brings back the certificate before the last replacement",
         ),
         operation("GET /v1/certificates", "listAllCertificates", "Lists certificates of all zones"),
+        operation("GET /v1/zones/{zone}/former_certificates", "listFormerCertificates", "Lists former certificates"),
         operation(
             "POST /v1/zones/{zone}/requests",
             "createRequest",

@@ -313,7 +313,8 @@ fn these_are_all_calls_of_sessions() {
                    cloudflareDelete enrol revokeMachines drain undrain restrict liftRestriction signIn signOut";
     assert_eq!(allowed(false), changes);
     let reads = "openApi listZones getZone listTokens listOperatorTokens listClients listCertificates getCertificate \
-                 listAllCertificates listRequests getRequest listSecrets getSecret cloudflareList cloudflareGet \
+                 listAllCertificates listFormerCertificates listRequests getRequest listSecrets getSecret \
+                 cloudflareList cloudflareGet \
                  cloudflareVerifyToken listMachines listDataCenters getSchema rotationStatus caStatus getRestriction \
                  listExposedKeys getSession events getMap listRoundTrips listNodes getAudit getAlarms getCanaries";
     assert_eq!(allowed(true), reads);

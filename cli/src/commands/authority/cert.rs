@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, PreviousAccess, PrewrapRequest, SecretPut, SecretText,
-    SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
+    CertView, CertificateAnswer, CertificatePage, Deleted, FormerPage, FormerView, PreviousAccess, PrewrapRequest,
+    SecretPut, SecretText, SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
 };
 use cinnabar_authority_api::records::TlsVersion;
 use clap::Subcommand;
@@ -83,6 +83,11 @@ pub enum Cert {
         /// Only those that have expired or will within this many days, and expire last for one of their names.
         #[arg(long, value_name = "DAYS")]
         expiring: Option<u64>,
+    },
+    /// List a zone's deleted and replaced certificates, until they expire: are they exposed, and who could open them?
+    Former {
+        /// The zone.
+        zone: String,
     },
     /// Show a certificate.
     Show {
@@ -272,7 +277,9 @@ fn stored(answer: &Uploaded, prewrapped: &str, dry_run: bool) -> String {
 }
 
 fn stored_secret(answer: &SecretPut) -> String {
-    preview(&answer.policy, &answer.placement, None) + &format!("stored as {}, entry {}\n", answer.name, answer.index)
+    preview(&answer.policy, &answer.placement, None)
+        + &format!("stored as {}, entry {}\n", answer.name, answer.index)
+        + &answer.before.as_ref().map(before).unwrap_or_default()
 }
 
 /// Advice on how to restore the previous certificate.
@@ -282,10 +289,12 @@ pub fn way_back(certificate: &CertView) -> String {
     format!("Undo     `cinnabar cert undo {zone} {id}` until {}\n", people::date(until_ms / 1000))
 }
 
-fn before(before: &PreviousAccess) -> String {
+/// The data centers that could open a key, and the time at which it is really gone.
+pub fn before(before: &PreviousAccess) -> String {
+    let gone = format!("Gone     {}\n", people::plain(&before.readable_until.message));
     match before.could_open.len() {
-        0 => String::new(),
-        _ => format!("Before   {}. {}\n", names(&before.could_open), people::plain(&before.note)),
+        0 => gone,
+        _ => format!("Before   {}. {}\n{gone}", names(&before.could_open), people::plain(&before.note)),
     }
 }
 
@@ -305,6 +314,7 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
         Cert::Requests { zone, id } => request::list(&zone, id.as_deref(), at, format),
         Cert::Cancel { zone, id } => request::cancel(&zone, &id, at, format),
         Cert::List { zone, expiring } => list(at, format, zone.map(|zone| path(&zone)), expiring),
+        Cert::Former { zone } => former(at, format, &zone),
         Cert::Show { zone, id } => {
             let call = Call::get(format!("{}/{id}", path(&zone)));
             let Some(Reply { mut json, body }) = at.call::<CertificateAnswer>(&call)? else { return Ok(()) };
@@ -326,7 +336,9 @@ pub fn serves(certificate: &CertView) -> String {
     let (kind, end) = (people::plain(&certificate.key_type), people::date(certificate.not_after));
     let http2 = if certificate.tls.http2 { ", HTTP/2" } else { "" };
     let version = if certificate.tls.min_tls_version == TlsVersion::Tls13 { ", TLS 1.3 only" } else { "" };
-    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n", names(&certificate.hostnames))
+    let exposed =
+        if certificate.outlook.exposed { "Exposed  a lost machine may know this key; replace it\n" } else { "" };
+    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n{exposed}", names(&certificate.hostnames))
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.
@@ -339,13 +351,29 @@ fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Opti
     if let (Some(list), Some(_)) = (&mut list, expiring) {
         list.sort_by_key(|entry| entry.body.certificate.not_after);
     }
-    show_list(format, "certificates", list, |CertificateAnswer { certificate: view, warnings, acme }| {
+    show_list(format, "certificates", list, |CertificateAnswer { certificate: view, warnings, acme, .. }| {
         json!({
             "zone": all_zones.then_some(&view.zone), "id": view.id, "hostnames": view.hostnames,
             "key_type": view.key_type, "policy": view.policy, "served_by": view.served_by, "not_after": view.not_after,
+            "exposed": view.outlook.exposed.then_some(true),
             "renewal_due": view.outlook.renewal_due.then_some(true),
             "acme/state": acme.as_ref().map(|order| &order.state),
             "warnings": Vec::from_iter(warnings.iter().flatten().map(|warning| &warning.code)),
+        })
+    })
+}
+
+fn former(at: &AuthorityArgs, format: Format, zone: &str) -> Result<(), CliError> {
+    let path = format!("/v1/zones/{zone}/former_certificates");
+    let list = at.list(&path, "certificates", |page: FormerPage| (page.certificates, Next::Total(page.total)))?;
+    show_list(format, "certificates", list, |FormerView { id, certificate, exposed, revocation, before, .. }| {
+        let until = &before.readable_until;
+        let gone = if until.is_gone { "yes" } else { "when the rotation ends" };
+        let gone = until.rotation_due_on.as_ref().map_or(gone.to_owned(), |due| format!("rotation due {due:.10}"));
+        json!({
+            "id": id, "hostnames": certificate.hostnames, "issuer": certificate.issuer, "serial": certificate.serial,
+            "not_after": certificate.not_after, "exposed": exposed, "could_open": before.could_open, "gone": gone,
+            "revocation": revocation.as_ref().map(|at_ca| at_ca.problem.as_ref().unwrap_or(&at_ca.state)),
         })
     })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cinnabar_authority_api::http::{
-    AttributeSchema, BlastRadius, DataCenterList, DataCenterView, DrainRequest, Drained, Effect, LabelView,
+    AttributeSchema, BlastRadius, DataCenterList, DataCenterView, DrainRequest, Drained, Effect, ExposedKey, LabelView,
     MachinePage, MachineToken, MachineTokenRequest, MachineView, OpenCert, ReloadRequest, Reloaded, Revocation,
     RevocationRequest, SchemaChecked, SchemaFile,
 };
@@ -144,7 +144,7 @@ fn revoked(answer: &Revocation, dry_run: bool) -> String {
     if answer.blast_radius == BlastRadius::default() {
         return out + "They could open no stored key.\n";
     }
-    let BlastRadius { policies, certificates, replaced_certificates: replaced, secrets } = &answer.blast_radius;
+    let BlastRadius { policies, certificates, replaced_certificates: replaced, secrets, former } = &answer.blast_radius;
     // Keys of policies that have ended were exposed too.
     if !policies.is_empty() {
         out += &format!("They could open keys under {}:\n", count(policies.len(), "policy"));
@@ -155,6 +155,11 @@ fn revoked(answer: &Revocation, dry_run: bool) -> String {
     out += &certificate_lines("certificate", certificates);
     out += &certificate_lines("replaced certificate", replaced);
     out.extend(secrets.iter().map(|secret| format!("  secret {}/{}\n", secret.zone, secret.name)));
+    if !former.is_empty() {
+        out +=
+            &format!("They may also have read {}. Have the certificates revoked:\n", count(former.len(), "former key"));
+    }
+    out.extend(former.iter().map(former_line));
     out
 }
 
@@ -170,6 +175,15 @@ fn next_step(answer: &Revocation, rotate: bool, dry_run: bool) -> String {
         None if dry_run => format!("Afterwards: {line}\n"),
         None => format!("{line}\n"),
     }
+}
+
+fn former_line(key: &ExposedKey) -> String {
+    let leaf = key.certificate.as_ref().map(|cert| {
+        let (issuer, serial, end) =
+            (people::plain(&cert.issuer), people::plain(&cert.serial), people::date(cert.not_after));
+        format!("  {}  serial {serial} of {issuer}, expires {end}", names(&cert.hostnames))
+    });
+    format!("  {} {}/{}{}\n", people::plain(&key.kind), key.zone, people::plain(&key.id), leaf.unwrap_or_default())
 }
 
 fn certificate_lines(kind: &str, certificates: &[OpenCert]) -> String {

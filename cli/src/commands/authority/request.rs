@@ -103,6 +103,9 @@ pub fn list(zone: &str, id: Option<&str>, at: &AuthorityArgs, format: Format) ->
 
 /// Runs `cert cancel`.
 pub fn cancel(zone: &str, id: &str, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
-    let text = |answer: &RequestDeleted| format!("deleted {}, entry {}\n", answer.id, answer.index);
+    let text = |answer: &RequestDeleted| {
+        let before = answer.before.as_ref().map(super::cert::before).unwrap_or_default();
+        format!("deleted {}, entry {}\n{before}", answer.id, answer.index)
+    };
     at.show(&Call::delete(format!("{}/{id}", path(zone))), format, text)
 }

@@ -134,12 +134,38 @@ fn secrets(golden: &Golden) {
         earlier: Vec::new(),
     });
     golden.good(Undo { cert: cert.clone(), until_ms: TIME_MS + 1 });
+    former(golden, &cert);
     let older = "00112233445566778899aabbccddee00".parse().expect("an id");
     let may_serve = |id: &CertId| SniCert { kind: KeyKind::Ed25519, zone: cert.zone.clone(), id: id.clone() };
     golden.good(Sni { hostname: cert.hostnames[0].clone(), certs: vec![may_serve(&cert.id), may_serve(&older)] });
     let signer = Signer { cluster: &golden.cluster, key: &golden.key };
     let end = signer.sign_in::<Cert>(FORMAT, cert.key(), None, 3, TIME_MS).expect("a certificate ends");
     golden.write(&format!("{FORMAT}/cert-end"), &cert.key(), &end);
+}
+
+fn former(golden: &Golden, cert: &Cert) {
+    let (directory, leaf) = ("https://ca.example/".to_owned(), cert.chain[0].clone());
+    let subject = FormerKey::Cert(Box::new(FormerCert {
+        id: cert.id.clone(),
+        spki_sha256: cert.spki_sha256,
+        leaf_sha256: [5; 32],
+        issuer: "its issuer".to_owned(),
+        serial: "01".to_owned(),
+        hostnames: cert.hostnames.clone(),
+        not_after_s: TIME_MS / 1000,
+        is_remote: false,
+        acme: Some(AcmeIssued {
+            directory,
+            leaf,
+            attempts: 1,
+            next_ms: TIME_MS,
+            problem: String::new(),
+            revoked_ms: 0,
+        }),
+    }));
+    let history = KeyHistory { policies: vec![cert.policy], generation: Generation::FIRST };
+    let (zone, slot) = (cert.zone.clone(), cert.id.clone());
+    golden.good(Former { zone, slot, subject, history, removed_ms: TIME_MS, until_ms: TIME_MS + 1, is_orphan: false });
 }
 
 fn acme(golden: &Golden) {

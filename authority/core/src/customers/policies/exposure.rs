@@ -9,15 +9,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use cinnabar_abe::{Attributes, PolicyId};
+use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
-use cinnabar_authority_api::records::{Because, Cert, PolicyIdField, PolicyRef, Rotation, State, wrapped_before};
-use cinnabar_authority_api::{Generation, PolicyKeyVersion};
+use cinnabar_authority_api::records::{Because, Cert, PolicyRef, Rotation, State, wrapped_before};
 
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 
 /// Replaces those of a secret's earlier policies for which the list has no room: a policy that everybody could open.
-pub const ANY_POLICY: PolicyRef =
-    PolicyRef { id: PolicyIdField(PolicyId::from_bytes([0; 32])), version: PolicyKeyVersion::FIRST };
+pub const ANY_POLICY: PolicyRef = PolicyRef::ANY;
 
 /// A rotation that excludes somebody who had keys.
 struct Loss {
@@ -127,14 +126,19 @@ fn tells_as_much(record_index: &RecordIndex, wide: &PolicyRef, narrow: &PolicyRe
 }
 
 /// As [`earlier`], for a certificate's private key: the zone may use the same key with other certificates, and may have
-/// used it with this one until now.
+/// used it with this one until now, or with a former one.
 pub fn earlier_of_key(record_index: &RecordIndex, cert: &Cert) -> Vec<PolicyRef> {
     let copies = record_index.rotations().replaced_in(&cert.zone).into_iter().flatten();
     let copies = copies.filter_map(|(_, id)| record_index.rotations().replaced().get(&(cert.zone.clone(), id.clone())));
-    let certs = record_index.certs_of(&cert.zone).map(|(_, info)| info).chain(copies.map(|copy| &copy.cert));
+    let certs =
+        record_index.stored_with_key(&cert.zone, cert.spki_sha256).into_iter().chain(copies.map(|copy| &copy.cert));
     let same = certs.filter(|info| info.spki_sha256 == cert.spki_sha256);
-    let policies = same.flat_map(|info| info.earlier.iter().chain([&info.policy]));
-    policies.fold(Vec::new(), |before, policy| earlier(record_index, &before, *policy, cert.policy))
+    let mut policies: Vec<&PolicyRef> = same.flat_map(|info| info.earlier.iter().chain([&info.policy])).collect();
+    let former = record_index.former().with_key(&cert.zone, cert.spki_sha256);
+    policies.extend(former.into_iter().flat_map(|former| &former.history.policies));
+    // Of each policy, the first version in this list is kept.
+    policies.sort_by_key(|policy| policy.version);
+    policies.into_iter().fold(Vec::new(), |before, policy| earlier(record_index, &before, *policy, cert.policy))
 }
 
 /// As [`earlier`], for a change that the owner did not make: the list never exceeds its limit.
@@ -157,7 +161,8 @@ pub fn earlier_bounded(
 #[cfg(test)]
 mod tests {
     use cinnabar_abe::signature::RecordSigningKey;
-    use cinnabar_authority_api::Verifier;
+    use cinnabar_authority_api::records::PolicyIdField;
+    use cinnabar_authority_api::{PolicyKeyVersion, Verifier};
 
     use super::*;
 

@@ -26,6 +26,7 @@ use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, Zone
 
 use self::prewrapped::ProvenKey;
 use super::again::{Unwritten, contended, pause};
+use super::former::check_former;
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
@@ -39,7 +40,7 @@ use crate::limits::NAME_CERTS_MAX;
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::record_index::{CertInfo, RecordIndex};
-use crate::records::serving;
+use crate::records::{former, serving};
 
 /// An upload that passed every check and can be stored.
 struct CheckedUpload {
@@ -235,7 +236,8 @@ impl Uploads {
             None if key.is_none() => self.key_servers(&zone.id, &id).await?,
             sent => sent.as_ref().map(|record| record.addresses.clone()),
         };
-        let before = old_policy.filter(|policy| !self.is_under(&decision, policy)).map(|policy| self.before(&policy));
+        let before =
+            old_policy.filter(|policy| !self.is_under(&decision, policy)).and_then(|_| self.before(&fresh.key()));
         let mut index = 0;
         if !dry_run {
             let action = if old.is_some() { "replace certificate" } else { "store certificate" };
@@ -246,7 +248,8 @@ impl Uploads {
             let mut details = vec![("names", &*names), ("policy", policy), ("served_by", &served_by), ("key", spki)];
             details.extend(key_servers.as_deref().map(|addresses| ("key_servers", addresses)));
             let settings = format!("http2={} min_tls_version={}", tls.http2, tls.min_tls_version);
-            details.push(("tls", &settings));
+            let (leaf, policy_id) = (former::logged_leaf(&fresh.chain[0]), decision.id.to_string());
+            details.extend([("tls", &*settings), ("leaf", &*leaf), ("policy_id", &*policy_id)]);
             record_action(&self.audit, actor, action, &fresh.key(), &details).await?;
             let (secret, prewrapped) = (checked.private_key_pkcs8.as_ref(), ready.prewrapped.as_ref());
             let attached =
@@ -354,6 +357,7 @@ impl Uploads {
                 cert.uploaded_ms = serving::uploaded_ms(record_index, &cert.hostnames, now_ms);
                 plan.not_before(cert.uploaded_ms);
             }
+            plan_former(record_index, &mut plan, owner, &cert, old, now_ms)?;
             let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
             serving::put(record_index, &mut plan, &cert, before);
             if key_server.is_some() || key_servers::is_registered(record_index, &cert.zone, &cert.id) {
@@ -385,16 +389,16 @@ impl Uploads {
             let found = record_index.certs().get(&(zone.clone(), id.clone())).cloned();
             found.ok_or_else(|| not_found("certificate"))
         };
-        let found: CertInfo = info(&self.publisher.record_index().read())?;
-        let before = self.before(&found.policy);
+        let before = self.before(&key).ok_or_else(|| not_found("certificate"))?;
         record_action(&self.audit, actor, "delete certificate", &key, &[]).await?;
         let written = self.publisher.transact(|record_index| {
             let found = info(record_index)?;
-            let mut plan = Plan::new();
+            let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
+            former::cert(record_index, &mut plan, zone, id, now_ms);
             serving::end(record_index, &mut plan, id, &found.hostnames);
             undo::end(record_index, &mut plan, zone, id);
             key_servers::end(record_index, &mut plan, zone, id);
-            requests::end(record_index, &mut plan, zone, id);
+            requests::end(record_index, &mut plan, zone, id, now_ms);
             plan.end::<Cert>(key.clone());
             Ok::<_, Problem>((plan, ()))
         });
@@ -430,6 +434,26 @@ impl Uploads {
     fn is_under(&self, decision: &Decision, policy: &PolicyRef) -> bool {
         self.publisher.record_index().read().rotations().own(&policy.id.0) == decision.effective.own
     }
+}
+
+/// Plans the record of the certificate or policy that an upload replaces, and checks the zone's limit of such records.
+fn plan_former(
+    record_index: &RecordIndex,
+    plan: &mut Plan,
+    owner: &Zone,
+    cert: &Cert,
+    old: Option<&StoredCert>,
+    now_ms: u64,
+) -> Result<(), Problem> {
+    let old = old.map(|old| &old.content);
+    let is_new_leaf = old.is_none_or(|old| old.chain[0] != cert.chain[0]);
+    if is_new_leaf {
+        check_former(record_index, owner, old.map(|old| old.spki_sha256))?;
+    }
+    if is_new_leaf || old.is_some_and(|old| old.policy.id != cert.policy.id) {
+        former::cert(record_index, plan, &cert.zone, &cert.id, now_ms);
+    }
+    Ok(())
 }
 
 /// The stored certificate, unless the policy key that its private key is wrapped to is destroyed.

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::http::Deleted;
-use cinnabar_authority_api::records::{Content, PolicyIdField, PolicyRef, Secret, Zone};
+use cinnabar_authority_api::records::{Content, Former, PolicyIdField, PolicyRef, Secret, Zone};
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
 use super::again::{Unwritten, contended, pause};
+use super::former::check_former;
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::actions::record_action;
 use crate::customers::accepted::accept;
@@ -16,7 +17,9 @@ use crate::customers::policies::exposure::earlier_bounded;
 use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, PolicyKey};
 use crate::problem::{Problem, not_found};
+use crate::records::former;
 use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::record_index::secret_digest;
 
 impl Uploads {
     /// Stores another secret of a zone, or replaces it.
@@ -51,8 +54,9 @@ impl Uploads {
             created_ms: self.env.clock.unix_ms(),
             earlier: Vec::new(),
         };
-        record_action(&self.audit, actor, "put secret", &fresh.key(), &[("policy", &decision.compiled.canonical)])
-            .await?;
+        let policy_id = decision.id.to_string();
+        let details = [("policy", &*decision.compiled.canonical), ("policy_id", &*policy_id)];
+        record_action(&self.audit, actor, "put secret", &fresh.key(), &details).await?;
         for n in 0..TRIES_MAX {
             match self.publish_secret(&zone, &fresh, is_other, &secret, &key).await {
                 Ok(index) => {
@@ -81,17 +85,28 @@ impl Uploads {
             let mut plan = Plan::new();
             plan.rest_on(zone.key());
             let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+            let deleted = record_index.former().with_key(&zone.id, secret_digest(&fresh.name));
             if !record_index.standing(&fresh.key()).live {
                 check_quota(record_index, owner)?;
+                if deleted.is_empty() {
+                    check_former(record_index, owner, None)?;
+                }
             }
             let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
             let policy = policy.ok_or(Unwritten::Outdated)?;
             let now = policy.reference();
             // It may be the same secret again, which the authority cannot see. Then whoever could open the stored one
             // may know it.
-            let before = record_index.policy_of(&fresh.key()).filter(|_| !is_other);
-            let known = record_index.rotations().earlier(&zone.id, &fresh.name);
-            let earlier = before.map(|last| earlier_bounded(record_index, known, last, now)).unwrap_or_default();
+            let mut before = record_index.rotations().earlier(&zone.id, &fresh.name).to_vec();
+            before.extend(record_index.policy_of(&fresh.key()));
+            for former in deleted {
+                before.extend(&former.history.policies);
+                plan.end::<Former>(former.key());
+            }
+            // Of each policy, the first version in this list is kept.
+            before.sort_by_key(|policy| policy.version);
+            let known = before.into_iter().filter(|_| !is_other);
+            let earlier = known.fold(Vec::new(), |all, last| earlier_bounded(record_index, &all, last, now));
             let mut record = Secret { policy: now, earlier, ..fresh.clone() };
             record.wrapped = wrapped(&*self.env.rng, policy.public_key, &record.context(&self.cluster), secret)?;
             plan.put(record);
@@ -107,14 +122,14 @@ impl Uploads {
     /// `not-found`, `unavailable`.
     pub async fn delete_secret(&self, actor: &str, zone: &ZoneId, name: &SecretName) -> Result<Deleted, Problem> {
         let key = RecordKey::Secret(zone.clone(), name.clone());
-        let policy = self.publisher.record_index().read().secrets().get(&(zone.clone(), name.clone())).copied();
-        let before = self.before(&policy.ok_or_else(|| not_found("secret"))?);
+        let before = self.before(&key).ok_or_else(|| not_found("secret"))?;
         record_action(&self.audit, actor, "delete secret", &key, &[]).await?;
         let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             if !record_index.standing(&key).live {
                 return Err(not_found("secret"));
             }
+            former::secret(record_index, &mut plan, zone, name, self.env.clock.unix_ms());
             plan.end::<Secret>(key.clone());
             Ok((plan, ()))
         });

@@ -19,7 +19,7 @@ use cinnabar_authority_api::http::{RequestView, Requested, WaitingKey};
 use cinnabar_authority_api::records::{
     CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
 };
-use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
+use cinnabar_authority_api::{CertId, Hostname, Kind, PolicyKeyVersion, RecordKey, ZoneId};
 
 use super::standing;
 use super::undo::may_be_known;
@@ -29,9 +29,11 @@ use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, shown};
 use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::former::check_former;
 use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
 use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
+use crate::records::former;
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::record_index::RecordIndex;
 
@@ -96,6 +98,9 @@ impl Uploads {
             } else {
                 check_room(record_index, owner)?;
             }
+            let replaced = record_index.certs().get(&(owner.id.clone(), id.clone()));
+            check_former(record_index, owner, replaced.map(|info| info.spki_sha256))?;
+            former::request(record_index, plan, &owner.id, &id, now_ms);
             if acme {
                 plan.put(standing::fresh(&owner.id, &id, true, now_ms));
             } else if record_index.standing(&order_key).live {
@@ -178,7 +183,8 @@ impl Uploads {
         });
         let (fresh, secret, mut decision, mut key) = made.await?;
         let (names, spki) = (joined(&fresh.hostnames), hex::encode(fresh.spki_sha256));
-        let details = [("names", &*names), ("policy", &*decision.compiled.canonical), ("key", &*spki)];
+        let (policy, policy_id) = (&*decision.compiled.canonical, decision.id.to_string());
+        let details = [("names", &*names), ("policy", policy), ("key", &*spki), ("policy_id", &*policy_id)];
         record_action(&self.audit, actor, "make key pair", &fresh.key(), &details).await?;
         for n in 0..TRIES_MAX {
             let written = self.publisher.transact(|record_index| {
@@ -260,7 +266,7 @@ impl Uploads {
     pub async fn cancel(&self, actor: &str, zone: &ZoneId, id: &CertId) -> Result<u64, Problem> {
         let planned = |record_index: &RecordIndex| {
             let mut plan = Plan::new();
-            end(record_index, &mut plan, zone, id);
+            end(record_index, &mut plan, zone, id, self.env.clock.unix_ms());
             if plan.is_empty() { Err(not_found("request")) } else { Ok((plan, ())) }
         };
         planned(&self.publisher.record_index().read())?;
@@ -275,7 +281,8 @@ impl Uploads {
     pub async fn end_requests(&self) -> Result<usize, Problem> {
         let now_ms = self.env.clock.unix_ms();
         let found = expired(&self.publisher.record_index().read(), now_ms);
-        let names: Vec<String> = found.keys().map(ToString::to_string).collect();
+        let names: Vec<String> =
+            found.keys().filter(|key| key.kind() != Kind::Former).map(ToString::to_string).collect();
         drop(found);
         if names.is_empty() {
             return Ok(0);
@@ -289,11 +296,12 @@ impl Uploads {
 }
 
 /// Plans the deletion of the request and the standing order of an id, as far as they exist.
-pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
+pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId, now_ms: u64) {
     let name = (zone.clone(), id.clone());
     // Another process may have written them a moment ago.
     plan.rest_on(RecordKey::Request(zone.clone(), id.clone())).rest_on(RecordKey::Order(zone.clone(), id.clone()));
     if record_index.requests().waiting.contains_key(&name) {
+        former::request(record_index, plan, zone, id, now_ms);
         plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
     }
     if record_index.requests().orders.contains_key(&name) {
@@ -305,6 +313,7 @@ fn expired(record_index: &RecordIndex, now_ms: u64) -> Plan {
     let (mut plan, all) = (Plan::new(), record_index.requests());
     let old = all.waiting.iter().filter(|(_, info)| info.created_ms + REQUEST_MS <= now_ms);
     for ((zone, id), _) in old.take(REQUESTS_ENDED_AT_ONCE) {
+        former::request(record_index, &mut plan, zone, id, now_ms);
         plan.end::<CertRequest>(RecordKey::Request(zone.clone(), id.clone()));
     }
     let idle = all.orders.iter().filter(|(name, _)| !all.waiting.contains_key(name));

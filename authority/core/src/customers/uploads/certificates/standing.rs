@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use cinnabar_authority_api::records::{Cert, CertRequest, Order, PolicyRef};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
+use crate::records::former;
 use crate::records::publisher::Plan;
 use crate::records::record_index::RecordIndex;
 
@@ -31,6 +32,7 @@ pub(super) fn withdraw(record_index: &RecordIndex, plan: &mut Plan, cert: &Cert,
     plan.put(fresh(&cert.zone, &cert.id, false, now_ms));
     let request = RecordKey::Request(cert.zone.clone(), cert.id.clone());
     if record_index.requests().waiting.contains_key(&name) {
+        former::request(record_index, plan, &cert.zone, &cert.id, now_ms);
         plan.end::<CertRequest>(request);
     } else {
         plan.rest_on(request);

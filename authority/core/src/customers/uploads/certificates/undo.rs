@@ -25,11 +25,12 @@ use crate::customers::policies::{OF_NO_POLICY, has_room};
 use crate::customers::uploads::acknowledged;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
 use crate::input::certificate::validity;
-use crate::limits::{COMPARED_SETS_MAX, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
+use crate::limits::{COMPARED_SETS_MAX, FORMER_AT_ONCE, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
 use crate::problem::{Code, Problem, not_found};
+use crate::records::exposed::is_key_exposed;
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::record_index::{CertInfo, RecordIndex, Replaced};
-use crate::records::serving;
+use crate::records::{former, serving};
 use crate::words::count;
 
 /// Interval between two searches for copies that can no longer be used.
@@ -62,6 +63,7 @@ pub(super) fn keep(
     let fits = is_same || has_room(record_index, owner);
     if old.may_return && until_ms > now_ms && fits {
         make_room(record_index, plan, owner, &fresh.id);
+        former::copy(record_index, plan, &fresh.zone, &fresh.id);
         plan.put(Undo { cert: before.clone(), until_ms });
     } else {
         end(record_index, plan, &fresh.zone, &fresh.id);
@@ -72,6 +74,7 @@ pub(super) fn keep(
 pub(super) fn end(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
     let key = RecordKey::Undo(zone.clone(), id.clone());
     if record_index.standing(&key).live {
+        former::copy(record_index, plan, zone, id);
         plan.end::<Undo>(key);
     }
 }
@@ -90,9 +93,9 @@ fn make_room(record_index: &RecordIndex, plan: &mut Plan, owner: &Zone, id: &Cer
     if copies.len() < most {
         return;
     }
-    let excess = (others().count() + 1).saturating_sub(most).min(UNDO_ENDED_AT_ONCE);
+    let excess = (others().count() + 1).saturating_sub(most).min(FORMER_AT_ONCE / 2);
     for other in others().take(excess) {
-        plan.end::<Undo>(RecordKey::Undo(owner.id.clone(), other.clone()));
+        end(record_index, plan, &owner.id, other);
     }
 }
 
@@ -200,6 +203,7 @@ impl Uploads {
         let (record_index, now_ms) = (self.publisher.record_index().read(), self.env.clock.unix_ms());
         let info = record_index.certs().get(&(zone.clone(), id.clone()));
         Outlook {
+            exposed: info.is_some_and(|info| is_key_exposed(&record_index, zone, info.spki_sha256)),
             renewal_due: info.is_some_and(|info| expiry::is_due(&record_index, info, now_ms / 1000)),
             undo_until_ms: UndoContext::new(&record_index, now_ms).returning(zone, id).map(|copy| copy.until_ms),
         }
@@ -279,6 +283,7 @@ impl Uploads {
         }
         let mut plan = Plan::new();
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
+        former::cert(record_index, &mut plan, &cert.zone, &cert.id, now_ms);
         serving::put(record_index, &mut plan, &cert, &present.hostnames);
         end(record_index, &mut plan, &cert.zone, &cert.id);
         standing::withdraw(record_index, &mut plan, &cert, false, now_ms);
@@ -311,6 +316,15 @@ impl Uploads {
             &[("ids", &names)],
         )
         .await?;
+        // Their `former/` records may be too large for one write.
+        for some in useless.chunks(FORMER_AT_ONCE) {
+            let written = self.publisher.transact(|record_index| {
+                let mut plan = Plan::new();
+                some.iter().for_each(|(zone, id)| former::copy(record_index, &mut plan, zone, id));
+                Ok::<_, Problem>((plan, ()))
+            });
+            written.await?;
+        }
         let written = self.publisher.transact(|record_index| {
             let (mut plan, moment) = (Plan::new(), UndoContext::new(record_index, self.env.clock.unix_ms()));
             for (zone, id) in useless.iter().filter(|(zone, id)| moment.returning(zone, id).is_none()) {

@@ -27,7 +27,7 @@ use crate::input::certificate;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::publisher::{Plan, TRIES_MAX};
 use crate::records::record_index::RecordIndex;
-use crate::records::serving;
+use crate::records::{former, serving};
 
 /// A certificate that is ready to be written, and the records that it was made from.
 struct Completion {
@@ -136,7 +136,7 @@ impl Uploads {
             let (completion, ready) = checked.await?;
             let before = completion.old.as_ref().map(|old| old.content.policy);
             let before = before.filter(|policy| !self.is_under(&ready.decision, policy));
-            let before = before.map(|policy| self.before(&policy));
+            let before = before.and_then(|_| self.before(&completion.cert.key()));
             let (certificate, index) = if upload.dry_run {
                 let (created_ms, sent, tls) = (self.env.clock.unix_ms(), Default::default(), Default::default());
                 let cert = Cert { created_ms, sent, tls, served_by: None, ..completion.cert };
@@ -167,8 +167,9 @@ impl Uploads {
         let (names, spki) = (joined(&cert.hostnames), hex::encode(cert.spki_sha256));
         let served_by = cert.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
         let tls = format!("http2={} min_tls_version={}", cert.tls.http2, cert.tls.min_tls_version);
-        let details =
-            [("names", &*names), ("policy", policy), ("served_by", &served_by), ("key", &spki), ("tls", &tls)];
+        let (leaf, policy_id) = (former::logged_leaf(&cert.chain[0]), cert.policy.id.0.to_string());
+        let mut details = vec![("names", &*names), ("policy", policy), ("served_by", &*served_by), ("key", &*spki)];
+        details.extend([("tls", &*tls), ("leaf", &*leaf), ("policy_id", &*policy_id)]);
         record_action(&self.audit, actor, action, &cert.key(), &details).await
     }
 
@@ -210,7 +211,9 @@ impl Uploads {
         }
         if let Some(attempt) = attempt {
             attempt.check(record_index, &mut plan)?;
+            former::issued(record_index, &mut plan, &cert, &attempt.directory);
         }
+        former::cert(record_index, &mut plan, &cert.zone, &cert.id, now_ms);
         if order.is_some() {
             plan.put(fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
         }

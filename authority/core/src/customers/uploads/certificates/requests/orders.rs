@@ -31,6 +31,8 @@ pub struct Attempt {
     /// The order's record, as the attempt wrote it.
     order: Order,
     pause_ms: u64,
+    /// Address of the directory of the CA that is asked; empty until the ACME client sets it.
+    pub directory: String,
 }
 
 impl Attempt {
@@ -179,7 +181,7 @@ impl Uploads {
             let (is_requested, next_ms) = (order.is_requested && is_waiting, now_ms + ACME_LEASE_MS);
             let order = Order { is_requested, is_running: true, next_ms, ..order.clone() };
             plan.put(order.clone());
-            Ok::<_, Problem>((plan, Some(Attempt { order, pause_ms })))
+            Ok::<_, Problem>((plan, Some(Attempt { order, pause_ms, directory: String::new() })))
         });
         Ok(written.await?.0)
     }
@@ -247,19 +249,29 @@ impl Uploads {
     /// # Errors
     /// `hostname-outside-zone`; `conflict` while a name has the challenge of another attempt; `quota`, `unavailable`.
     pub async fn put_challenges(&self, attempt: &Attempt, challenges: &[Challenge]) -> Result<u64, Problem> {
+        self.publish_challenges(&attempt.order.zone, &attempt.order.id, Some(attempt), challenges).await
+    }
+
+    /// As [`Uploads::put_challenges`]; those of a revocation have no attempt.
+    ///
+    /// # Errors
+    /// As [`Uploads::put_challenges`].
+    pub async fn publish_challenges(
+        &self,
+        zone: &ZoneId,
+        id: &CertId,
+        attempt: Option<&Attempt>,
+        challenges: &[Challenge],
+    ) -> Result<u64, Problem> {
         let names: Vec<Hostname> = challenges.iter().map(|challenge| challenge.hostname.clone()).collect();
-        record_action(
-            &self.audit,
-            OURSELVES,
-            "publish challenges",
-            &attempt.order.key(),
-            &[("names", &joined(&names))],
-        )
-        .await?;
+        let key = RecordKey::Order(zone.clone(), id.clone());
+        record_action(&self.audit, OURSELVES, "publish challenges", &key, &[("names", &joined(&names))]).await?;
         let written = self.publisher.transact(|record_index| {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
-            attempt.check(record_index, &mut plan)?;
-            let owner = record_index.zones().get(&attempt.order.zone).ok_or_else(|| not_found("zone"))?;
+            if let Some(attempt) = attempt {
+                attempt.check(record_index, &mut plan)?;
+            }
+            let owner = record_index.zones().get(zone).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, &names)?;
             plan.rest_on(owner.key());
             for challenge in challenges {
