@@ -65,7 +65,9 @@ pub fn plan(record_index: &RecordIndex, plan: &mut Plan, actions: &Actions, acti
         return;
     }
     let active = record_index.active_system().map(|system| system.generation);
-    let is_rotated = actions.issued.values().flat_map(|issued| issued.keys()).any(|issued| Some(*issued) > active);
+    // Then the generation of its policy key is unknown.
+    let is_rotated = record_index.rotations().current().is_some()
+        || actions.issued.values().flat_map(|issued| issued.keys()).any(|issued| Some(*issued) > active);
     let policy = match (record_index.active_policy(&id), record_index.newest_policy(&id)) {
         _ if is_rotated => PolicyRef::ANY,
         (Some(known), _) => known.record.reference(),

@@ -94,10 +94,14 @@ async fn keys_that_were_replaced_and_secrets_that_were_stored_again_are_listed_t
     assert_eq!(keys(&world, "machines=fra-1").await.0, 2, "its owner says that it is another");
 }
 
-/// The certificates whose keys a lost machine may know, in the order of their ids.
+/// The stored certificates whose keys a lost machine may know, in the order of their ids.
 async fn lost(world: &World) -> Vec<String> {
     let (_, listed) = keys(world, "machines=par-1").await;
-    listed.iter().map(|key| key["id"].as_str().unwrap().to_owned()).collect()
+    listed
+        .iter()
+        .filter(|key| key["kind"] != "former-certificate")
+        .map(|key| key["id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[tokio::test]
@@ -120,10 +124,10 @@ async fn a_new_key_is_not_lost_and_an_old_one_is_wherever_it_is_stored() {
     assert_eq!(lost(&world).await, old);
     wrap_all(&world).await;
     assert_eq!(lost(&world).await, old, "whatever it is wrapped to now");
-    // A replaced key is removed from this list, and from the list for all machines that were the reason for a rotation.
+    // A replaced key stays on the list as a former one.
     let replaced = world.shop("PUT", &format!("certificates/{during}"), &upload(&["during.shop.example"])).await;
     assert_eq!(replaced.status, 200, "{replaced:?}");
-    assert_eq!((lost(&world).await, keys(&world, "").await.0), (vec![first.clone()], 1));
+    assert_eq!((lost(&world).await, keys(&world, "").await.0), (vec![first.clone()], 2));
     // Another certificate has the old key pair.
     let again = world.stored(&body("again.shop.example")).await;
     let mut old = vec![first.clone(), again.clone()];
@@ -133,7 +137,7 @@ async fn a_new_key_is_not_lost_and_an_old_one_is_wherever_it_is_stored() {
     // It stays exposed after the other certificate was deleted, and also while the newest rotation is a routine one.
     assert_eq!(world.shop("DELETE", &format!("certificates/{first}"), &json!({})).await.status, 200);
     next_is_routine(&world, next).await;
-    assert_eq!((lost(&world).await, keys(&world, "").await.0), (vec![again], 1));
+    assert_eq!((lost(&world).await, keys(&world, "").await.0), (vec![again], 3));
 }
 
 #[tokio::test]

@@ -1,13 +1,18 @@
 //! Tests of keys that were deleted or replaced: they stay on the list of exposed keys, and their zone sees them.
 
 use cinnabar_authority_api::Generation;
-use cinnabar_authority_api::records::{Issued, Machine, Revoked};
+use cinnabar_authority_api::records::{FormerKey, Issued, Machine, Revoked};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
-use super::requests::{get, requested};
+use super::requests::{get, pass, requested};
 use super::world::{DAY_S, NOW_S, Who, World, certificate_for, new_key};
-use super::wrapping::put;
+use super::wrapping::{put, rotate, switch, wrap_all};
+use crate::limits::ZONE_FORMER_MIN;
+use crate::problem::Problem;
+use crate::records::former::keep;
+use crate::records::publisher::Plan;
+use crate::restore::actions::Actions;
 
 const FRANCE: &str = "country: FR";
 const USA: &str = "country: US";
@@ -128,4 +133,87 @@ async fn deleting_and_narrowing_say_when_the_key_is_gone_and_count_revoked_and_l
     for shown in [&former["certificates"][0], &get(&world, &narrowed).await] {
         assert_eq!(shown["before"]["could_open"], json!(["iad", "mrs", "par"]), "{shown}");
     }
+}
+
+#[tokio::test]
+async fn a_key_that_was_wrapped_for_the_new_generation_outlasts_the_rotation_under_way() {
+    let world = World::new().await;
+    world.unseal().await;
+    let early = world.stored(&body("a.shop.example", &new_key(), USA)).await;
+    let late = world.stored(&body("b.shop.example", &new_key(), USA)).await;
+    let next = rotate(&world).await;
+    let answer = delete(&world, &early).await.to_string();
+    assert!(answer.contains("when the rotation under way has ended"), "{answer}");
+    switch(&world, next).await;
+    wrap_all(&world).await;
+    let answer = delete(&world, &late).await.to_string();
+    assert!(answer.contains("after the rotation that follows the one under way, due on"), "{answer}");
+}
+
+#[tokio::test]
+async fn the_limit_refuses_no_deletion_and_slots_of_expired_records_are_used_again() {
+    let world = World::new().await;
+    let (uploads, fresh) = (&world.api.uploads, || body("www.shop.example", &new_key(), USA));
+    let ids = [world.stored(&fresh()).await, world.stored(&fresh()).await];
+    delete(&world, &ids[0]).await;
+    let limits = json!({ "limits": { "keys_max": 10 } }).to_string();
+    assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);
+    let filled = uploads.publisher.transact(|record_index| {
+        let (mut plan, first) = (Plan::new(), record_index.former().all().values().next().unwrap());
+        for n in 1..ZONE_FORMER_MIN {
+            let subject = FormerKey::Secret(format!("s{n}").parse().unwrap());
+            keep(record_index, &mut plan, &first.zone, subject, first.history.clone(), NOW_S * 1000);
+        }
+        Ok::<_, Problem>((plan, ()))
+    });
+    filled.await.unwrap();
+    assert_eq!(world.shop("POST", "certificates", &fresh()).await.code(), "quota");
+    assert_eq!(world.shop("PUT", &format!("certificates/{}", ids[1]), &fresh()).await.code(), "quota");
+    delete(&world, &ids[1]).await;
+
+    pass(&world, 90 * DAY_S * 1000);
+    assert_eq!(uploads.end_former().await.unwrap(), 0, "they are valid for one more second");
+    pass(&world, 1000);
+    assert_eq!(uploads.end_former().await.unwrap(), 2);
+    let slots = || world.store.0.lock().records.keys().filter(|key| key.starts_with(b"former/")).count();
+    let before = slots();
+    done(&world, "PUT", "secrets/api", &json!({ "secret": "c2VjcmV0" })).await;
+    done(&world, "DELETE", "secrets/api", &json!({})).await;
+    assert_eq!(slots(), before);
+}
+
+#[tokio::test]
+async fn the_next_owner_of_a_zone_id_sees_no_former_certificate_and_operators_still_do() {
+    let world = World::new().await;
+    delete(&world, &world.stored(&body("www.shop.example", &new_key(), FRANCE)).await).await;
+    revoke(&world).await;
+    world.api.zones.remove("test", &"shop".parse().unwrap()).await.unwrap();
+    let zone = json!({ "id": "shop", "domains": ["next.example"] }).to_string();
+    assert_eq!(world.call("POST", "/v1/zones", Who::Operator, zone).await.status, 201);
+    let theirs = world.call("GET", "/v1/zones/shop/former_certificates", Who::Operator, "").await.json();
+    assert_eq!((&theirs["total"], listed(&world).await.len()), (&json!(0), 1));
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_certificates_after_its_backup_on_the_list() {
+    let (world, backup) = (World::new().await, World::new().await);
+    for (name, policy) in [("fr.shop.example", FRANCE), ("us.shop.example", USA)] {
+        world.stored(&body(name, &new_key(), policy)).await;
+    }
+    let safe = backup.stored(&body("old.shop.example", &new_key(), USA)).await;
+    let actions = Actions::read(&world.audit_file(), 0).unwrap();
+    for action in &actions.stored {
+        let written = backup.api.uploads.publisher.transact(|record_index| {
+            let mut plan = Plan::new();
+            crate::restore::former::plan(record_index, &mut plan, &actions, action);
+            Ok::<_, Problem>((plan, ()))
+        });
+        written.await.unwrap();
+    }
+    assert!(listed(&backup).await.is_empty(), "nothing is lost yet");
+    revoke(&world).await;
+    revoke(&backup).await;
+    let mut expected = listed(&world).await;
+    expected[0]["kind"] = "former-certificate".into();
+    assert_eq!(listed(&backup).await, expected, "{safe} and the other American key are not exposed");
 }
