@@ -122,8 +122,8 @@ function remove(request) {
     label: 'Delete request',
     assess: () => ({ effect: h('p', 'A key that waits is deleted, and renewals end. A stored certificate stays.') }),
     async perform() {
-      await api('DELETE', addressOf(request));
-      navigate(link('certificates', { zone: request.zone }), 'Deleted.');
+      const { before } = await api('DELETE', addressOf(request));
+      navigate(link('certificates', { zone: request.zone }), 'Deleted. ', before?.readable_until.message);
     },
   });
 }

@@ -100,7 +100,7 @@ impl Acme {
             let (Ok(permit), this) = (self.running.try_admit(name.0.clone()), self.clone()) else { continue };
             attempts.spawn(async move {
                 if let Err(problem) = this.revoke(&name).await {
-                    tracing::warn!(zone = %name.0, problem = problem.detail(), "cannot write the state of a revocation");
+                    tracing::warn!(zone = %name.0, problem = problem.detail(), "cannot record a revocation");
                 }
                 drop(permit);
             });
