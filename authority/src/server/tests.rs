@@ -14,6 +14,7 @@ mod exposed;
 mod formats;
 mod former;
 mod issuer;
+mod key_limits;
 mod key_servers;
 mod lifecycle;
 mod machine_service;

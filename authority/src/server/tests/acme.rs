@@ -221,6 +221,22 @@ async fn a_renewal_is_due_at_two_thirds_and_never_undoes_what_the_owner_did() {
     assert_eq!(get(&world, "requests").await["total"], 0);
 }
 
+#[tokio::test]
+async fn only_a_certificate_of_the_ca_is_renewed_outside_the_shared_budget() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = ordered(&world).await;
+    let (attempt, request) = begun(&world, &id).await;
+    deliver(&world, &id, &attempt, signed(&world, &request, &[])).await.unwrap();
+    let path = format!("certificates/{id}");
+    assert_eq!(world.shop("PUT", &path, &json!({ "http2": true })).await.status, 200);
+    assert!(!world.api.uploads.is_requested(&shop(), &id));
+    // The owner chooses the end of these: one for the CA's key pair, one for its own.
+    for made_up in [json!({ "certificate": signed(&world, &request, &[]) }), upload(&[NAME])] {
+        assert_eq!(world.shop("PUT", &path, &made_up).await.status, 200);
+        assert!(world.api.uploads.is_requested(&shop(), &id));
+    }
+}
+
 async fn problem_of(world: &World, id: &CertId) -> String {
     get(world, &format!("requests/{id}")).await["acme"]["problem"].as_str().unwrap().to_owned()
 }

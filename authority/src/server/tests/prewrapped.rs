@@ -187,6 +187,44 @@ async fn a_recorded_dry_run_is_no_real_upload() {
 }
 
 #[tokio::test]
+async fn neither_dry_runs_nor_the_quota_show_which_policies_other_zones_use() {
+    let world = World::new().await;
+    let limits = json!({ "limits": { "keys_max": 1 } }).to_string();
+    assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);
+    for (name, policy) in [("a", EU), ("b", "not country: FR")] {
+        let (path, body) = (format!("/v1/zones/other/secrets/{name}"), json!({ "secret": "AAAA", "policy": policy }));
+        assert_eq!(world.call("PUT", &path, Who::Token(&world.other), body.to_string()).await.code(), "");
+    }
+    let [used, unused] = ["not country: FR", "not country: PL"].map(|policy| Customer::new("www.shop.example", policy));
+    for customer in [&used, &unused] {
+        let dry = async || {
+            let answer = world.shop("POST", "certificates:prewrap?dry_run=true", &customer.fields).await;
+            serde_json::from_str::<Offer>(&answer.text).unwrap()
+        };
+        let (first, second) = (dry().await, dry().await);
+        assert_ne!(first.policy_key, second.policy_key);
+        let other = Offer { policy_key: second.policy_key, ..first };
+        assert_eq!(world.shop("POST", "certificates?dry_run=true", &customer.upload(&other)).await.status, 200);
+    }
+    // Each of the ten new policies of a day counts, also the one that has a key.
+    let centers = ["fra", "ams", "waw", "par", "iad", "bom"].map(|dc| format!("dc: {dc}"));
+    for policy in centers.iter().map(String::as_str).chain(["country: DE", "country: NL", "country: PL"]) {
+        used.with("policy", policy).offer(&world).await;
+    }
+    let last = used.with("policy", EU);
+    let offer = last.offer(&world).await;
+    for customer in [&used, &unused] {
+        let plain = customer.with("private_key", customer.key.serialize_pem());
+        for query in ["", "?dry_run=true"] {
+            for (path, body) in [("certificates:prewrap", &customer.fields), ("certificates", &plain.fields)] {
+                assert_eq!(world.shop("POST", &format!("{path}{query}"), body).await.code(), "quota", "{path}{query}");
+            }
+        }
+    }
+    world.stored(&last.upload(&offer)).await;
+}
+
+#[tokio::test]
 async fn garbage_for_the_same_certificate_can_be_undone() {
     let world = World::new().await;
     world.unseal().await;
