@@ -90,6 +90,7 @@ pub fn record(data: &[u8]) -> bool {
         Token,
         Maker,
         Client,
+        KeyGroup,
         Minted,
         Accepted,
         Rotation,

@@ -26,6 +26,7 @@
 //! | `token/<token id>` | [`crate::records::Token`] |
 //! | `maker/<token id>` | [`crate::records::Maker`] |
 //! | `client/<client id>` | [`crate::records::Client`] |
+//! | `keygroup/<zone>/<number>` | [`crate::records::KeyGroup`] |
 //! | `minted/<zone>` | [`crate::records::Minted`] |
 //! | `accepted/<zone>/<policy id>` | [`crate::records::Accepted`] |
 //! | `rotation/<generation>` | [`crate::records::Rotation`] |
@@ -141,6 +142,8 @@ kinds! {
     Maker(CertId) = "maker", "maker/";
     /// A client of the Keyless listener.
     Client(CertId) = "client", "client/";
+    /// The last change that set limits for one of a group of key pairs.
+    KeyGroup(ZoneId, NonZeroU32) = "keygroup", "keygroup/";
     /// The number of new policies that a zone had recently.
     Minted(ZoneId) = "minted", "minted/";
     /// The availability that a zone accepted with its last upload under a policy.
@@ -222,6 +225,7 @@ impl RecordKey {
             ["token", id] => Self::Token(id.parse()?),
             ["maker", id] => Self::Maker(id.parse()?),
             ["client", id] => Self::Client(id.parse()?),
+            ["keygroup", zone, group] => Self::KeyGroup(zone.parse()?, number(group, "group")?),
             ["minted", zone] => Self::Minted(zone.parse()?),
             ["accepted", zone, id] => Self::Accepted(zone.parse()?, policy(id)?),
             ["rotation", generation] => Self::Rotation(Generation(number(generation, "generation")?)),
@@ -265,6 +269,7 @@ impl fmt::Display for RecordKey {
             Self::Cert(zone, id) | Self::Request(zone, id) | Self::Undo(zone, id) => write!(f, "{zone}/{id}"),
             Self::KeyServer(zone, id) | Self::Order(zone, id) | Self::Former(zone, id) => write!(f, "{zone}/{id}"),
             Self::Secret(zone, name) => write!(f, "{zone}/{name}"),
+            Self::KeyGroup(zone, number) => write!(f, "{zone}/{:0WIDTH$}", number.get()),
             Self::Accepted(zone, id) => write!(f, "{zone}/{id}"),
             Self::Sni(hostname) | Self::Challenge(hostname) => write!(f, "{hostname}"),
             Self::PastIssued(id, generation) => write!(f, "{id}/{:0WIDTH$}", generation.get()),
@@ -311,6 +316,7 @@ mod tests {
             RecordKey::Token("00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Maker("00112233445566778899aabbccddeeff".parse().unwrap()),
             RecordKey::Client("00112233445566778899aabbccddeeff".parse().unwrap()),
+            RecordKey::KeyGroup("acme".parse().unwrap(), NonZeroU32::MIN),
             RecordKey::Minted("acme".parse().unwrap()),
             RecordKey::Accepted("acme".parse().unwrap(), id),
             RecordKey::Rotation(Generation::FIRST),

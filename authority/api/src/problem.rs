@@ -112,6 +112,7 @@ codes! {
     NotIssuedYet "not-issued-yet" 422 80_036 "Not every machine holds what the policy names yet",
     NoDataCenter "no-data-center" 422 80_033 "No data center satisfies this policy",
     FewHolders "few-holders" 422 80_034 "Fewer data centers than advised would hold this key",
+    WiderLimits "wider-limits" 422 80_037 "Another certificate sets narrower limits for this key pair",
     // Zones.
     ZoneOverlap "zone-overlap" 409 80_040 "The domain overlaps with another zone's",
     DomainMalformed "domain-malformed" 422 80_041 "A zone cannot own this domain",

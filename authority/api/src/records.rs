@@ -57,7 +57,7 @@ pub use self::rotation::{Because, Narrowed, RestrictedPlace, Restriction, Restri
 pub use self::signers::{End, SignerKey, Signers};
 pub use self::system::{Head, History, Mode, SchemaRecord, State, System};
 pub use self::zones::{
-    Accepted, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits, overlap,
+    Accepted, KeyGroup, Maker, Minted, PolicyCiphertext, PolicyRecord, Token, TokenScope, Zone, ZoneLimits, overlap,
 };
 use crate::keyspace::{Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;

@@ -16,7 +16,7 @@ use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
     Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Former, Head,
-    History, KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord,
+    History, KeyGroup, KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord,
     Restriction, Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
 };
 
@@ -190,7 +190,7 @@ contents! {
     PolicyCiphertext(PolicyCiphertext), Cert(Cert), Secret(Secret), Request(CertRequest), Order(Order),
     Challenge(Challenge), Undo(Undo), KeyServer(KeyServer), Sni(Sni), Machine(Machine), PastIssued(PastIssued),
     Revoked(Revoked), RevokedKey(RevokedKey),
-    Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), Minted(Minted),
+    Enrolled(Enrolled), Token(Token), Maker(Maker), Client(Client), KeyGroup(KeyGroup), Minted(Minted),
     Accepted(Accepted), Rotation(Rotation), Restriction(Restriction), Narrowed(Narrowed), Head(Head),
     History(History), Former(Former),
 }

@@ -248,7 +248,8 @@ pub const ACME_ZONE_BURST: u32 = 30;
 pub const ACME_ZONE_INTERVAL_MS: u64 = 2 * 60 * 1000;
 /// A failed attempt counts as this many of its zone's attempts.
 pub const ACME_FAILURE_WEIGHT: u32 = 5;
-/// Attempts for owners' requests that all zones together may start in a row, at one process. Renewals do not count.
+/// Attempts for owners' requests that all zones together may start in a row, at one process. Only renewals of
+/// the CA's own certificates do not count.
 pub const ACME_REQUESTED_BURST: u32 = 60;
 /// Time after which one more of them may start, in ms.
 pub const ACME_REQUESTED_INTERVAL_MS: u64 = 90 * 1000;
@@ -301,8 +302,12 @@ pub const FORMER_UNDATED_MS: u64 = 398 * 24 * 3600 * 1000;
 /// Records of former certificates that one write changes. Half of the write is left for other records.
 pub const FORMER_AT_ONCE: usize =
     cinnabar_kv_api::limits::BATCH_BYTES_MAX / cinnabar_authority_api::limits::RECORD_BYTES_MAX / 2;
-/// Maximum number of attribute sets for the comparison of two policies; a policy that needs more counts as wider.
-pub const COMPARED_SETS_MAX: usize = 1024;
+/// Maximum number of steps of a comparison of policies; a policy that needs more counts as wider.
+pub const COMPARISON_STEPS_MAX: usize = 4096;
+/// Steps that it costs to compare with a limit of one more certificate, before any search.
+pub const COMPARISON_STEPS_PER_LIMIT: usize = 16;
+/// Number of `keygroup/` records that a zone can have.
+pub const KEY_GROUPS: u32 = 4096;
 
 // === Canaries ===
 

@@ -98,6 +98,7 @@ fn is_used(kind: Kind) -> bool {
             | Kind::Enrolled
             | Kind::Token
             | Kind::Maker
+            | Kind::KeyGroup
             | Kind::Minted
             | Kind::Accepted
             | Kind::Rotation

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ExposedCertificate, Paging, Placement, Warning};
-use crate::records::{EchoedOptions, TlsOptions};
+use crate::records::{EchoedOptions, TlsOptions, TlsVersion};
 use crate::{CertId, DataCenterId, Hostname, SecretName, ZoneId};
 
 /// A certificate as its owner sees it.
@@ -45,6 +45,9 @@ pub struct CertView {
     /// Its TLS settings.
     #[serde(flatten)]
     pub tls: TlsOptions,
+    /// The widest limits of its key pair in the zone; absent if they are this certificate's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_limits: Option<KeyLimits>,
     /// The addresses of the key server that has its private key; absent if the key is stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<Vec<String>>,
@@ -55,6 +58,19 @@ pub struct CertView {
     /// report to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub active_on: Option<ActiveOn>,
+}
+
+/// The uses that a zone's certificates together allow for one key pair.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct KeyLimits {
+    /// The policy of the machines that may hold it.
+    pub policy: String,
+    /// The compiled policy of the machines that may request signatures; none for all machines.
+    pub served_by: Option<String>,
+    /// The oldest TLS version for which it signs.
+    pub min_tls_version: TlsVersion,
+    /// Certificates that widen the limits; only one of those with equal limits.
+    pub certificates: Vec<CertId>,
 }
 
 /// Number of machines that have applied a record.

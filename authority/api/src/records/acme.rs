@@ -24,6 +24,8 @@ pub struct Order {
     pub failures: u32,
     /// The reason of the last failure; empty after a success.
     pub problem: String,
+    /// SHA-256 of the leaf that the CA issued last; none if the owner has requested or stored another key pair since.
+    pub issued_sha256: Option<[u8; 32]>,
 }
 
 impl Content for Order {

@@ -101,6 +101,7 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
         Token,
         Maker,
         Client,
+        KeyGroup,
         Minted,
         Accepted,
         Rotation,

@@ -150,6 +150,24 @@ impl Content for PolicyCiphertext {
     }
 }
 
+/// Rewritten with each certificate that sets limits for a key pair of this group. So two processes cannot both store
+/// the same key pair without seeing the other's certificate. Groups bound the number of these records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyGroup {
+    /// The zone.
+    pub zone: ZoneId,
+    /// The group's number, from a digest of the public key.
+    pub number: std::num::NonZeroU32,
+}
+
+impl Content for KeyGroup {
+    stored_as!(ends: false, |this| KeyGroup(this.zone.clone(), this.number));
+
+    fn check(&self, _: &ClusterId) -> Result<(), String> {
+        Ok(())
+    }
+}
+
 /// The new policies that a zone had, lately and ever: two numbers, so that a zone's budget outlives every process and
 /// its record never grows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 //! Invariant: equal policies share one key, different ones never do; the private half of a key exists only until it is
 //! encrypted for the machines that satisfy the policy, and is then wiped.
 
+pub mod comparison;
 pub mod effective;
 pub mod exposure;
 pub mod fleet;

@@ -29,6 +29,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 pub use self::chain::{IssuedBy, validity};
 pub use self::error::{CertificateError, Field, OrderFault};
+pub use self::key::key_id;
 
 /// A certificate that passed all checks, and its key.
 #[derive(Debug)]

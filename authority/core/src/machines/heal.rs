@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{
-    Cert, CertRequest, Challenge, Client, Content, Former, KeyServer, Machine, Maker, Order, PolicyCiphertext,
-    Restriction, SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
+    Cert, CertRequest, Challenge, Client, Content, Former, KeyGroup, KeyServer, Machine, Maker, Order,
+    PolicyCiphertext, Restriction, SchemaRecord, Secret, Sni, State, Token, Undo, Zone,
 };
 use cinnabar_authority_api::{CertId, Checked, Kind, MachineId, RecordKey, ZoneId};
 use cinnabar_kv_api::ClientError;
@@ -292,6 +292,7 @@ impl Healer {
             RecordKey::Token(id) => put_or_end::<Token>(plan, key, record_index.token(id)),
             RecordKey::Maker(id) => put_or_end::<Maker>(plan, key, record_index.maker(id)),
             RecordKey::Client(id) => put_or_end::<Client>(plan, key, record_index.clients().get(id)),
+            RecordKey::KeyGroup(zone, number) => put(plan, Some(&KeyGroup { zone: zone.clone(), number: *number })),
             RecordKey::Minted(zone) => put(plan, record_index.minted(zone)),
             RecordKey::Accepted(zone, id) => put(plan, record_index.accepted(zone, id)),
             RecordKey::History => {

@@ -6,6 +6,7 @@
 //! store: the record index keeps only what decisions need.
 
 mod former;
+mod key_pairs;
 mod machines;
 mod missing;
 pub mod names;
@@ -20,8 +21,8 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
-    Accepted, CaChange, Cert, Client, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef, Revoked,
-    RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
+    Accepted, CaChange, Cert, Client, CompiledPolicy, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef,
+    Revoked, RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
@@ -33,6 +34,7 @@ use cinnabar_runtime::Revocations;
 use tokio::sync::Notify;
 
 pub use self::former::{FormerKeys, key_digest, secret_digest};
+pub use self::key_pairs::KeyPairs;
 pub use self::machines::MachineInfo;
 use self::names::{Candidate, Names};
 pub use self::policies::PolicyInfo;
@@ -41,7 +43,7 @@ pub use self::rotations::{Replaced, Rotations};
 pub use self::uses::Uses;
 use self::uses::release;
 use crate::digest::sha256;
-use crate::input::certificate::IssuedBy;
+use crate::input::certificate::{IssuedBy, key_id};
 use crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT;
 use crate::metrics;
 use crate::records::holders::AttributePairs;
@@ -74,6 +76,10 @@ pub struct CertInfo {
     pub tls: TlsOptions,
     /// SHA-256 of its public key.
     pub spki_sha256: [u8; 32],
+    /// Identifies its key pair, however the public key is encoded.
+    pub key_id: [u8; 32],
+    /// Policy that limits which machines may request signatures.
+    pub served_by: Option<CompiledPolicy>,
     /// The policy key that its private key is wrapped to.
     pub policy: PolicyRef,
     /// The policy keys that it was wrapped to before.
@@ -93,6 +99,8 @@ impl From<&Cert> for CertInfo {
             key_type: cert.key_type,
             tls: cert.tls,
             spki_sha256: cert.spki_sha256,
+            key_id: key_id(&cert.chain[0]),
+            served_by: cert.served_by.clone(),
             policy: cert.policy,
             earlier: cert.earlier.clone(),
             leaf_sha256: sha256(&cert.chain[0]),
@@ -132,6 +140,7 @@ pub struct RecordIndex {
     former: FormerKeys,
     rotations: Rotations,
     names: Names,
+    key_pairs: KeyPairs,
     sni: HashMap<Hostname, Sni>,
     machines: BTreeMap<MachineId, MachineInfo>,
     past_issued: HashMap<MachineId, BTreeMap<Generation, (AttributePairs, Arc<Attributes>)>>,
@@ -201,6 +210,7 @@ impl RecordIndex {
             former: FormerKeys::default(),
             rotations: Rotations::default(),
             names: Names::default(),
+            key_pairs: KeyPairs::default(),
             sni: HashMap::new(),
             machines: BTreeMap::new(),
             past_issued: HashMap::new(),
@@ -386,7 +396,8 @@ impl RecordIndex {
             Some(AnyContent::Policy(record)) => {
                 self.policies.entry(record.id.0).or_default().insert(record.version, record.into());
             }
-            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_)) => {} // Only the standing is needed.
+            // Only the standing is needed.
+            Some(AnyContent::PolicyCiphertext(_) | AnyContent::KeyServer(_) | AnyContent::KeyGroup(_)) => {}
             Some(AnyContent::Minted(minted)) => drop(self.minted.insert(minted.zone.clone(), minted)),
             Some(AnyContent::Accepted(accepted)) => self.put_accepted(accepted),
             Some(AnyContent::Cert(cert)) => self.put_cert_or_canary(cert),
@@ -466,7 +477,9 @@ impl RecordIndex {
         self.uses.add(&zone, info.policy);
         if let Some(before) = self.certs.get(&(zone.clone(), id.clone())) {
             self.former.stored.remove(&(zone.clone(), before.spki_sha256, id.clone()));
+            self.key_pairs.remove(&zone, &id, before);
         }
+        self.key_pairs.add(&zone, &id, &info);
         self.former.stored.insert((zone.clone(), info.spki_sha256, id.clone()));
         match self.certs.insert((zone.clone(), id), info) {
             Some(before) => {
@@ -500,6 +513,7 @@ impl RecordIndex {
             RecordKey::Cert(zone, id) => {
                 if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
                     self.names.remove(&info.hostnames, &info.candidate);
+                    self.key_pairs.remove(zone, id, &info);
                     release(&mut self.leaves, &(zone.clone(), info.leaf_sha256));
                     self.former.stored.remove(&(zone.clone(), info.spki_sha256, id.clone()));
                     release(&mut self.keys, zone);
@@ -534,6 +548,7 @@ impl RecordIndex {
             | RecordKey::Revoked(_)
             | RecordKey::RevokedKey(..)
             | RecordKey::Enrolled(_)
+            | RecordKey::KeyGroup(..)
             | RecordKey::Minted(_)
             | RecordKey::Accepted(..)
             | RecordKey::Rotation(_)
@@ -671,6 +686,11 @@ impl RecordIndex {
     /// The certificates of each hostname.
     pub fn names(&self) -> &Names {
         &self.names
+    }
+
+    /// The certificates of each key pair.
+    pub fn key_pairs(&self) -> &KeyPairs {
+        &self.key_pairs
     }
 
     /// The `sni/` record of a name: the certificates that may serve it.

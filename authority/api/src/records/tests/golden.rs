@@ -177,6 +177,7 @@ fn acme(golden: &Golden) {
         next_ms: TIME_MS,
         failures: 2,
         problem: "refused".to_owned(),
+        issued_sha256: Some([5; 32]),
     });
     golden.good(Challenge { hostname: "shop.example".parse().expect("a name"), digest: [9; 32], until_ms: TIME_MS });
 }
@@ -310,6 +311,7 @@ fn write_all(dir: PathBuf) {
         issued_ms: TIME_MS,
     });
     golden.good(client());
+    golden.good(KeyGroup { zone: "acme".parse().expect("a zone"), number: NonZeroU32::MIN });
     golden.good(Minted { zone: "acme".parse().expect("a zone"), free_ms: TIME_MS, kept_bytes: 4096 });
     let waits_ms = vec![("APAC".to_owned(), 240), ("ENAM".to_owned(), 90)];
     let policy = PolicyIdField(PolicyId::from_bytes([6; 32]));

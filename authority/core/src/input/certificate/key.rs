@@ -16,6 +16,7 @@ use x509_parser::public_key::RSAPublicKey;
 
 use super::error::{CertificateError, Field};
 use super::pem;
+use crate::digest::sha256;
 use crate::problem::echo;
 use cinnabar_authority_api::records::KeyType;
 
@@ -55,6 +56,20 @@ pub(super) fn of_certificate(leaf: &X509Certificate<'_>) -> Result<KeyType, Cert
         KeyKind::Ed25519 if key.len() == ED25519_KEY_BYTES && algorithm.parameters().is_none() => Ok(KeyType::Ed25519),
         KeyKind::Ed25519 => Err(malformed("its Ed25519 key cannot be read")),
     }
+}
+
+/// Identifies the key pair of a leaf that was already checked. Public keys whose private keys reveal each other get the
+/// same id: it covers only an RSA key's modulus or a point's first coordinate, and nothing of their encoding.
+pub fn key_id(leaf: &[u8]) -> [u8; 32] {
+    let Ok((_, parsed)) = X509Certificate::from_der(leaf) else { return sha256(leaf) };
+    let key: &[u8] = &parsed.public_key().subject_public_key.data;
+    let number = match key.len() {
+        ED25519_KEY_BYTES => key,
+        // A checked RSA key is longer than these.
+        P256_POINT_BYTES | P384_POINT_BYTES => &key[1..=key.len() / 2],
+        _ => RSAPublicKey::from_der(key).map_or(key, |(_, rsa)| rsa.modulus),
+    };
+    sha256(&number[number.iter().take_while(|byte| **byte == 0).count()..])
 }
 
 /// Does the leaf's public key verify this signature?

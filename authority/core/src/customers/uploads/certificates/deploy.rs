@@ -38,10 +38,9 @@ impl Uploads {
         let (fresh, found) = self.existing(zone, &upload).await?;
         if !matches!(found, ExistingCert::Same(_)) {
             // The key of a key server must not be stored for other names either.
-            let has_key =
-                |(id, info): (&CertId, &CertInfo)| (info.spki_sha256 == fresh.spki_sha256).then(|| id.clone());
+            let key_id = certificate::key_id(&fresh.chain[0]);
             let same_key: Vec<CertId> =
-                self.publisher.record_index().read().certs_of(zone).filter_map(has_key).collect();
+                self.publisher.record_index().read().key_pairs().of(zone, key_id).flatten().cloned().collect();
             same_key.iter().try_for_each(|id| self.check_stays_home(zone, id, &upload))?;
         }
         let is_changed = upload.policy.is_some() || upload.served_by.is_some() || upload.key_server.is_some();

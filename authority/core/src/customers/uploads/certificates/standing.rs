@@ -12,7 +12,16 @@ use crate::records::record_index::RecordIndex;
 /// An order without a running or failed attempt.
 pub(super) fn fresh(zone: &ZoneId, id: &CertId, is_requested: bool, next_ms: u64) -> Order {
     let (zone, id) = (zone.clone(), id.clone());
-    Order { zone, id, is_requested, is_running: false, next_ms, failures: 0, problem: String::new() }
+    Order {
+        zone,
+        id,
+        is_requested,
+        is_running: false,
+        next_ms,
+        failures: 0,
+        problem: String::new(),
+        issued_sha256: None,
+    }
 }
 
 /// If the owner gives a certificate another key, policy, key server or other names, plans the end of what was ordered

@@ -5,27 +5,26 @@
 //! Invariant: a copy is of the certificate that the last replacement removed, or there is none. There is no copy if an
 //! unauthorised party may know the key, or if machines that the new policy excludes could open it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_abe::{Attributes, Policy};
 use cinnabar_authority_api::http::{Outlook, Undone};
 use cinnabar_authority_api::records::{Cert, Content, PolicyRef, Undo, Zone};
-use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
+use super::key_limits::LimitsCheck;
 use super::{CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
 use crate::audit::actions::record_action;
 use crate::customers::expiry;
+use crate::customers::policies::comparison::Comparison;
 use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::{Exposure, earlier};
+use crate::customers::policies::has_room;
 use crate::customers::policies::revocation::RevokedKeys;
-use crate::customers::policies::{OF_NO_POLICY, has_room};
 use crate::customers::uploads::acknowledged;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
-use crate::input::certificate::validity;
-use crate::limits::{COMPARED_SETS_MAX, FORMER_AT_ONCE, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
+use crate::input::certificate::{key_id, validity};
+use crate::limits::{FORMER_AT_ONCE, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, ZONE_UNDO_MIN};
 use crate::problem::{Code, Problem, not_found};
 use crate::records::exposed::is_key_exposed;
 use crate::records::publisher::{Plan, TRIES_MAX};
@@ -106,7 +105,7 @@ impl Uploads {
     /// # Errors
     /// `invalid-field` if its key is compromised and the new certificate has the same key.
     pub(super) fn may_return(&self, upload: &Upload, old: &Cert, ready: &CheckedUpload) -> Result<bool, Problem> {
-        if upload.compromised && ready.checked.spki_sha256 == old.spki_sha256 {
+        if upload.compromised && key_id(&ready.checked.chain[0]) == key_id(&old.chain[0]) {
             let detail = "The new certificate has the key pair that is compromised.";
             return Err(Problem::new(Code::InvalidField, detail)
                 .at("/compromised")
@@ -122,7 +121,8 @@ impl Uploads {
             OwnPolicy::of(&record_index, &old.policy).and_then(|own| own.compiled.policy().ok())
         };
         let is_same = self.is_under(&ready.decision, &old.policy);
-        Ok(is_same || before.is_some_and(|before| !is_wider(&before, &ready.decision.compiled.policy)))
+        Ok(is_same
+            || before.is_some_and(|before| !Comparison::default().is_wider(&before, &ready.decision.compiled.policy)))
     }
 }
 
@@ -136,33 +136,6 @@ pub(super) fn may_be_known(
 ) -> bool {
     let reaches = |key: &PolicyRef| record_index.policy(key).is_none_or(|key| exposure.reaches(record_index, key));
     reaches(policy) || earlier.iter().any(reaches)
-}
-
-/// Could a machine open keys under `old` but not under `new`? Tested with every set of values that the two policies
-/// distinguish; if there are too many, the answer is yes.
-fn is_wider(old: &Policy, new: &Policy) -> bool {
-    let mut named: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (label, values) in [old, new].into_iter().flat_map(Policy::attribute_value_pairs) {
-        let known = named.entry(label).or_default();
-        known.extend(values);
-        // All machines have the same value of this label.
-        if label != CLUSTER {
-            known.insert(OF_NO_POLICY);
-        }
-    }
-    let named: Vec<(&str, Vec<&str>)> =
-        named.into_iter().map(|(label, values)| (label, values.into_iter().collect())).collect();
-    let sets = named.iter().try_fold(1_usize, |sets, (_, values)| sets.checked_mul(values.len()));
-    let Some(sets) = sets.filter(|sets| *sets <= COMPARED_SETS_MAX) else { return true };
-    (0..sets).any(|mut set| {
-        let pairs = named.iter().map(|(label, values)| {
-            let value = values[set % values.len()];
-            set /= values.len();
-            (*label, value)
-        });
-        let stays_open = |set: Attributes| !old.is_satisfied_by(&set) || new.is_satisfied_by(&set);
-        !Attributes::new(pairs).is_ok_and(stays_open)
-    })
 }
 
 // === Going back ===
@@ -348,31 +321,5 @@ pub async fn expire(uploads: Arc<Uploads>) {
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_policy_is_wider_when_it_lets_in_one_machine_that_the_other_leaves_out() {
-        let many = (0..11).map(|n| format!("region_R{n}: 1")).collect::<Vec<_>>().join(" or ");
-        for (old, new, wider) in [
-            ("region_EU: 1", "region_EU: 1 and (not country: FR)", true),
-            ("region_EU: 1 and (not country: FR)", "region_EU: 1", false),
-            ("country: DE", "country: DE or country: NL", false),
-            ("country: DE or country: NL", "country: DE", true),
-            // A country may leave its region.
-            ("country: DE", "region_EU: 1", true),
-            ("cluster: acme", "country: DE", true),
-            ("country: DE", "cluster: acme", false),
-            ("not country: FR", "not country: FR and not country: DE", true),
-            ("country: DE and (not country: FR)", "country: DE", false),
-            ("country: DE", &format!("country: DE or ({many})"), true),
-        ] {
-            let [old, new] = [old, new].map(|text| Policy::parse(text).unwrap());
-            assert_eq!(is_wider(&old, &new), wider, "{old} after {new}");
-        }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
 use cinnabar_authority_api::http::Uploaded;
-use cinnabar_authority_api::records::{Cert, CertRequest, Content};
+use cinnabar_authority_api::records::{Cert, CertRequest, Content, Order};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::orders::{self, Attempt};
@@ -23,6 +23,7 @@ use crate::customers::uploads::certificates::{
     CheckedUpload, StoredCert, changed_tls, check_room, key_servers, undo, view_of,
 };
 use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads, check_ended, check_quota};
+use crate::digest::sha256;
 use crate::input::certificate;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::publisher::{Plan, TRIES_MAX};
@@ -215,7 +216,8 @@ impl Uploads {
         }
         former::cert(record_index, &mut plan, &cert.zone, &cert.id, now_ms);
         if order.is_some() {
-            plan.put(fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms)));
+            let next = fresh(&cert.zone, &cert.id, false, now_ms + attempt.map_or(0, Attempt::pause_ms));
+            plan.put(Order { issued_sha256: attempt.map(|_| sha256(&cert.chain[0])), ..next });
         }
         if cert.uploaded_ms == 0 {
             cert.uploaded_ms = serving::uploaded_ms(record_index, &cert.hostnames, now_ms);

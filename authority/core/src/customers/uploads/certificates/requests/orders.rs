@@ -146,11 +146,14 @@ impl Uploads {
         (due.into_iter().map(|(_, name)| name.clone()).collect(), failing)
     }
 
-    /// Is the next attempt of an order for its owner's request, and not a renewal?
+    /// Did the owner cause the next attempt of an order? It is a renewal only if the CA issued the present certificate:
+    /// an owner can upload one that is due at once.
     pub fn is_requested(&self, zone: &ZoneId, id: &CertId) -> bool {
         let record_index = self.publisher.record_index().read();
         let is_waiting = record_index.standing(&RecordKey::Request(zone.clone(), id.clone())).live;
-        is_waiting && order_in(&record_index, zone, id).is_some_and(|order| order.is_requested)
+        let leaf = record_index.certs().get(&(zone.clone(), id.clone())).map(|info| info.leaf_sha256);
+        order_in(&record_index, zone, id)
+            .is_some_and(|order| (is_waiting && order.is_requested) || order.issued_sha256 != leaf)
     }
 
     /// Does an order wait for a rotation? Then the end of its attempt is no failure.
