@@ -4,7 +4,7 @@ import { api, get, path, policyText } from './api.js';
 import { confirmAction } from './dialog.js';
 import { h, render } from './dom.js';
 import { PolicyEditor } from './editor.js';
-import { policyForm } from './form.js';
+import { WIDER_LIMITS, policyForm } from './form.js';
 import { pemFiles } from './pem.js';
 import { acmeState, requestList } from './requests.js';
 import { badge, button, card, checkbox, empty, facts, heading, link, liveView } from './widgets.js';
@@ -23,7 +23,7 @@ export async function certificateList(context) {
     const rows = page.certificates.map((certificate) => [
       h('a', { href: pageOf(certificate) }, listed(certificate.hostnames, 3)),
       certificate.key_type,
-      h('code', certificate.policy),
+      [h('code', certificate.policy), certificate.key_limits && h('small', keyLimits(certificate.key_limits))],
       time(certificate.not_after * 1000),
       condition(certificate),
     ]);
@@ -59,6 +59,10 @@ async function formerList(zone) {
   const columns = ['Host names', 'Serial', 'Expires', 'Could open it', 'State'];
   return rows.length > 0 && card('Deleted or replaced', table('Deleted or replaced', columns, rows), more);
 }
+
+/** The limits that other certificates give the same key pair. */
+const keyLimits = ({ policy, served_by: servedBy, min_tls_version: version }) =>
+  ` Its key: ${policy}; served by ${servedBy ?? 'all machines'}; TLS ${version} or newer`;
 
 function condition({ not_after: end, renewal_due: isDue, exposed, warnings }) {
   const serious = warnings.filter(({ severity }) => severity === 'warning');
@@ -162,6 +166,11 @@ function details(certificate) {
           h('small', certificate.before.readable_until.message),
         ],
         certificate.served_by && ['Served by', h('code', certificate.served_by)],
+        certificate.key_limits && [
+          'Wider limits',
+          keyLimits(certificate.key_limits),
+          h('small', `through ${listed(certificate.key_limits.certificates)}`),
+        ],
         certificate.key_servers && ['Key servers', listed(certificate.key_servers)],
         certificate.hostnames.length > 3 && ['All names', certificate.hostnames.join(', ')],
       ),
@@ -171,7 +180,8 @@ function details(certificate) {
   ];
 }
 
-function undo(certificate) {
+/** `refusal` is the problem `wider-limits` of the first attempt. */
+function undo(certificate, refusal) {
   const effect = [
     h('p', 'The previous certificate returns, with its key and its policy. The present one is deleted.'),
     h('p.quiet', `This is possible until ${utc(certificate.undo_until_ms)}.`),
@@ -179,8 +189,16 @@ function undo(certificate) {
   confirmAction({
     title: 'Undo the last replacement?',
     label: 'Undo replacement',
-    assess: () => ({ effect }),
-    perform: async () => navigate(pageOf(await api('POST', `${addressOf(certificate)}/undo`)), 'Brought back.'),
+    assess: () => (refusal ? { effect: h('p', sentence(refusal.message)), risk: WIDER_LIMITS } : { effect }),
+    async perform(agreed) {
+      const address = `${addressOf(certificate)}/undo${agreed ? '?acknowledge=wider-limits' : ''}`;
+      try {
+        navigate(pageOf(await api('POST', address)), 'Brought back.');
+      } catch (problem) {
+        if (problem.code !== 'wider-limits') throw problem;
+        undo(certificate, problem);
+      }
+    },
   });
 }
 

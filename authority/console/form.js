@@ -7,6 +7,9 @@ import { checkbox, submitting } from './widgets.js';
 /** A larger file is not read: it cannot be a certificate, a key or a secret. */
 const FILE_BYTES_MAX = 1 << 20;
 
+/** The sentence with which a customer acknowledges `wider-limits`. */
+export const WIDER_LIMITS = 'I accept that this key gets wider limits than another certificate sets for it.';
+
 /**
  * The editor as a form, next to its preview. `first` and `last` are further fields, around the policy.
  * `save(fields)` receives the API's fields `policy` and `acknowledge`.
@@ -17,31 +20,36 @@ export function policyForm(editor, { first, last, label, save }) {
   const agreement = checkbox(agreed, 'I accept that fewer data centers hold this key than advised.');
   const risked = h('input', { type: 'checkbox' });
   const risk = checkbox(risked, 'I accept that a revoked machine could open this key.');
+  const widened = h('input', { type: 'checkbox' });
+  const widening = checkbox(widened, WIDER_LIMITS);
   let agreedText = null;
-  agreement.hidden = risk.hidden = true;
+  agreement.hidden = risk.hidden = widening.hidden = true;
   editor.onChecked = (check) => {
     // An agreement is valid for one policy only.
     if (editor.text !== agreedText) {
       [agreedText, agreed.checked, risked.checked] = [editor.text, false, false];
       const needs = (word) => check?.verdict === 'needs_acknowledgement' && check.warnings.some((w) => w.code === word);
       [agreement.hidden, risk.hidden] = [!needs('few-holders'), !needs('revoked-machine')];
+      [widened.checked, widening.hidden] = [false, true];
       render(errors);
     }
   };
   const onsubmit = submitting(errors, async () => {
     const acknowledge = agreed.checked && editor.text === agreedText ? ['few-holders'] : [];
     if (risked.checked && editor.text === agreedText) acknowledge.push('revoked-machine');
+    if (widened.checked && editor.text === agreedText) acknowledge.push('wider-limits');
     try {
       await save({ policy: editor.text, acknowledge });
     } catch (problem) {
       // A zone can ask for more holders than an operator's check assumes.
       if (problem.code === 'few-holders') [agreedText, agreement.hidden] = [editor.text, false];
       if (problem.code === 'rotation-required') [agreedText, risk.hidden] = [editor.text, false];
+      if (problem.code === 'wider-limits') [agreedText, widening.hidden] = [editor.text, false];
       throw problem;
     }
   });
   const title = h('h2', h('label', { for: 'policy' }, 'Policy'));
-  const policy = h('div.stack.tight', title, editor.controls, agreement, risk);
+  const policy = h('div.stack.tight', title, editor.controls, agreement, risk, widening);
   const submit = label && h('button.primary', label);
   return h('div.workbench', h('form.card.stack', { onsubmit }, first, policy, last, errors, submit), editor.preview);
 }

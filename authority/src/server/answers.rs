@@ -184,6 +184,10 @@ impl Rejection {
                 let hint = "Send it again after the rotation, or upload natively, where it can be acknowledged.";
                 serde_json::to_vec(&Envelope::refused(&problem.hint(hint)))
             }
+            Style::Cloudflare if problem.code() == Code::WiderLimits => {
+                let hint = "Use a new key pair, delete the other certificate first, or acknowledge it natively.";
+                serde_json::to_vec(&Envelope::refused(&problem.hint(hint)))
+            }
             Style::Cloudflare => serde_json::to_vec(&Envelope::refused(&problem)),
         };
         said.unwrap_or_default()

@@ -109,7 +109,8 @@ pub(super) async fn offer(request: Request) -> Reply<Offer> {
 
 pub(super) async fn undo(request: Request) -> Reply<Undone> {
     let (zone, id) = (request.zone()?, request.name::<CertId>("certificate")?);
-    let acknowledge = Vec::from_iter(request.query.get("acknowledge").map(str::to_owned));
+    let words = request.query.get("acknowledge").into_iter().flat_map(|words| words.split(','));
+    let acknowledge: Vec<String> = words.map(str::to_owned).collect();
     Answer::ok(&request.api.uploads.undo(&request.actor(), &zone, &id, &acknowledge).await?)
 }
 

@@ -31,7 +31,7 @@ pub struct UploadRequest {
     pub min_tls_version: Option<String>,
     /// Warnings to accept.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine", "wider-limits"] }))]
     pub acknowledge: Vec<String>,
     /// The key, wrapped by its owner, in place of `private_key`.
     #[serde(default, deserialize_with = "object")]
@@ -81,7 +81,7 @@ pub struct PrewrapRequest {
     pub deploy: bool,
     /// Warnings to accept, as in the upload.
     #[serde(default)]
-    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine"] }))]
+    #[schemars(extend("items" = { "type": "string", "enum": ["few-holders", "revoked-machine", "wider-limits"] }))]
     pub acknowledge: Vec<String>,
 }
 

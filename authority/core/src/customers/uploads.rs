@@ -34,6 +34,8 @@ use crate::records::record_index::RecordIndex;
 
 /// Name of the customer's acknowledgement that few data centers will hold a key.
 pub const FEW_HOLDERS: &str = "few-holders";
+/// Name of the customer's acknowledgement that a key pair gets wider limits than another certificate sets for it.
+pub const WIDER_LIMITS: &str = "wider-limits";
 
 /// A customer's request. When a certificate is replaced, absent fields keep their values.
 #[derive(Debug, Default)]
@@ -154,8 +156,11 @@ impl Uploads {
 /// # Errors
 /// `invalid-field` for any other word.
 pub fn acknowledged(words: &[String]) -> Result<bool, Problem> {
-    if let Some(n) = words.iter().position(|word| word != FEW_HOLDERS && word != REVOKED_MACHINE) {
-        let detail = format!("Only \"{FEW_HOLDERS}\" and \"{REVOKED_MACHINE}\" can be acknowledged.");
+    if let Some(n) =
+        words.iter().position(|word| ![FEW_HOLDERS, REVOKED_MACHINE, WIDER_LIMITS].contains(&word.as_str()))
+    {
+        let detail =
+            format!("Only \"{FEW_HOLDERS}\", \"{REVOKED_MACHINE}\" and \"{WIDER_LIMITS}\" can be acknowledged.");
         return Err(Problem::new(Code::InvalidField, detail).at(format!("/acknowledge/{n}")));
     }
     Ok(words.iter().any(|word| word == FEW_HOLDERS))

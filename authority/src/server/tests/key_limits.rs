@@ -98,6 +98,7 @@ async fn neither_an_undo_nor_a_completed_request_widens_a_key() {
     assert_eq!(world.shop("PUT", &path, &upload(&["a.shop.example"])).await.status, 200);
     world.stored(&body("b", &key, json!({ "policy": EU }))).await;
     assert_eq!(world.shop("POST", &format!("{path}/undo"), &json!({})).await.code(), WIDER);
+    assert_eq!(world.shop("POST", &format!("{path}/undo?acknowledge={WIDER}"), &json!({})).await.status, 200);
 
     // Only a key server's certificate can have the public key of a waiting request.
     let (request, _) = requested(&world, json!({ "hostnames": ["c.shop.example"] })).await;

@@ -92,7 +92,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         let schema = match *name {
             "dry_run" | "all" => json!({ "type": "boolean" }),
             "after" | "machines" => json!({ "type": "string" }),
-            "acknowledge" => json!({ "type": "string", "enum": ["revoked-machine"] }),
+            "acknowledge" => json!({ "type": "string", "examples": ["revoked-machine,wider-limits"] }),
             "expiring_days" => number(0, Some(EXPIRING_DAYS_MAX)),
             _ => number(1, None),
         };

@@ -97,11 +97,11 @@ async fn a_zone_that_changes_one_policy_again_and_again_mints_no_more_than_its_s
     for said in ["10 new policies in a day", "2027-01-15T10:24:00Z", "keys_max"] {
         assert!(refused.text.contains(said), "{said}: {refused:?}");
     }
-    // A policy that exists already does not count, also if another zone made it.
+    // A policy that the zone has had does not count again. One of another zone does: a difference would reveal it.
     assert_eq!(world.put("two", &texts().next().unwrap()).await.status, 200);
     let theirs = json!({ "secret": "c2VjcmV0", "policy": next }).to_string();
     assert_eq!(world.call("PUT", "/v1/zones/other/secrets/one", Who::Token(&world.other), theirs).await.status, 200);
-    assert_eq!(world.put("one", &next).await.status, 200, "another zone minted it");
+    assert_eq!(world.put("one", &next).await.code(), "quota");
     // A process that starts now also enforces the budget; a tenth of a day gives room for one policy.
     let restarted = world.rival_uploads();
     let (next, last) = (policies.next().unwrap(), policies.next().unwrap());

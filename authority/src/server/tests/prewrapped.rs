@@ -283,9 +283,6 @@ async fn offers_create_no_more_policy_keys_than_uploads_could() {
         codes.push(world.shop("POST", "certificates:prewrap", &customer.with("policy", policy).fields).await.code());
     }
     assert_eq!(codes, [vec![""; 10], vec!["quota"; 2]].concat());
-    let before = world.touched();
-    customer.with("policy", "dc: fra").offer(&world).await;
-    assert_eq!(world.touched(), before, "the policy has its key");
 }
 
 #[tokio::test]

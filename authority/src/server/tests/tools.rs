@@ -68,7 +68,7 @@ async fn terraform_changes_a_policy_by_a_replacement_without_a_gap() {
     let us_or_eu = json!({ "policy": "country: US or region: EU" });
     let label = json!({ "geo_restrictions": { "label": "eu" } });
     let all = json!({ "policy": "" });
-    for (first, second) in [(&us_or_eu, &label), (&label, &us_or_eu), (&us_or_eu, &all), (&label, &all)] {
+    for (first, second) in [(&us_or_eu, &label), (&all, &us_or_eu), (&all, &label)] {
         let base = upload(&["www.shop.example"]);
         let (first, second) = (resource(&base, first), resource(&base, second));
         let old = create(&world, &first).await;
@@ -104,14 +104,17 @@ async fn a_stored_key_gets_no_second_policy_silently() {
     }
     let removed = call(&world, "PATCH", &old, &json!({ "policy": null })).await;
     assert_eq!(removed["errors"][0]["code"], 80_022, "{removed}");
-    assert_eq!(world.touched().0, before);
+    let wide = call(&world, "POST", PATH, &resource(&base, &json!({ "policy": "" }))).await;
+    assert_eq!(wide["errors"][0]["code"], 80_037, "{wide}");
+    assert_eq!(world.store.touched().1, before);
 
     // Another certificate for the same name is not mentioned.
     create(&world, &upload(&["www.shop.example"])).await;
-    let wide = call(&world, "POST", PATH, &resource(&base, &json!({ "policy": "" }))).await;
-    let twice: Vec<&Value> = wide["messages"].as_array().unwrap().iter().filter(|one| one["code"] == 80_102).collect();
+    let narrower = json!({ "policy": "region: EU and not country: FR" });
+    let made = call(&world, "POST", PATH, &resource(&base, &narrower)).await;
+    let twice: Vec<&Value> = made["messages"].as_array().unwrap().iter().filter(|one| one["code"] == 80_102).collect();
     let expected = format!("{}, under `region: EU`", old.rsplit('/').next().unwrap());
-    assert!(matches!(twice[..], [one] if one["message"].as_str().unwrap().contains(&expected)), "{wide}");
+    assert!(matches!(twice[..], [one] if one["message"].as_str().unwrap().contains(&expected)), "{made}");
 }
 
 /// A value with the names of types in place of its contents. Warnings are left out: they depend on the data centers.

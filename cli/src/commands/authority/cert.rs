@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use cinnabar_authority_api::http::{
-    CertView, CertificateAnswer, CertificatePage, Deleted, FormerPage, FormerView, PreviousAccess, PrewrapRequest,
-    SecretPut, SecretText, SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
+    CertView, CertificateAnswer, CertificatePage, Deleted, FormerPage, FormerView, KeyLimits, PreviousAccess,
+    PrewrapRequest, SecretPut, SecretText, SecretUpload, SecretView, Undone, UploadRequest, Uploaded,
 };
 use cinnabar_authority_api::records::TlsVersion;
 use clap::Subcommand;
@@ -49,9 +49,9 @@ pub enum Cert {
         zone: String,
         /// The certificate's id.
         id: String,
-        /// Accept this warning: revoked-machine.
-        #[arg(long, value_name = "WARNING", value_parser = ["revoked-machine"])]
-        acknowledge: Option<String>,
+        /// Accept this warning: revoked-machine, wider-limits.
+        #[arg(long, value_name = "WARNING", value_parser = ["revoked-machine", "wider-limits"])]
+        acknowledge: Vec<String>,
     },
     /// Replace the certificate that a new one renews. A hook for certbot, lego and acme.sh, which name the files.
     Deploy {
@@ -130,7 +130,7 @@ pub struct Upload {
     /// The oldest TLS version that visitors may use; left out of a new certificate, 1.2.
     #[arg(long, value_name = "VERSION", value_parser = ["1.2", "1.3"])]
     min_tls_version: Option<String>,
-    /// Accept this warning: few-holders, revoked-machine.
+    /// Accept this warning: few-holders, revoked-machine, wider-limits.
     #[arg(long, value_name = "WARNING")]
     acknowledge: Vec<String>,
     /// Check everything and store nothing.
@@ -305,7 +305,8 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
         Cert::Add { zone, upload } => upload.store(at, &zone, None, false, format),
         Cert::Replace { zone, id, upload, compromised } => upload.store(at, &zone, Some(id), compromised, format),
         Cert::Undo { zone, id, acknowledge } => {
-            let query = acknowledge.map(|word| format!("?acknowledge={word}")).unwrap_or_default();
+            let words = acknowledge.join(",");
+            let query = if words.is_empty() { words } else { format!("?acknowledge={words}") };
             let call = Call { method: Method::POST, ..Call::get(format!("{}/{id}/undo{query}", path(&zone))) };
             at.show(&call, format, brought_back)
         }
@@ -320,6 +321,9 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
             let Some(Reply { mut json, body }) = at.call::<CertificateAnswer>(&call)? else { return Ok(()) };
             if let (Format::Text, Some(warnings)) = (format, body.warnings) {
                 json["warnings"] = warnings.into_iter().map(|warning| warning.message).collect();
+            }
+            if let (Format::Text, Some(limits)) = (format, &body.certificate.key_limits) {
+                json["key_limits"] = widest(limits).into();
             }
             show(format, &json, None)
         }
@@ -338,7 +342,15 @@ pub fn serves(certificate: &CertView) -> String {
     let version = if certificate.tls.min_tls_version == TlsVersion::Tls13 { ", TLS 1.3 only" } else { "" };
     let exposed =
         if certificate.outlook.exposed { "Exposed  a lost machine may know this key; replace it\n" } else { "" };
-    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n{exposed}", names(&certificate.hostnames))
+    let key =
+        certificate.key_limits.as_ref().map_or_else(String::new, |limits| format!("Its key  {}\n", widest(limits)));
+    format!("Serves   {} with {kind}{http2}{version}, expires {end}\n{key}{exposed}", names(&certificate.hostnames))
+}
+
+/// The limits that other certificates give the same key pair.
+fn widest(KeyLimits { policy, served_by, min_tls_version, certificates }: &KeyLimits) -> String {
+    let (served_by, others) = (served_by.as_deref().unwrap_or("all machines"), names(certificates));
+    people::plain(&format!("{policy}; served by {served_by}; TLS {min_tls_version} (through {others})"))
 }
 
 /// Lists the certificates of a zone, or of all where `path` names none; those that expire soon in expiry order.
@@ -356,6 +368,7 @@ fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Opti
             "zone": all_zones.then_some(&view.zone), "id": view.id, "hostnames": view.hostnames,
             "key_type": view.key_type, "policy": view.policy, "served_by": view.served_by, "not_after": view.not_after,
             "exposed": view.outlook.exposed.then_some(true),
+            "key_limits": view.key_limits.as_ref().map(widest),
             "renewal_due": view.outlook.renewal_due.then_some(true),
             "acme/state": acme.as_ref().map(|order| &order.state),
             "warnings": Vec::from_iter(warnings.iter().flatten().map(|warning| &warning.code)),

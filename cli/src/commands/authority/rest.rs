@@ -380,7 +380,8 @@ impl Rejection {
 
     /// Policy 6, credentials 4, absence or conflict 5, an authority that cannot 3, everything else 1.
     pub fn exit_code(&self) -> u8 {
-        let policy = self.problem.get("span").is_some() || matches!(self.code(), "few-holders" | "no-data-center");
+        let policy = self.problem.get("span").is_some()
+            || matches!(self.code(), "few-holders" | "no-data-center" | "wider-limits");
         match self.status {
             401 | 403 => 4,
             404 | 409 => 5,
@@ -395,6 +396,7 @@ impl Rejection {
         let hint = match self.code() {
             "few-holders" => "widen the policy, or add --acknowledge few-holders",
             "rotation-required" => "store a new key after the rotation, or add --acknowledge revoked-machine",
+            "wider-limits" => "set the same limit, use a new key pair, or add --acknowledge wider-limits",
             "certificate-stored" => "`cinnabar cert replace` with that id changes it",
             "key-required" if self.problem["pointer"] == "/private_key" => {
                 "add --key-file with the certificate's key, or get a new key with `cinnabar cert request --replaces`"

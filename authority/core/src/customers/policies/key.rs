@@ -6,6 +6,8 @@
 //! Invariant: a version's public key never changes. If a policy's newest key no longer encrypts, or is of an older
 //! generation, the policy gets the next version, never the same one again. A new key is encrypted for the active
 //! generation only, and its entry has the condition that this generation is still active.
+//! Zones share policy keys, but a dry run never uses a key of a policy that its zone does not use, and a policy that is
+//! new to a zone counts against its budget even if it has a key: neither shows the policies of other zones.
 
 use std::collections::HashMap;
 
@@ -40,6 +42,8 @@ pub struct PolicyKey {
     waiver: Waiver,
     /// None if the store already has the key.
     new: Option<NewKey>,
+    /// Has an offer counted the policy against the zone's budget already?
+    is_counted: bool,
 }
 
 impl Policies {
@@ -54,7 +58,7 @@ impl Policies {
             let record_index = self.record_index.read();
             RevokedKeys::of(&record_index).check(&policy.policy, &zone.id, waiver)?;
             if Exposure::of(&record_index).usable(&record_index, &policy.id).is_some() {
-                return Ok(PolicyKey { user, policy, waiver, new: None });
+                return Ok(PolicyKey { user, policy, waiver, new: None, is_counted: false });
             }
             // Checked again when the key is stored. This first check saves the processor time for a zone that has
             // reached its limit.
@@ -62,8 +66,48 @@ impl Policies {
             KeyRequirements::of(&record_index, &policy.id, now_ms)?
         };
         let new = Some(NewKey::make(&policy, next, &self.cluster, &*self.rng)?);
-        Ok(PolicyKey { user, policy, waiver, new })
+        Ok(PolicyKey { user, policy, waiver, new, is_counted: false })
     }
+
+    /// As [`Policies::key`], but creates none: for the upload after an offer, or for a dry run.
+    ///
+    /// # Errors
+    /// `rotation-required`; in a dry run `quota`, as if no other zone used the policy.
+    pub fn existing_key(
+        &self,
+        zone: &Zone,
+        user: RecordKey,
+        decision: &Decision,
+        dry_run: bool,
+        now_ms: u64,
+    ) -> Result<PolicyKey, Problem> {
+        let (policy, waiver, record_index) = (decision.effective.clone(), decision.waiver, self.record_index.read());
+        RevokedKeys::of(&record_index).check(&policy.policy, &zone.id, waiver)?;
+        if dry_run && !used(&record_index, &zone.id).contains_key(&policy.own) {
+            check_room(&record_index, zone, &user)?;
+            charge(&record_index, zone, &policy, now_ms)?;
+        }
+        Ok(PolicyKey { user, policy, waiver, new: None, is_counted: true })
+    }
+
+    /// The public key that a dry run is offered: [`key_in_use`], or else one whose private half nobody has.
+    ///
+    /// # Errors
+    /// `internal`.
+    pub fn dry_run_key(&self, zone: &ZoneId, decision: &Decision) -> Result<(PolicyRef, [u8; 32]), Problem> {
+        if let Some(key) = key_in_use(&self.record_index.read(), zone, &decision.effective) {
+            return Ok((key.reference(), key.public_key));
+        }
+        let mut random = generator(&*self.rng).map_err(|error| internal("no randomness", &error))?;
+        let public_key = *PolicySecretKey::generate(&mut random).public_key().as_bytes();
+        Ok((PolicyRef { id: PolicyIdField(decision.id), version: PolicyKeyVersion::FIRST }, public_key))
+    }
+}
+
+/// The key that secrets under a policy are wrapped to, if this zone uses the policy.
+pub fn key_in_use<'a>(record_index: &'a RecordIndex, zone: &ZoneId, policy: &Effective) -> Option<&'a PolicyRecord> {
+    let usable = Exposure::of(record_index).usable(record_index, &policy.id)?;
+    used(record_index, zone).contains_key(&policy.own).then_some(&usable.record)
 }
 
 impl PolicyKey {
@@ -88,6 +132,9 @@ impl PolicyKey {
         let record = if let Some(key) = usable {
             if !used(record_index, &zone.id).contains_key(&self.policy.own) {
                 check_room(record_index, zone, &self.user)?;
+                if !self.is_counted && !has_had(record_index, &zone.id, &self.policy) {
+                    plan.put(charge(record_index, zone, &self.policy, now_ms)?);
+                }
             }
             // If the key has stopped encrypting in the meantime, nothing new may be wrapped to it.
             plan.rest_on(key.record.key());
@@ -259,8 +306,13 @@ fn check_room(record_index: &RecordIndex, zone: &Zone, user: &RecordKey) -> Resu
     Err(Problem::new(Code::Quota, detail).hint(HINT))
 }
 
+/// Has a zone ever stored something under this policy?
+fn has_had(record_index: &RecordIndex, zone: &ZoneId, policy: &Effective) -> bool {
+    [policy.id, policy.own].iter().any(|id| record_index.accepted(zone, id).is_some())
+}
+
 /// Counts a policy key that a zone creates, and returns the record with the new count. None for a key that the policy
-/// needs anyway, because something is already wrapped under it.
+/// needs anyway, because something is already wrapped under it, unless the policy is new to the zone.
 fn budget(
     record_index: &RecordIndex,
     zone: &Zone,
@@ -268,12 +320,19 @@ fn budget(
     policy: &Effective,
     now_ms: u64,
 ) -> Result<Option<Minted>, Problem> {
-    if !used(record_index, &zone.id).contains_key(&policy.own) {
-        check_room(record_index, zone, user)?;
-    }
-    if record_index.uses().policies().any(|used| record_index.rotations().own(&used.id.0) == policy.own) {
+    if used(record_index, &zone.id).contains_key(&policy.own) {
         return Ok(None);
     }
+    check_room(record_index, zone, user)?;
+    let is_needed = record_index.uses().policies().any(|used| record_index.rotations().own(&used.id.0) == policy.own);
+    if is_needed && has_had(record_index, &zone.id, policy) {
+        return Ok(None);
+    }
+    charge(record_index, zone, policy, now_ms).map(Some)
+}
+
+/// The zone's record with one more new policy.
+fn charge(record_index: &RecordIndex, zone: &Zone, policy: &Effective, now_ms: u64) -> Result<Minted, Problem> {
     let most = policies_max(zone);
     let (free_ms, kept) = record_index.minted(&zone.id).map_or((0, 0), |before| (before.free_ms, before.kept_bytes));
     let compiled = policy.policy.to_string().len() as u64;
@@ -286,7 +345,7 @@ fn budget(
     let free_ms = if free_ms > now_ms + 2 * DAY_MS { 0 } else { free_ms };
     let free_ms = free_ms.max(now_ms) + DAY_MS / u64::from(most);
     if free_ms <= now_ms + DAY_MS {
-        return Ok(Some(Minted { zone: zone.id.clone(), free_ms, kept_bytes }));
+        return Ok(Minted { zone: zone.id.clone(), free_ms, kept_bytes });
     }
     let room = rfc3339((free_ms - DAY_MS).div_ceil(1_000));
     let detail = format!("Zone {} had {most} new policies in a day, its limit; the next at {room}.", zone.id);

@@ -5,6 +5,7 @@
 //! to the store as one log entry.
 
 pub mod deploy;
+mod key_limits;
 pub mod key_servers;
 pub mod prewrapped;
 pub mod requests;
@@ -24,6 +25,7 @@ use cinnabar_authority_api::records::{
 use cinnabar_authority_api::trust::pem;
 use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, ZoneId};
 
+use self::key_limits::LimitsCheck;
 use self::prewrapped::ProvenKey;
 use super::again::{Unwritten, contended, pause};
 use super::former::check_former;
@@ -59,6 +61,7 @@ struct CheckedUpload {
     tls: TlsOptions,
     /// Did this request contain the chain?
     is_new_chain: bool,
+    limits: LimitsCheck,
 }
 
 /// The parts of an upload that are not in the certificate's record yet.
@@ -68,6 +71,7 @@ struct Attached<'a> {
     prewrapped: Option<&'a ProvenKey>,
     key_server: Option<&'a KeyServer>,
     may_repeat: bool,
+    limits: &'a LimitsCheck,
 }
 
 /// A certificate as it is in the store.
@@ -109,7 +113,12 @@ impl Uploads {
         let served_by = served_by.map(|text| self.policies.served_by(text)).transpose()?;
         let (user, now_ms) = (RecordKey::Cert(zone.id.clone(), id.clone()), self.env.clock.unix_ms());
         let new_key = checked.private_key_pkcs8.is_some() || upload.prewrapped_key.is_some();
-        let key = new_key.then(|| self.policies.key(zone, user, &decision, now_ms)).transpose()?;
+        let key = match (new_key, upload.dry_run || upload.prewrapped_key.is_some()) {
+            (false, _) => None,
+            (true, false) => Some(self.policies.key(zone, user, &decision, now_ms)?),
+            (true, true) => Some(self.policies.existing_key(zone, user, &decision, upload.dry_run, now_ms)?),
+        };
+        let limits = LimitsCheck::new(Some(decision.compiled.clone()), &upload.acknowledge);
         let sent = EchoedOptions {
             bundle_method: upload.bundle_method.unwrap_or_default(),
             policy_by_label: upload.policy_by_label,
@@ -126,6 +135,7 @@ impl Uploads {
             sent,
             tls,
             is_new_chain,
+            limits,
         })
     }
 
@@ -239,7 +249,9 @@ impl Uploads {
         let before =
             old_policy.filter(|policy| !self.is_under(&decision, policy)).and_then(|_| self.before(&fresh.key()));
         let mut index = 0;
-        if !dry_run {
+        if dry_run {
+            ready.limits.check(&self.publisher.record_index().read(), &fresh)?;
+        } else {
             let action = if old.is_some() { "replace certificate" } else { "store certificate" };
             let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
             let served_by = fresh.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string);
@@ -252,13 +264,14 @@ impl Uploads {
             details.extend([("tls", &*settings), ("leaf", &*leaf), ("policy_id", &*policy_id)]);
             record_action(&self.audit, actor, action, &fresh.key(), &details).await?;
             let (secret, prewrapped) = (checked.private_key_pkcs8.as_ref(), ready.prewrapped.as_ref());
-            let attached =
-                Attached { secret, prewrapped, key_server: key_server.as_ref(), may_repeat: ready.may_repeat };
+            let (key_server, may_repeat) = (key_server.as_ref(), ready.may_repeat);
+            let attached = Attached { secret, prewrapped, key_server, may_repeat, limits: &ready.limits };
             index = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
         }
+        view.key_limits = ready.limits.widest(&self.publisher.record_index().read(), &fresh);
         let placement = decision.placement(zone.limits.data_centers_min);
         Ok(Uploaded { certificate: view, placement, index, before })
     }
@@ -316,7 +329,7 @@ impl Uploads {
         &self,
         zone: &Zone,
         fresh: &Cert,
-        Attached { secret, prewrapped, key_server, may_repeat }: Attached<'_>,
+        Attached { secret, prewrapped, key_server, may_repeat, limits }: Attached<'_>,
         key: Option<&PolicyKey>,
         old: Option<&StoredCert>,
     ) -> Result<u64, Unwritten> {
@@ -334,6 +347,7 @@ impl Uploads {
             if old.is_none() {
                 check_new(record_index, owner, fresh, may_repeat)?;
             }
+            limits.plan(record_index, &mut plan, fresh)?;
             let mut cert = fresh.clone();
             if let Some(key) = key {
                 let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
@@ -414,7 +428,8 @@ impl Uploads {
         let StoredCert { content, version, time_ms, .. } = self.cert(zone, id).await?;
         let described = certificate::describe(&content.chain[0]).map_err(|error| error.problem())?;
         let (key_servers, outlook) = (self.key_servers(zone, id).await?, self.outlook(zone, id));
-        Ok(CertView { key_servers, outlook, ..view_of(&content, &described, version, time_ms) })
+        let key_limits = LimitsCheck::default().widest(&self.publisher.record_index().read(), &content);
+        Ok(CertView { key_limits, key_servers, outlook, ..view_of(&content, &described, version, time_ms) })
     }
 
     async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<StoredCert, Problem> {
@@ -519,6 +534,7 @@ fn view_of(cert: &Cert, leaf: &LeafSummary, version: u64, modified_ms: u64) -> C
         sent: cert.sent,
         served_by: cert.served_by.as_ref().map(ToString::to_string),
         tls: cert.tls,
+        key_limits: None,
         key_servers: None,
         outlook: Outlook::default(),
         active_on: None,

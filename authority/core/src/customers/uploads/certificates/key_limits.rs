@@ -15,6 +15,7 @@ use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, KeyGroup, T
 
 use crate::customers::policies::comparison::Comparison;
 use crate::customers::policies::effective::OwnPolicy;
+use crate::customers::uploads::WIDER_LIMITS;
 use crate::input::certificate::key_id;
 use crate::limits::{COMPARISON_STEPS_PER_LIMIT, KEY_GROUPS};
 use crate::problem::{Code, Problem};
@@ -25,12 +26,17 @@ use crate::records::record_index::{CertInfo, RecordIndex};
 #[derive(Clone, Default)]
 pub(super) struct LimitsCheck {
     /// The owner's policy; none for that of the certificate's policy key, which must then be stored.
-    pub(super) policy: Option<Compiled>,
+    policy: Option<Compiled>,
     /// Has the owner acknowledged wider limits?
-    pub(super) is_acknowledged: bool,
+    is_acknowledged: bool,
 }
 
 impl LimitsCheck {
+    /// The check for a request with this policy and these acknowledgements.
+    pub(super) fn new(policy: Option<Compiled>, acknowledge: &[String]) -> Self {
+        Self { policy, is_acknowledged: acknowledge.iter().any(|word| word == WIDER_LIMITS) }
+    }
+
     /// Checks a certificate, and adds the condition that no other process has set limits for its key pair meanwhile.
     pub(super) fn plan(&self, record_index: &RecordIndex, plan: &mut Plan, cert: &Cert) -> Result<(), Problem> {
         self.check(record_index, cert)?;

@@ -14,13 +14,14 @@ use bytes::Bytes;
 use cinnabar_abe::envelope::WrappedSecret;
 use cinnabar_authority_api::http::PrewrappedKeyUpload;
 use cinnabar_authority_api::prewrap::Offer;
-use cinnabar_authority_api::records::{Content, PolicyRecord, PolicyRef};
+use cinnabar_authority_api::records::{Content, PolicyRecord, PolicyRef, Zone};
 use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::to_pem;
 use crate::audit::actions::record_action;
 use crate::customers::policies::Decision;
 use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::key::key_in_use;
 use crate::customers::policies::revocation::Waiver;
 use crate::customers::uploads::again::contended;
 use crate::customers::uploads::{Upload, Uploads, acknowledged, check_quota};
@@ -104,7 +105,7 @@ pub(super) fn outdated() -> Problem {
 
 impl Uploads {
     /// Offers the policy key for an upload with this certificate and policy. `replaces` is the certificate that the
-    /// upload will replace; absent fields keep its values. A dry run stores no new policy key.
+    /// upload will replace; absent fields keep its values. A dry run stores nothing.
     ///
     /// # Errors
     /// The codes of certificates and policies, except `few-holders`; `not-found`, `quota`, `conflict`.
@@ -141,29 +142,57 @@ impl Uploads {
         });
         let (checked, mut decision) = checked.await?;
         decision.waiver = Waiver::of(&acknowledge, Some(checked.spki_sha256));
+        let user = RecordKey::Cert(zone.id.clone(), id.clone());
+        let key = if dry_run {
+            self.policies.existing_key(&zone, user, &decision, true, self.env.clock.unix_ms())?;
+            self.policies.dry_run_key(&zone.id, &decision)?
+        } else {
+            self.offered_key(actor, &zone, user, &mut decision).await?
+        };
+        let ticket = ticket_of(&self.publisher.record_index().read(), &zone.id, &id);
+        let ticket = ticket.map_or(seed, |ticket| format!("{prefix}{ticket}"));
+        Ok(self.describe(&zone.id, &id, &checked, key, ticket))
+    }
+
+    /// The policy's public key, which is created if there is none. A new policy counts against the zone's budget.
+    async fn offered_key(
+        self: &Arc<Self>,
+        actor: &str,
+        zone: &Zone,
+        user: RecordKey,
+        decision: &mut Decision,
+    ) -> Result<(PolicyRef, [u8; 32]), Problem> {
         for _ in 0..TRIES_MAX {
-            let key = self.decide_again(&zone, RecordKey::Cert(zone.id.clone(), id.clone()), &mut decision).await?;
+            let key = self.decide_again(zone, user.clone(), decision).await?;
             let settle = |record_index: &RecordIndex| {
                 let mut plan = Plan::new();
-                let record = key.settle(record_index, &mut plan, &zone, self.env.clock.unix_ms())?;
+                let record = key.settle(record_index, &mut plan, zone, self.env.clock.unix_ms())?;
                 Ok::<_, Problem>((plan, record))
             };
             let (plan, mut record) = settle(&self.publisher.record_index().read())?;
-            if let Some(new) = record.as_ref().filter(|_| !plan.is_empty() && !dry_run) {
+            if let Some(new) = record.as_ref().filter(|_| !plan.is_empty()) {
+                let is_made = plan.keys().any(|key| *key == new.key());
+                let action = if is_made { "make policy key" } else { "offer policy key" };
                 let details = [("zone", zone.id.as_str()), ("policy", &decision.compiled.canonical)];
-                record_action(&self.audit, actor, "make policy key", &new.key(), &details).await?;
+                record_action(&self.audit, actor, action, &new.key(), &details).await?;
                 record = self.publisher.transact(settle).await?.0;
             }
             if let Some(record) = record {
-                let ticket = ticket_of(&self.publisher.record_index().read(), &zone.id, &id);
-                let ticket = ticket.map_or(seed, |ticket| format!("{prefix}{ticket}"));
-                return Ok(self.describe(&zone.id, &id, &checked, &record, ticket));
+                return Ok((record.reference(), record.public_key));
             }
         }
         Err(contended())
     }
 
-    fn describe(&self, zone: &ZoneId, id: &CertId, checked: &Checked, key: &PolicyRecord, ticket: String) -> Offer {
+    fn describe(
+        &self,
+        zone: &ZoneId,
+        id: &CertId,
+        checked: &Checked,
+        key: (PolicyRef, [u8; 32]),
+        ticket: String,
+    ) -> Offer {
+        let (key, public_key) = key;
         Offer {
             cluster: self.cluster.as_str().to_owned(),
             zone: zone.clone(),
@@ -171,7 +200,7 @@ impl Uploads {
             key_fingerprint: hex::encode(checked.spki_sha256),
             policy_id: key.id.0.to_string(),
             policy_key_version: key.version.0,
-            policy_key: hex::encode(key.public_key),
+            policy_key: hex::encode(public_key),
             ticket,
         }
     }
@@ -203,9 +232,13 @@ impl Uploads {
             if ticket_of(&record_index, zone, id).map_or(ticket.contains('.'), |present| present != ticket) {
                 return Err(outdated());
             }
-            let stored = Exposure::of(&record_index).usable(&record_index, &decision.id).map(|key| &key.record);
-            match stored {
-                Some(key) => (key.reference(), self.describe(zone, id, checked, key, sent.ticket.clone())),
+            let stored = if upload.dry_run {
+                key_in_use(&record_index, zone, &decision.effective)
+            } else {
+                Exposure::of(&record_index).usable(&record_index, &decision.id).map(|key| &key.record)
+            };
+            match stored.map(|key| (key.reference(), key.public_key)) {
+                Some(key) => (key.0, self.describe(zone, id, checked, key, sent.ticket.clone())),
                 // The offer of a dry run named a key that was never stored.
                 None if upload.dry_run => return Ok(None),
                 None => return Err(outdated()),

@@ -187,7 +187,7 @@ impl Uploads {
     ///
     /// # Errors
     /// `not-found` if there is none that can be brought back; `hostname-outside-zone` if the zone no longer owns one of
-    /// its names; `rotation-required`, `quota`, `conflict`, `unavailable`.
+    /// its names; `rotation-required`, `wider-limits`, `quota`, `conflict`, `unavailable`.
     pub async fn undo(
         &self,
         actor: &str,
@@ -196,6 +196,7 @@ impl Uploads {
         acknowledge: &[String],
     ) -> Result<Undone, Problem> {
         acknowledged(acknowledge)?;
+        let limits = LimitsCheck::new(None, acknowledge);
         let key = RecordKey::Cert(zone.clone(), id.clone());
         if !self.publisher.record_index().read().standing(&key).live {
             return Err(not_found("certificate"));
@@ -209,7 +210,7 @@ impl Uploads {
                 if record_index.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
                     return Err(Unwritten::Outdated);
                 }
-                let mut plan = self.bring_back(record_index, cert.clone(), self.env.clock.unix_ms())?;
+                let mut plan = self.bring_back(record_index, cert.clone(), &limits, self.env.clock.unix_ms())?;
                 RevokedKeys::of(record_index).check_return(&mut plan, &cert, acknowledge)?;
                 Ok((plan, ()))
             });
@@ -238,7 +239,13 @@ impl Uploads {
         Ok((found.into_content().ok_or_else(nothing)?.cert, version))
     }
 
-    fn bring_back(&self, record_index: &RecordIndex, mut cert: Cert, now_ms: u64) -> Result<Plan, Problem> {
+    fn bring_back(
+        &self,
+        record_index: &RecordIndex,
+        mut cert: Cert,
+        limits: &LimitsCheck,
+        now_ms: u64,
+    ) -> Result<Plan, Problem> {
         UndoContext::new(record_index, now_ms).returning(&cert.zone, &cert.id).ok_or_else(nothing)?;
         let owner = record_index.zones().get(&cert.zone).ok_or_else(|| not_found("zone"))?;
         let present = record_index.certs().get(&(cert.zone.clone(), cert.id.clone()));
@@ -256,6 +263,7 @@ impl Uploads {
         }
         let mut plan = Plan::new();
         plan.rest_on(owner.key()).rest_on(RecordKey::Policy(cert.policy.id.0, cert.policy.version));
+        limits.plan(record_index, &mut plan, &cert)?;
         former::cert(record_index, &mut plan, &cert.zone, &cert.id, now_ms);
         serving::put(record_index, &mut plan, &cert, &present.hostnames);
         end(record_index, &mut plan, &cert.zone, &cert.id);

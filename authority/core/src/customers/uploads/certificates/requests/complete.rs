@@ -18,6 +18,7 @@ use crate::audit::actions::record_action;
 use crate::customers::policies::revocation::{RevokedKeys, Waiver};
 use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::certificates::key_limits::LimitsCheck;
 use crate::customers::uploads::certificates::standing::{fresh, same};
 use crate::customers::uploads::certificates::{
     CheckedUpload, StoredCert, changed_tls, check_room, key_servers, undo, view_of,
@@ -38,6 +39,7 @@ struct Completion {
     version: u64,
     old: Option<StoredCert>,
     waiver: Waiver,
+    limits: LimitsCheck,
 }
 
 impl Completion {
@@ -130,7 +132,9 @@ impl Uploads {
                     old.may_return = this.may_return(&sent, &old.content, &ready)?;
                 }
                 let cert = certificate_of(&request, &sent, &ready, old.as_ref(), this.env.clock.unix_ms());
-                let completion = Completion { cert, request, version, old, waiver: ready.decision.waiver };
+                let (waiver, limits) = (ready.decision.waiver, ready.limits.clone());
+                limits.check(&this.publisher.record_index().read(), &cert)?;
+                let completion = Completion { cert, request, version, old, waiver, limits };
                 completion.check_revoked(&RevokedKeys::of(&this.publisher.record_index().read()))?;
                 Ok((completion, ready))
             });
@@ -194,6 +198,7 @@ impl Uploads {
         let revoked = RevokedKeys::of(record_index);
         completion.check_revoked(&revoked)?;
         revoked.rest_on(&mut plan);
+        completion.limits.plan(record_index, &mut plan, &cert)?;
         self.check_names(owner, &cert.hostnames)?;
         check_room(record_index, &cert)?;
         let is_remote = key_servers::is_registered(record_index, &cert.zone, &cert.id);
