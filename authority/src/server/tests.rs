@@ -34,6 +34,7 @@ mod sessions;
 mod sharing;
 mod signers;
 mod store;
+mod thief;
 mod tls;
 mod tokens;
 mod tools;

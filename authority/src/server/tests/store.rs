@@ -18,6 +18,8 @@ pub struct Inner {
     pub index: u64,
     /// Number of calls of any kind.
     pub asked: u64,
+    /// Every value that was ever sent, also by writes whose conditions failed: the log of a real store has these too.
+    pub log: Vec<Bytes>,
 }
 
 #[derive(Clone, Default)]
@@ -54,6 +56,7 @@ impl Kv for Store {
         let mut inner = self.0.lock();
         inner.asked += 1;
         inner.index += 1;
+        inner.log.extend(request.ops.iter().map(|op| op.value.clone()));
         let index = inner.index;
         for (n, condition) in request.conditions.iter().enumerate() {
             let actual = inner.records.get(&condition.key).map_or(0, |(_, mod_index)| *mod_index);

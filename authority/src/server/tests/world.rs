@@ -137,7 +137,7 @@ fn machine(schema: &Schema, cluster: &ClusterId, inventory: &Inventory, dc: &str
     }
 }
 
-const CENTERS: [(&str, &str, &str); 6] = [
+pub const CENTERS: [(&str, &str, &str); 6] = [
     ("fra", "DE", "WEUR"),
     ("ams", "NL", "WEUR"),
     ("waw", "PL", "EEUR"),

@@ -1,0 +1,162 @@
+//! Revocation, rotation and restriction as a thief sees them who keeps old keys and the whole log.
+//!
+//! Source: docs/threat-model.md#what-a-thief-opens.
+
+mod scene;
+
+use cinnabar_thief::{Names, check};
+use serde_json::json;
+
+use self::scene::{Scene, Site};
+use super::world::new_key;
+
+const EU: &str = "region: EU";
+const NOT_FRANCE: &str = "not country: FR";
+
+/// An error is a broken promise; every other failure is a panic.
+type Verdict = Result<(), String>;
+
+async fn after_revocation() -> Verdict {
+    let mut scene = Scene::new().await;
+    let (old, _) = scene.upload("old", EU).await;
+    let mut thief = scene.steal("fra-1").await;
+    scene.revoke("fra-1").await;
+    let new = Site::new("new");
+    let refused = scene.store(&new, None, EU, &[]).await;
+    check(&scene.opened(&mut thief), &scene.reported(None).await, &[new.name.clone()].into())?;
+    assert_eq!(refused.unwrap_err(), "rotation-required");
+    let risked = Site::new("risked");
+    scene.store(&risked, None, EU, &["revoked-machine"]).await.unwrap();
+    scene.rotate(Some("fra-1")).await;
+    scene.store(&new, None, EU, &[]).await.unwrap();
+    let opened = scene.opened(&mut thief);
+    check(&opened, &scene.reported(None).await, &[new.name].into())?;
+    assert_eq!(opened, Names::from([old, risked.name]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_revoked_machine_opens_no_later_key_unless_its_owner_acknowledges_that() {
+    after_revocation().await.unwrap();
+}
+
+async fn after_rotation() -> Verdict {
+    let mut scene = Scene::new().await;
+    let (old, _) = scene.upload("old", EU).await;
+    let mut thief = scene.steal("fra-1").await;
+    scene.rotate(None).await;
+    let (new, _) = scene.upload("new", EU).await;
+    let opened = scene.opened(&mut thief);
+    check(&opened, &scene.reported(Some("fra-1")).await, &[new].into())?;
+    assert_eq!(opened, Names::from([old]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn files_stolen_before_a_routine_rotation_open_no_key_stored_after_it() {
+    after_rotation().await.unwrap();
+}
+
+async fn after_restriction() -> Verdict {
+    let mut scene = Scene::new().await;
+    let ((live, _), (deleted, id)) = (scene.upload("live", EU).await, scene.upload("deleted", EU).await);
+    scene.delete(&id).await;
+    let mut earlier = scene.steal("par-1").await;
+    assert!(scene.restrict(Some(NOT_FRANCE)).await);
+    scene.turn().await;
+    if !scene.is_finished() {
+        scene.rotate(None).await;
+    }
+    assert!(scene.is_finished(), "{:?}", scene.status());
+    let (new, _) = scene.upload("new", EU).await;
+    // The files of the machine that was there all the time, and those of a new one.
+    for machine in [scene.join("par").await, "par-1".to_owned()] {
+        let mut thief = scene.steal(&machine).await;
+        let opened = scene.opened(&mut thief);
+        check(&opened, &Names::new(), &thief.seen())?;
+    }
+    let opened = scene.opened(&mut earlier);
+    assert_eq!(opened, Names::from([live, deleted]));
+    check(&opened, &scene.reported(None).await, &[new].into())
+}
+
+#[tokio::test]
+async fn no_machine_in_the_place_of_a_finished_restriction_opens_anything() {
+    after_restriction().await.unwrap();
+}
+
+async fn while_sealed() -> Verdict {
+    let mut scene = Scene::new().await;
+    let (old, _) = scene.upload("old", EU).await;
+    let mut thief = scene.steal("par-1").await;
+    scene.world.keys.reseal().await;
+    assert!(scene.restrict(Some(NOT_FRANCE)).await);
+    scene.turn().await;
+    let (new, _) = scene.upload("new", EU).await;
+    let opened = scene.opened(&mut thief);
+    let safe = if scene.is_finished() { thief.seen() } else { [new].into() };
+    check(&opened, &scene.reported(Some("par-1")).await, &safe)?;
+    assert_eq!(opened, Names::from([old]));
+    assert_ne!(json!(scene.status().restriction)["waits_for"], json!([]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restriction_is_not_called_finished_while_a_machine_there_opens_a_key() {
+    while_sealed().await.unwrap();
+}
+
+async fn after_replacement() -> Verdict {
+    let mut scene = Scene::new().await;
+    let ((replaced, id), (deleted, other)) = (scene.upload("www", EU).await, scene.upload("deleted", EU).await);
+    let mut thief = scene.steal("fra-1").await;
+    scene.revoke("fra-1").await;
+    scene.rotate(Some("fra-1")).await;
+    scene.delete(&other).await;
+    let renewals = [Site::new("www"), Site::new("www")];
+    for site in &renewals {
+        scene.store(site, Some(&id), EU, &[]).await.unwrap();
+    }
+    let opened = scene.opened(&mut thief);
+    assert_eq!(opened, Names::from([replaced, deleted]));
+    check(&opened, &scene.reported(None).await, &renewals.map(|site| site.name).into())
+}
+
+#[tokio::test]
+async fn stolen_keys_stay_listed_after_their_certificates_are_replaced_or_deleted() {
+    after_replacement().await.unwrap();
+}
+
+async fn after_second_certificate() -> Verdict {
+    let (mut scene, key) = (Scene::new().await, new_key());
+    let [first, second] = ["first", "second"].map(|host| Site::with_key(host, &key));
+    scene.store(&first, None, "country: DE", &[]).await.unwrap();
+    let refused = scene.store(&second, None, "", &[]).await;
+    let mut thief = scene.steal("iad-1").await;
+    check(&scene.opened(&mut thief), &scene.reported(Some("iad-1")).await, &[first.name].into())?;
+    assert_eq!((refused.unwrap_err().as_str(), thief.seen().len()), ("wider-limits", 1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_second_certificate_takes_no_key_outside_its_policy() {
+    after_second_certificate().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_deleted_or_narrowed_key_opens_for_new_machines_until_the_next_rotation() {
+    let mut scene = Scene::new().await;
+    let (narrowed, (deleted, id)) = (Site::new("narrowed"), scene.upload("deleted", EU).await);
+    scene.delete(&id).await;
+    let id = scene.store(&narrowed, None, EU, &[]).await.unwrap();
+    scene.store(&narrowed, Some(&id), "country: DE", &[]).await.unwrap();
+    let (gone, early) = (Names::from([deleted, narrowed.name]), scene.join("ams").await);
+    let mut thief = scene.steal(&early).await;
+    assert_eq!(scene.opened(&mut thief), gone);
+    assert_eq!(scene.reported(Some(&early)).await, gone);
+    let (live, _) = scene.upload("live", EU).await;
+    scene.rotate(None).await;
+    let late = scene.join("waw").await;
+    let mut thief = scene.steal(&late).await;
+    assert_eq!(scene.opened(&mut thief), Names::from([live]));
+}
