@@ -83,6 +83,10 @@ check-shipped: ## the programs compile as they are shipped: without assertions a
 test-attacks: ## the attacks on the encryption, with more random policies: make test-attacks POLICIES=2000
 	POLICIES=$(or $(POLICIES),2000) $(CARGO) test $(PACKAGES) --lib --quiet attacks::random_policies
 
+.PHONY: thief
+thief: ## a thief that forgets nothing, in random histories: make thief HISTORIES=500 SEED=17
+	HISTORIES=$(HISTORIES) SEED=$(SEED) $(CARGO) test $(PACKAGES) --lib --quiet the_thief_holds_in_random_histories
+
 ci: ## what CI runs; records the green suites in .ci/green
 	@bash .ci/run --record
 

@@ -7,7 +7,7 @@
 //! Flow: a simulator calls [`enter`] on its only thread before it starts a host. On that thread [`fs`](crate::fs) works
 //! on the simulator's disk, and [`threads`](crate::threads) starts none. Other threads never notice.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,6 +29,7 @@ type Sockets = BTreeMap<(usize, PathBuf), UnboundedSender<DuplexStream>>;
 
 thread_local! {
     static MACHINE: RefCell<Option<Rc<dyn Machine>>> = const { RefCell::new(None) };
+    static PLANTED: Cell<&'static str> = const { Cell::new("") };
     static SOCKETS: RefCell<Sockets> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -135,8 +136,13 @@ pub fn is_on() -> bool {
     machine().is_some()
 }
 
-/// Is a defect planted, to see that the simulator finds it? Never in a release, and never outside of a simulation.
+/// Plants a defect on this thread, for a test without a simulator. It has no effect in a release.
+pub fn plant(defect: &'static str) {
+    PLANTED.set(defect);
+}
+
+/// Is a defect planted, to see that the simulator or a test finds it? Never in a release.
 #[must_use]
 pub fn is_planted(defect: &str) -> bool {
-    cfg!(debug_assertions) && machine().is_some_and(|machine| machine.is_planted(defect))
+    cfg!(debug_assertions) && (PLANTED.get() == defect || machine().is_some_and(|machine| machine.is_planted(defect)))
 }

@@ -29,4 +29,5 @@ mod run;
 mod simulator;
 mod snapshot;
 mod storm;
+mod thief;
 mod upgrade;

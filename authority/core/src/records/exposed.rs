@@ -13,6 +13,7 @@ use cinnabar_abe::Attributes;
 use cinnabar_authority_api::http::{ExposedCertificate, ExposedKey, ExposedKeys};
 use cinnabar_authority_api::records::{Because, Former, FormerKey, PolicyRef, Rotation};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey, SecretName, ZoneId};
+use cinnabar_runtime::simulation::is_planted;
 
 use crate::records::former::{history_of, policy_keys};
 use crate::records::record_index::{CertInfo, PolicyInfo, RecordIndex, key_digest, secret_digest};
@@ -300,7 +301,7 @@ pub fn exposed(
             page.add(key, "replaced-certificate", zone, id.as_str(), Some(&replaced.cert));
         }
     }
-    for former in opened.former() {
+    for former in opened.former().into_iter().filter(|_| !is_planted("former-not-listed")) {
         page.push(RecordKey::Former(former.zone.clone(), former.slot.clone()), || listed(former));
     }
     let next = page.last.filter(|_| page.is_more).map(|key| key.to_string());

@@ -2,10 +2,10 @@
 //!
 //! Source: docs/threat-model.md#what-a-thief-opens.
 
+mod histories;
 mod scene;
 
 use cinnabar_thief::{Names, check};
-use serde_json::json;
 
 use self::scene::{Scene, Site};
 use super::world::new_key;
@@ -97,7 +97,7 @@ async fn while_sealed() -> Verdict {
     let safe = if scene.is_finished() { thief.seen() } else { [new].into() };
     check(&opened, &scene.reported(Some("par-1")).await, &safe)?;
     assert_eq!(opened, Names::from([old]));
-    assert_ne!(json!(scene.status().restriction)["waits_for"], json!([]));
+    assert!(scene.status().restriction.unwrap().waits_for[0].reason.contains("unseal"));
     Ok(())
 }
 
@@ -159,4 +159,44 @@ async fn a_deleted_or_narrowed_key_opens_for_new_machines_until_the_next_rotatio
     let late = scene.join("waw").await;
     let mut thief = scene.steal(&late).await;
     assert_eq!(scene.opened(&mut thief), Names::from([live]));
+}
+
+/// Runs a test on its own threads, on which a defect is planted.
+#[cfg(debug_assertions)]
+fn with_defect<F: Future<Output = Verdict>>(defect: &'static str, test: impl FnOnce() -> F + Send) -> Verdict {
+    let plant = move || cinnabar_runtime::simulation::plant(defect);
+    let run = move || {
+        plant();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().on_thread_start(plant).build();
+        runtime.unwrap().block_on(test())
+    };
+    std::thread::scope(|threads| threads.spawn(run).join().unwrap())
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn the_thief_finds_every_planted_defect() {
+    with_defect("upload-after-revocation", after_revocation).unwrap_err();
+    with_defect("policy-key-outlives-rotation", after_rotation).unwrap_err();
+    with_defect("restriction-finished-early", after_restriction).unwrap_err();
+    with_defect("restriction-finished-early", while_sealed).unwrap_err();
+    with_defect("former-not-listed", after_replacement).unwrap_err();
+    with_defect("wider-second-certificate", after_second_certificate).unwrap_err();
+}
+
+#[test]
+fn every_row_of_the_threat_models_table_names_a_test() {
+    let page = include_str!("../../../../docs/threat-model.md");
+    let section = page.split_once("\n## What a thief opens\n").unwrap().1.split("\n## ").next().unwrap();
+    let sources = [
+        include_str!("thief.rs"),
+        include_str!("thief/histories.rs"),
+        include_str!("../../../../tests/system/thief.rs"),
+    ];
+    let rows: Vec<&str> = section.lines().filter(|line| line.starts_with('|')).skip(2).collect();
+    assert!(!rows.is_empty());
+    for row in rows {
+        let name = row.rsplit('`').nth(1).unwrap_or(row);
+        assert!(sources.iter().any(|source| source.contains(&format!("fn {name}()"))), "{row}");
+    }
 }

@@ -12,6 +12,7 @@ use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::Generation;
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
 use cinnabar_authority_api::records::{Because, Cert, PolicyRef, Rotation, State, wrapped_before};
+use cinnabar_runtime::simulation::is_planted;
 
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 
@@ -94,7 +95,8 @@ impl Exposure {
     pub fn usable<'a>(&self, record_index: &'a RecordIndex, policy: &PolicyId) -> Option<&'a PolicyInfo> {
         let active = record_index.active_system()?.generation;
         let key = record_index.active_policy(policy)?;
-        (key.record.generation == active && !self.reaches(record_index, key)).then_some(key)
+        let is_active = key.record.generation == active || is_planted("policy-key-outlives-rotation");
+        (is_active && !self.reaches(record_index, key)).then_some(key)
     }
 }
 

@@ -12,6 +12,7 @@ use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{RestrictedPlace, Restriction, Rotation, State};
 use cinnabar_authority_api::schema::Facts;
 use cinnabar_authority_api::{DataCenterId, Generation, MachineId, RecordKey};
+use cinnabar_runtime::simulation::is_planted;
 
 use crate::customers::policies::revocation::RevokedKeys;
 use crate::fleet::inventory::Inventory;
@@ -59,7 +60,8 @@ impl Evidence<'_> {
         if has_ended {
             waits_for.extend(self.unconfirmed(place));
         }
-        Some(RestrictionView { finished: waits_for.is_empty(), waits_for, ..restriction.into() })
+        let finished = waits_for.is_empty() || is_planted("restriction-finished-early");
+        Some(RestrictionView { finished, waits_for, ..restriction.into() })
     }
 
     /// What the end of the last restriction waits for.

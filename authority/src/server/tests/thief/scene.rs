@@ -152,7 +152,8 @@ impl Scene {
         }
         let generation = host.keys.last_key_value().map_or(0, |(generation, _)| generation.get());
         let proven_generation = generation.min(active.get());
-        let report = proto::ReportRequest { generation, proven_generation, ..Default::default() };
+        let oldest_generation = in_use.iter().find(|one| host.keys.contains_key(*one)).map_or(0, |one| one.get());
+        let report = proto::ReportRequest { generation, proven_generation, oldest_generation, ..Default::default() };
         self.reports.take(&id, &host.center.parse().unwrap(), report.try_into().unwrap(), |_| true).unwrap();
     }
 
@@ -185,7 +186,7 @@ impl Scene {
 
     /// Is the restriction reported as finished?
     pub fn is_finished(&self) -> bool {
-        self.status().restriction.is_some_and(|view| json!(view)["finished"] != false)
+        self.status().restriction.is_some_and(|view| view.finished)
     }
 
     pub fn status(&self) -> RotationStatus {

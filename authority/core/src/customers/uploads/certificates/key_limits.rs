@@ -12,6 +12,7 @@ use cinnabar_authority_api::CertId;
 use cinnabar_authority_api::compile::{Compiled, EVERYWHERE};
 use cinnabar_authority_api::http::KeyLimits;
 use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, KeyGroup, TlsVersion};
+use cinnabar_runtime::simulation::is_planted;
 
 use crate::customers::policies::comparison::Comparison;
 use crate::customers::policies::effective::OwnPolicy;
@@ -55,7 +56,8 @@ impl LimitsCheck {
     /// Refuses a certificate that would widen a limit of its key pair.
     pub(super) fn check(&self, record_index: &RecordIndex, cert: &Cert) -> Result<(), Problem> {
         let key_id = key_id(&cert.chain[0]);
-        if self.is_acknowledged || others(record_index, cert, key_id).next().is_none() {
+        let is_accepted = self.is_acknowledged || is_planted("wider-second-certificate");
+        if is_accepted || others(record_index, cert, key_id).next().is_none() {
             return Ok(());
         }
         let Some(new) = self.limits(record_index, cert) else { return Ok(()) };
