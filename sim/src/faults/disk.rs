@@ -104,6 +104,8 @@ struct State {
     /// The disk failed a call of the current process.
     has_failed: bool,
     forgetful: Option<Forgetful>,
+    /// Bytes that were written and not yet taken; none while nobody takes them.
+    written: Option<Vec<u8>>,
 }
 
 /// Size of a disk that fills up.
@@ -270,7 +272,13 @@ impl HostDisk {
     pub fn wipe(&self) {
         let mut state = self.lock();
         let State { dark, size, fails_sync, forgetful, .. } = *state;
-        *state = State { dark, size, fails_sync, forgetful, ..State::default() };
+        let written = state.written.take();
+        *state = State { dark, size, fails_sync, forgetful, written, ..State::default() };
+    }
+
+    /// Every byte that was written since the last call, synced or not. The first call starts the recording.
+    pub fn take_written(&self) -> Vec<u8> {
+        self.lock().written.replace(Vec::new()).unwrap_or_default()
     }
 }
 
@@ -434,6 +442,9 @@ impl DiskFile for HostFile {
         let old = state.content(self.id).now.len().saturating_sub(offset).min(bytes.len());
         let length = old + state.check_room(bytes.len() - old)?;
         state.content(self.id).write(Write::Bytes { offset, bytes: bytes[..length].to_vec() });
+        if let Some(written) = &mut state.written {
+            written.extend_from_slice(&bytes[..length]);
+        }
         Ok(length)
     }
 

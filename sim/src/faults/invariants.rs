@@ -17,6 +17,7 @@ mod log_matching;
 mod one_leader;
 mod one_state;
 mod policy_keys;
+mod thief;
 mod watches;
 
 use std::sync::Arc;
@@ -165,6 +166,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(holders::Holders),
         Box::new(audited::Audited),
         Box::new(certificates::Certificates),
+        Box::new(thief::Thief),
     ]
 }
 

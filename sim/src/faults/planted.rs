@@ -30,6 +30,10 @@ pub enum Defect {
     NewerConditions,
     /// An AND gate gives its first input the whole share.
     AndShare,
+    /// New keys are wrapped to policy keys that a revoked machine can open.
+    UploadAfterRevocation,
+    /// Deleted and replaced certificates are missing in the list of exposed keys.
+    FormerNotListed,
 }
 
 impl Defect {
@@ -46,12 +50,22 @@ impl Defect {
             Self::SecondHop => "second-hop",
             Self::NewerConditions => "newer-conditions",
             Self::AndShare => "and-share",
+            Self::UploadAfterRevocation => "upload-after-revocation",
+            Self::FormerNotListed => "former-not-listed",
         }
     }
 
     /// Does the defect need an authority and edge nodes?
     pub fn is_of_services(self) -> bool {
-        matches!(self, Self::LowerGeneration | Self::SecondHop | Self::NewerConditions | Self::AndShare)
+        matches!(
+            self,
+            Self::LowerGeneration
+                | Self::SecondHop
+                | Self::NewerConditions
+                | Self::AndShare
+                | Self::UploadAfterRevocation
+                | Self::FormerNotListed
+        )
     }
 
     /// The file for a history that shows the defect.

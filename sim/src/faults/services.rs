@@ -16,10 +16,12 @@ mod process;
 mod records;
 mod rest;
 pub mod steps;
+mod thief;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::Context;
 use cinnabar_authority::audit::read_actions;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
@@ -35,6 +37,7 @@ use self::moment::{AuditEntry, Closing, Follower, Moment};
 use self::places::{POLICIES, Topology, ZONE, hostname};
 use self::records::Records;
 use self::steps::{Action, NAMES};
+use self::thief::Loot;
 use super::certificates::CLUSTER;
 use super::host::Crash;
 use super::input::Config;
@@ -60,6 +63,7 @@ pub struct Services {
     edges: Vec<Edge>,
     callers: Callers,
     records: Records,
+    loot: Loot,
     /// The generations of the system's keys, as the authority had them at the last look.
     generations: BTreeMap<u32, State>,
 }
@@ -92,7 +96,8 @@ impl Services {
         let address = authority_address(config.authority());
         let callers = Callers::new(system, config, &address, places.clone())?;
         let records = Records::new(Verifier::new(CLUSTER.parse()?, authority.record_key));
-        Ok(Self { _directory: directory, places, authority, edges, callers, records, generations: BTreeMap::new() })
+        let (loot, generations) = (Loot::new(system, CLUSTER.parse()?), BTreeMap::new());
+        Ok(Self { _directory: directory, places, authority, edges, callers, records, loot, generations })
     }
 
     // === Life ===
@@ -212,6 +217,7 @@ impl Services {
     /// The state that the authority and the edge nodes currently use. `copy` is the node of the store whose records are
     /// read.
     pub fn look(&mut self, system: &System, copy: Option<HostId>) -> Moment {
+        self.loot.collect(system, &self.edges);
         let node = copy.and_then(|host| Some((host, system.node(host)?)));
         if let Some((host, node)) = node {
             system.hosts.on(host, || {
@@ -228,6 +234,8 @@ impl Services {
         if let Some(authority) = authority.as_ref().filter(|authority| authority.generations != self.generations) {
             self.generations.clone_from(&authority.generations);
             system.trace.note(format_args!("generations: {:?}", self.generations));
+            let active = self.generations.iter().find(|(_, state)| **state == State::Active);
+            self.callers.ledger().generation = active.map_or(0, |(generation, _)| *generation);
         }
         let edges = self.edges.iter().filter_map(|edge| self.look_at(edge));
         Moment { followers: authority.into_iter().chain(edges).collect(), names: self.records.names() }
@@ -300,8 +308,8 @@ impl Services {
     /// All data that the invariants need at the end.
     ///
     /// # Errors
-    /// If the audit log is inconsistent.
-    pub fn close(&self, random: &mut Random) -> anyhow::Result<Closing> {
+    /// If the audit log is inconsistent, or the authority does not run.
+    pub fn close(&mut self, random: &mut Random) -> anyhow::Result<Closing> {
         let mut actions = Vec::new();
         read_actions(&self.authority.audit_file(), |line| {
             actions.push(AuditEntry { action: line.action, subject: line.subject, details: line.details });
@@ -310,9 +318,13 @@ impl Services {
         let machines = self.edges.iter().filter_map(|edge| Some((edge.machine.as_str(), keys(edge)?)));
         let machines: Vec<_> = machines.collect();
         let ledger = self.callers.ledger();
+        let attacks = attack::attack(&self.records, &self.places, &machines, random);
+        let app = self.authority.process.running().context("the authority does not run")?;
+        let theft = self.loot.open(&ledger, &self.places, &app.publisher.record_index().read(), random);
         Ok(Closing {
             signed: ledger.signed.clone(),
-            attacks: attack::attack(&self.records, &self.places, &machines, random),
+            attacks,
+            theft,
             actions,
             lines: moment::lines(&self.records),
             lost: ledger.stored.iter().filter_map(|stored| self.lost(stored)).collect(),

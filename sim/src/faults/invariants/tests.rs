@@ -210,6 +210,17 @@ fn an_open_key_and_one_that_an_attack_opens_are_found() {
 }
 
 #[test]
+fn a_stolen_key_that_is_not_reported_or_is_called_safe_is_found() {
+    let mut closing = Closing::default();
+    closing.theft.opened.insert("key".to_owned());
+    checker("thief").end_services(&closing).unwrap_err();
+    closing.theft.reported.insert("key".to_owned());
+    checker("thief").end_services(&closing).unwrap();
+    closing.theft.safe.insert("key".to_owned());
+    checker("thief").end_services(&closing).unwrap_err();
+}
+
+#[test]
 fn signatures_by_forbidden_signers_are_found() {
     let sound = Signed {
         asked: "fra-1".to_owned(),

@@ -131,7 +131,7 @@ impl Run<'_> {
         self.sign_all(SIGNED)?;
         self.have(STEAL, |services, system| services.steal(system))?;
         self.look_closely()?;
-        let Some(services) = &self.services else { return Ok(()) };
+        let Some(services) = &mut self.services else { return Ok(()) };
         match services.close(&mut Random::from_seed(self.input.seed)) {
             Ok(closing) => self.ask_each(|invariant| invariant.end_services(&closing)),
             Err(problem) => self.fail("audited", problem.to_string()),

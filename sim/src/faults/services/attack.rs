@@ -21,7 +21,7 @@ const ATTACKS: usize = 2;
 const CONDITIONS_MAX: usize = 4;
 
 /// The attribute keys of a machine.
-type Keys = BTreeMap<Generation, Arc<AttributeKey>>;
+pub type Keys = BTreeMap<Generation, Arc<AttributeKey>>;
 
 /// Tries some attacks. The machine's place decides what it may open, not the system's records.
 pub fn attack(records: &Records, places: &Topology, machines: &[(&str, Keys)], random: &mut Random) -> Vec<Attack> {

@@ -310,6 +310,10 @@ impl Shared {
         if !lost.is_empty() {
             rest.insist("/v1/machines:revoke", &json!({ "machines": lost, "reason": "stolen" })).await?;
             self.ledger().revoked.extend(lost.iter().cloned());
+            // Customers are faster than the operator.
+            for name in 0..2 {
+                self.upload(rest, name, 0, None).await;
+            }
         }
         rest.insist("/v1/rotation:start", &json!({ "because": because, "machines": lost })).await?;
         Ok(())
@@ -325,13 +329,18 @@ impl Shared {
         params.not_after = rcgen::date_time_ymd(2040, 1, 1) - DAY * u32::try_from(number)?;
         params.serial_number = Some(SerialNumber::from_slice(&[&[0x40], &number.to_be_bytes()[..]].concat()));
         let spki_sha256 = sha256(&key.subject_public_key_info());
-        let customer = CustomerKey { public: key.public_key_raw().to_vec(), policy };
-        self.ledger().keys.insert(spki_sha256, customer);
+        // Every second customer accepts that a revoked machine can open the key.
+        let (accepts, mut ledger) = (number.is_multiple_of(2), self.ledger());
+        let acknowledge: &[&str] = if accepts { &["few-holders", "revoked-machine"] } else { &["few-holders"] };
+        let (generation, kept_from) =
+            (ledger.generation, if accepts { BTreeSet::new() } else { ledger.revoked.clone() });
+        let customer = CustomerKey { public: key.public_key_raw().to_vec(), policy, generation, kept_from };
+        ledger.keys.insert(spki_sha256, customer);
         let body = json!({
             "certificate": params.signed_by(&key, &self.issuer)?.pem(),
             "private_key": key.serialize_pem(),
             "policy": POLICIES[policy],
-            "acknowledge": ["few-holders", "revoked-machine"],
+            "acknowledge": acknowledge,
         });
         Ok((spki_sha256, body))
     }

@@ -9,6 +9,10 @@ pub struct CustomerKey {
     pub public: Vec<u8>,
     /// The policy that it was uploaded under: an index into [`POLICIES`](super::places::POLICIES).
     pub policy: usize,
+    /// A generation that was active before it was sent.
+    pub generation: u32,
+    /// Machines that were revoked before it was sent, unless its owner acknowledged that.
+    pub kept_from: BTreeSet<String>,
 }
 
 /// A certificate that the authority reported as stored.
@@ -52,6 +56,8 @@ pub struct Ledger {
     pub signed: Vec<Signed>,
     /// Machines that the authority reported as revoked.
     pub revoked: BTreeSet<String>,
+    /// The generation that was last seen active at the authority.
+    pub generation: u32,
     /// Did an attacker restore old records?
     pub was_attacked: bool,
     /// Open requests, each with its last problem.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::records::{Rotation, State};
 use cinnabar_authority_api::verify::AnyContent;
+use cinnabar_thief::Names;
 
 use super::ledger::Signed;
 use super::records::Records;
@@ -53,6 +54,19 @@ pub struct Attack {
     pub opened: u32,
 }
 
+/// The result of a theft.
+#[derive(Debug, Clone, Default)]
+pub struct Theft {
+    /// The stolen machine.
+    pub machine: String,
+    /// Customers' keys that the thief opened.
+    pub opened: Names,
+    /// Those that the authority reports as exposed to the machine.
+    pub reported: Names,
+    /// Those that the pages call safe.
+    pub safe: Names,
+}
+
 /// A line that the audit log must contain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
@@ -82,6 +96,8 @@ pub struct Closing {
     pub signed: Vec<Signed>,
     /// Attacks on policies' keys.
     pub attacks: Vec<Attack>,
+    /// The theft of one machine.
+    pub theft: Theft,
     /// Actions in the audit log.
     pub actions: Vec<AuditEntry>,
     /// Lines that the audit log must contain, according to the records in the store.
