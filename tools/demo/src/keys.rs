@@ -6,14 +6,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cinnabar_harness::Fallible;
-use cinnabar_harness::deadline::Stopwatch;
-use cinnabar_harness::intruder::attack;
+use cinnabar_harness::cluster::CLUSTER;
+use cinnabar_harness::deadline::{Stopwatch, poll};
+use cinnabar_harness::edge::ZONE;
 use cinnabar_harness::process::BINARY;
 use cinnabar_harness::visitor::Visitor;
 use cinnabar_harness::visitors::Visitors;
+use cinnabar_thief::Thief;
 
-use crate::customer::{HOST, POLICY};
-use crate::proof::{ciphertext, stolen_key};
+use crate::customer::HOST;
+use crate::proof::stolen_key;
 use crate::steps::{LOST, REVOKED};
 use crate::world::World;
 use crate::{mark, say};
@@ -23,6 +25,12 @@ const RESTRICTION: &str = "not country: DE";
 /// The data center in that country, and the other holder.
 const WITHOUT: &str = "fra";
 const OTHER: &str = "mad";
+/// Name and policy of the key that is uploaded after the theft. The stolen machine satisfies the policy. It is not that
+/// of the shop, whose warning about the lost holder would end with a new upload.
+const NEW_HOST: &str = "new.shop.example";
+const NEW_POLICY: &str = "region: EU";
+/// Maximum time until an upload is on a machine's disk.
+const COPIED_MAX: Duration = Duration::from_secs(20);
 /// Time between two visits at one data center.
 const VISIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time until a restriction is in effect everywhere, or has ended everywhere.
@@ -52,20 +60,40 @@ fn shown(world: &World, args: &[&str]) -> Fallible<()> {
 pub fn rotate(world: &World, visitors: &Visitors) -> Fallible<()> {
     let stolen = format!("{LOST}-1");
     say(format!("\n7  The machine in {LOST} was stolen: its keys are replaced, while visitors come to all others"))?;
-    let checked = world.fixture.customer(&["policy", "check", POLICY])?;
-    let policy = checked["policy_id"].as_str().ok_or("the check names no policy id")?;
-    let (key, before) = (stolen_key(world, LOST)?, ciphertext(world, WITHOUT, policy)?);
+    let mut thief = Thief::new(CLUSTER.parse()?);
+    thief.take_key(stolen_key(world, LOST)?);
     let begun = Stopwatch::start();
     world.fixture.core.operate(&["machine", "revoke", &stolen, "--reason", "stolen"])?;
+    let (certificate, key) = world.fixture.certificate("new", &[NEW_HOST], false);
+    let add = ["cert", "add", ZONE, "--certificate", &certificate, "--key-file", &key, "--policy", NEW_POLICY];
+    let add = [&add[..], &["--acknowledge", "few-holders"]].concat();
+    if !world.fixture.customer(&add).is_err_and(|refused| refused.stderr.contains("rotation-required")) {
+        return Err("an upload that the stolen machine could open was not refused with rotation-required".into());
+    }
+    say(format!("   ✔ {stolen} is revoked; a new key under {NEW_POLICY} is refused until the rotation"))?;
     shown(world, &["rotate", "start", "--because-of", &stolen])?;
     shown(world, &["rotate", "status", "--watch"])?;
     served(visitors, &format!("new keys everywhere after {:.0} s", begun.elapsed().as_secs_f64()))?;
-    let ((could, _), (can, tried)) = (attack(&key, &before)?, attack(&key, &ciphertext(world, WITHOUT, policy)?)?);
+    let added = world.fixture.customer(&add)?;
+    locked_out(world, &mut thief, added["key_fingerprint"].as_str().ok_or("the upload names no key")?)?;
+    world.fixture.customer(&["cert", "rm", ZONE, added["id"].as_str().ok_or("the upload names no id")?])?;
+    Ok(())
+}
+
+/// Gives the thief a running machine's whole copy of the store; it must open old keys, but not this one.
+fn locked_out(world: &World, thief: &mut Thief, new: &str) -> Fallible<()> {
+    let copied = poll(COPIED_MAX, || {
+        thief.read_files(&world.fixture.edge(OTHER).dir.join("data"));
+        thief.seen().contains(new).then_some(())
+    });
+    copied.ok_or("the thief does not find the new key's ciphertext")?;
+    let opened = thief.opened();
+    let holds = !opened.is_empty() && !opened.contains(new);
     say(format!(
-        "   {} the stolen key opened the policy's key before, and opens the new one in {can} of {tried} ways",
-        mark(could > 0 && can == 0)
+        "   {} the stolen key and the whole log open old keys, but not the one uploaded after the revocation",
+        mark(holds)
     ))?;
-    if could > 0 && can == 0 { Ok(()) } else { Err("the stolen key is not locked out".into()) }
+    if holds { Ok(()) } else { Err("the stolen key is not locked out".into()) }
 }
 
 fn served(visitors: &Visitors, what: &str) -> Fallible<()> {

@@ -37,7 +37,7 @@ pub fn stolen_key(world: &World, id: &str) -> Fallible<AttributeKey> {
 }
 
 /// The newest ciphertext of a policy's key, from a running machine's copy of the store.
-pub fn ciphertext(world: &World, id: &str, policy: &str) -> Fallible<Ciphertext> {
+fn ciphertext(world: &World, id: &str, policy: &str) -> Fallible<Ciphertext> {
     let edge = world.fixture.edge(id);
     let mut list = Command::new(BINARY);
     list.args(["kv", "list", &format!("policy/{policy}/"), "-o", "json", "--socket"]).arg(edge.dir.join("kv.sock"));
