@@ -3,6 +3,7 @@
 
 mod access;
 mod acme;
+mod audit;
 mod canaries;
 mod clients;
 mod cluster_ca;

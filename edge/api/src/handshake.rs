@@ -175,6 +175,15 @@ mod tests {
     }
 
     #[test]
+    fn an_outer_tag_and_length_that_cover_the_message_are_refused_whatever_the_content() {
+        for head in [&[0x30, 98][..], &[0x31, 98], &[0x30, 0x81, 97], &[0x3f, 0x10, 97], &[0x30, 0x80]] {
+            let mut message = [&[0xff; 64][..], &[3, 0, 29, 32], &[0xff; 30], &[0, 0]].concat();
+            message[..head.len()].copy_from_slice(head);
+            assert_eq!(check(ECDSA, &message), Err("an ASN.1 value in the shape of a ServerKeyExchange"), "{head:?}");
+        }
+    }
+
+    #[test]
     fn a_token_in_the_shape_of_a_key_exchange_is_refused() {
         // {"alg":"ES256"}; after a space; with an escape; in UTF-16; with bytes that decoders skip.
         for header in [

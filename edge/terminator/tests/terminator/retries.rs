@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use rustls::client::{ClientSessionMemoryCache, ClientSessionStore, KeyShareSelection, KeyShareSelector};
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
-use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
+use rustls::crypto::{
+    ActiveKeyExchange, CryptoProvider, GetRandomFailed, SecureRandom, SharedSecret, SupportedKxGroup,
+};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, NamedGroup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::edge::Kind;
-use crate::world::{TIMEOUT, TLS13, Terminator, World, echo};
+use crate::world::{TIMEOUT, TLS12, TLS13, Terminator, World, echo};
 
 /// A group that no server knows.
 #[derive(Debug)]
@@ -113,4 +115,31 @@ async fn a_second_hello_that_never_ends_is_cut() {
     let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap();
     terminator.until("cinnabar_terminator_handshakes_total", &["protocol"], 1.0).await;
     assert_eq!(world.edge.signed(), 0);
+}
+
+/// Random values that begin with the tag and length of a SEQUENCE of 100 bytes, like a key exchange on X25519.
+#[derive(Debug)]
+struct Unlucky;
+
+impl SecureRandom for Unlucky {
+    fn fill(&self, out: &mut [u8]) -> Result<(), GetRandomFailed> {
+        out.fill(0xff);
+        out.iter_mut().zip([0x30, 98]).for_each(|(place, byte)| *place = byte);
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_client_random_that_reads_as_asn1_gets_a_key_exchange_of_another_length() {
+    let world = World::new();
+    let terminator = served(&world).await;
+    let client = |kx_groups: Vec<&'static dyn SupportedKxGroup>| {
+        world.client_of(TLS12, CryptoProvider { kx_groups, secure_random: &Unlucky, ..default_provider() })
+    };
+    let stream = terminator.connect(&client(vec![kx_group::X25519, kx_group::SECP256R1]), "a.example").await.unwrap();
+    assert_eq!(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name(), NamedGroup::secp256r1);
+    assert!(
+        terminator.connect(&client(vec![kx_group::X25519]), "a.example").await.is_err(),
+        "no other length is possible"
+    );
 }
