@@ -1,8 +1,9 @@
 //! The two messages that a TLS server signs, and the check that a message is one of them.
 //!
 //! Invariant: a TLS 1.3 message begins with 98 fixed bytes, so it means nothing else. TLS 1.2 has no such prefix, and
-//! its sender chooses most bytes. For it, [`check`] also refuses the known other meanings: an ASN.1 value (certificate
-//! request, certificate, revocation list, CMS attributes), and a JSON Web Signature.
+//! its sender chooses most bytes. For it, [`check`] also refuses two known other meanings: one ASN.1 value (certificate
+//! request, certificate, revocation list, CMS attributes), and a JSON Web Signature. Honest messages can look like
+//! them; docs/adr/0019 has the rates, and the terminator's remedy.
 //! Source: RFC 8446 section 4.4.3 (CertificateVerify), RFC 8422 section 5.4 (ServerKeyExchange).
 
 use crate::scheme::Scheme;
@@ -79,41 +80,24 @@ fn has_token_header(message: &[u8]) -> bool {
     [&b"+/"[..], b"-_", b"+/-_"].into_iter().any(has_header)
 }
 
-/// Is this exactly one SEQUENCE or SET, filled with values? BER counts too, because verifiers accept it. 0x3f begins
-/// the long form of their tags.
+/// Do the tag and length of a SEQUENCE or SET cover exactly this message? The content is not examined, because a
+/// verifier may skip what it does not understand. BER counts too, because verifiers accept it.
 fn is_asn1(message: &[u8]) -> bool {
-    let Some((mut content, [])) = value(message).filter(|_| matches!(message[0], 0x30 | 0x31 | 0x3f)) else {
-        return false;
+    let rest = match message {
+        [0x30 | 0x31, rest @ ..] => rest,
+        // The long form of a tag: its number ends with the first byte below 0x80.
+        [0x3f, rest @ ..] => rest.iter().position(|byte| *byte < 0x80).map_or(&[][..], |last| &rest[last + 1..]),
+        _ => return false,
     };
-    while let Some((_, rest)) = value(content) {
-        content = rest;
-    }
-    content.is_empty()
-}
-
-/// The content of the first BER value, and the bytes after this value. The length of a ServerKeyExchange, at most 165
-/// bytes, limits the recursion.
-fn value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (tag, mut rest) = bytes.split_first()?;
-    if tag & 0x1f == 0x1f {
-        // The number of the tag continues in the next bytes.
-        rest = &rest[rest.iter().position(|byte| byte & 0x80 == 0)? + 1..];
-    }
-    match rest.split_first()? {
-        (0x80, content) => {
-            let mut rest = content;
-            while !rest.starts_with(&[0, 0]) {
-                rest = value(rest)?.1;
-            }
-            Some((&content[..content.len() - rest.len()], &rest[2..]))
-        }
-        (&length @ ..0x80, rest) => rest.split_at_checked(length.into()),
-        (count, rest) => {
-            let (digits, rest) = rest.split_at_checked((count & 0x7f).into())?;
+    match rest {
+        [] => false,
+        [0x80, content @ ..] => content.ends_with(&[0, 0]),
+        [length @ 0..0x80, content @ ..] => usize::from(*length) == content.len(),
+        [count, rest @ ..] => rest.split_at_checked((count & 0x7f).into()).is_some_and(|(digits, content)| {
             let length =
                 digits.iter().try_fold(0_usize, |sum, digit| Some(sum.checked_mul(256)? | usize::from(*digit)));
-            rest.split_at_checked(length?)
-        }
+            length == Some(content.len())
+        }),
     }
 }
 
@@ -202,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn random_values_of_honest_clients_pass() {
+    fn random_values_of_honest_clients_pass_with_x25519_or_with_p256() {
         let mut state = 0;
         for _ in 0..20_000 {
             let mut message = key_exchange(&[3, 0, 29, 32], 32);
@@ -211,7 +195,8 @@ mod tests {
                 state += 1;
                 word.copy_from_slice(&cinnabar_runtime::random::split_mix(state).to_le_bytes());
             }
-            assert_eq!(check(ECDSA, &message), Ok(Version::Tls12), "{message:?}");
+            let longer = [&message[..OPENING_BYTES], &[3, 0, 23, 65, 4], &[9; 64]].concat();
+            assert_eq!(check(ECDSA, &message).or_else(|_| check(ECDSA, &longer)), Ok(Version::Tls12), "{message:?}");
         }
     }
 

@@ -33,7 +33,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::challenge;
 use crate::config::TerminatorConfig;
 use crate::handshake::{Failed, HandshakeError, Session, SignedBy};
-use crate::limits::{HELLO_READ_BYTES, OPENING_BYTES_MAX};
+use crate::limits::{DRAWS_MAX, HELLO_READ_BYTES, OPENING_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::replay::{self, Tape, Wanted};
 use crate::resolver::Resolver;
@@ -179,11 +179,19 @@ impl TlsServer {
         }
         let config = Arc::new(config);
         let (mut tape, mut connection) = (Tape::default(), ServerConnection::new(config.clone())?);
-        let (mut fed, sent_before) = (0, wire.sent);
+        let (mut fed, sent_before, mut draws) = (0, wire.sent, 1);
         let wanted = loop {
             let processed = tape.record(|| feed(&mut connection, &wire.received[fed..]));
             if let Some(wanted) = tape.wanted() {
-                break wanted;
+                if draws == DRAWS_MAX || is_signable(wanted) {
+                    break wanted;
+                }
+                // A new server random and key share. They do not help if the client's random is an ASN.1 tag and
+                // length, because it comes first. The key share of another group has another length.
+                draws += 1;
+                tape = if draws == DRAWS_MAX { tape.with_another_group() } else { Tape::default() };
+                (connection, fed) = (ServerConnection::new(config.clone())?, 0);
+                continue;
             }
             // In TLS 1.2, rustls has neither an alert nor a special error for this.
             if matches!(processed, Err(HandshakeError::Tls(rustls::Error::General(_)))) {
@@ -224,6 +232,12 @@ impl TlsServer {
         let signed = SignedBy { machine: answer.machine, data_center: answer.data_center, waited };
         Ok((answer.signature.into(), signed))
     }
+}
+
+/// Does the holder of the key accept this message? Random values of TLS 1.2 can look like another format.
+fn is_signable(wanted: &Wanted) -> bool {
+    let scheme = Scheme::from_code(u16::from(wanted.scheme).into()).expect("a site's keys offer only our schemes");
+    cinnabar_edge_api::handshake::check(scheme, &wanted.message).is_ok()
 }
 
 /// The parts of a ClientHello that select the settings of its connection.

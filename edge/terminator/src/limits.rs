@@ -14,6 +14,8 @@ pub const OPEN_PER_HANDSHAKE: usize = 8;
 pub const HELLO_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of bytes before the server's first signature: two ClientHellos, and refused early data between them.
 pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
+/// Maximum number of server randoms for one handshake, if its message cannot be signed. The last one has another group.
+pub const DRAWS_MAX: usize = 3;
 /// Maximum number of bytes per read of a ClientHello.
 pub const HELLO_READ_BYTES: usize = 2048;
 /// Minimum time between two renewals of an open connection's permit. All permits share one lock.

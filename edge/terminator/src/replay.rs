@@ -44,6 +44,8 @@ pub struct Tape {
     /// Set during the replay.
     signature: Option<Vec<u8>>,
     is_replay: bool,
+    /// A group that this handshake must not choose.
+    avoided: Option<NamedGroup>,
 }
 
 thread_local! {
@@ -70,6 +72,11 @@ impl Tape {
     /// The message that stopped the first connection.
     pub const fn wanted(&self) -> Option<&Wanted> {
         self.wanted.as_ref()
+    }
+
+    /// An empty tape, with which a handshake chooses another group than this one did in TLS 1.2.
+    pub fn with_another_group(&self) -> Self {
+        Self { avoided: self.started.as_ref().map(|started| started.group()), ..Self::default() }
     }
 
     /// Runs all recorded steps with the second connection.
@@ -169,7 +176,8 @@ impl SupportedKxGroup for Group {
     }
 
     fn usable_for_version(&self, version: ProtocolVersion) -> bool {
-        self.0.usable_for_version(version)
+        let avoided = CURRENT.with_borrow(|tape| tape.as_ref().and_then(|tape| tape.avoided));
+        self.0.usable_for_version(version) && avoided != Some(self.0.name())
     }
 }
 
