@@ -36,6 +36,8 @@ fn serve(response: &'static str, tls: Option<TlsAcceptor>, upstream: Option<Sock
         while let Ok((mut socket, _)) = listener.accept().await {
             if let Some(tls) = &tls {
                 let Ok(stream) = tls.accept(socket).await else { continue };
+                let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+                assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
                 socket = Box::new(stream);
             }
             let _ = sender.send(read_head(&mut socket).await);

@@ -218,6 +218,9 @@ async fn members_of_a_cluster_meet_and_know_each_other() {
     };
     let (mut client, server) = tokio::join!(connecting, acceptor.next());
     let mut server = server.unwrap().unwrap();
+    let connection = client.stream.get_ref().1;
+    assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519MLKEM768);
+    assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full), "no HelloRetryRequest");
 
     let peer = server.peer().clone();
     assert_eq!(peer.identity.as_ref().unwrap().to_string(), "spiffe://prod/edge/e1");

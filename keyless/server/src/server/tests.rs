@@ -104,6 +104,13 @@ fn client(stream: TlsStream<BoxIo>) -> Client {
 }
 
 #[tokio::test]
+async fn the_key_exchange_is_post_quantum() {
+    let home = Home::new(&[&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()]);
+    let stream = home.connect(home.start(), &TLS13, Some(&home.client)).await.unwrap();
+    assert_eq!(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519MLKEM768);
+}
+
+#[tokio::test]
 async fn every_scheme_is_signed_over_tls_12_and_13() {
     let kinds = [&rcgen::PKCS_RSA_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384];
     let [rsa, p256, p384] = kinds.map(|kind| KeyPair::generate_for(kind).unwrap());
