@@ -57,7 +57,7 @@ enum Command {
     },
     /// Verify an audit log and report where it was changed.
     AuditVerify {
-        /// The audit log.
+        /// The audit log, or a closed segment. Earlier segments in its directory are verified too.
         #[arg(long, value_name = "FILE", required_unless_present = "dir")]
         file: Option<PathBuf>,
         /// Directory with the sealed keys, to verify the audit logs in it.
@@ -108,8 +108,11 @@ fn audit_verify(file: Option<PathBuf>, dir: Option<&Path>, anchor: Option<&Audit
     let file = file.or(serves).or_else(|| issuers.clone()).unwrap_or_default();
     let verified = audit::verify(&file, anchor).map_err(failed)?;
     let mut report = json!({ "cluster": verified.cluster, "head": verified.head.to_string(), "cuts": verified.cuts });
+    report["first_line"] = json!(verified.first);
     if let Some(issuers) = issuers.filter(|issuers| *issuers != file) {
-        report["issuer_head"] = json!(audit::verify(&issuers, None).map_err(failed)?.head.to_string());
+        let verified = audit::verify(&issuers, None).map_err(failed)?;
+        report["issuer_head"] = json!(verified.head.to_string());
+        report["issuer_first_line"] = json!(verified.first);
     }
     Ok(report)
 }

@@ -179,6 +179,7 @@ async fn bootstrap(
 /// Opens this process's directory, in which the issuer's keys must not be, and its audit log.
 fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> {
     let (key_storage, audit) = open_directory(&conf.data_dir, env)?;
+    audit.configure(conf.audit);
     if *key_storage.cluster() != conf.cluster {
         return Err(config(format!(
             "cluster: is {}, the keys in data_dir are of {}",

@@ -24,10 +24,9 @@ use tokio::time::{sleep, timeout};
 
 use self::budget::Budget;
 pub use self::exchange::Ca;
-use crate::customers::uploads::certificates::requests::orders::Attempt;
+use crate::customers::uploads::certificates::requests::orders::{Attempt, acme_actor};
 use crate::customers::uploads::{Upload, Uploads};
 use crate::fleet::reports::Reports;
-use crate::issuer::OURSELVES;
 use crate::limits::{ACME_ARRIVAL_MAX, ACME_ATTEMPT_MAX, ACME_ATTEMPTS_MAX, ACME_UNREPORTED_WAIT};
 use crate::metrics;
 use crate::problem::Problem;
@@ -144,7 +143,8 @@ impl Acme {
         self.uploads.confirm_attempt(attempt, &request.hostnames).await.map_err(ours)?;
         let upload =
             Upload { certificate: Some(exchange::finish(&mut order, &request.csr).await?), ..Upload::default() };
-        let stored = self.uploads.complete(OURSELVES, &request.zone, &request.id, upload, Some(attempt)).await;
+        let actor = acme_actor(&request.zone);
+        let stored = self.uploads.complete(&actor, &request.zone, &request.id, upload, Some(attempt)).await;
         stored.map(drop).map_err(|problem| format!("The CA's certificate was not stored. {}", problem.detail()))
     }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+pub use cinnabar_key_storage::audit::AuditConfig;
 pub use cinnabar_key_storage::remote::IssuerSocket;
 use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::telemetry::LogConfig;
@@ -62,6 +63,9 @@ pub struct AuthorityConfig {
     /// The CA from which customers can get certificates automatically; if left out, there is none.
     #[serde(default)]
     pub acme: Option<AcmeConfig>,
+    /// Budgets and segments of the audit log.
+    #[serde(default)]
+    pub audit: AuditConfig,
     /// Format and content of the log on standard error.
     #[serde(default)]
     pub log: LogConfig,

@@ -2,8 +2,8 @@
 
 use cinnabar_authority_api::http::{RotationView, Share};
 use cinnabar_authority_api::{Generation, Kind, RecordError};
-use cinnabar_key_storage::metrics::describe_system_keys;
 pub use cinnabar_key_storage::metrics::system_keys;
+use cinnabar_key_storage::metrics::{audit_refused, describe_system_keys};
 use metrics::{Counter, counter, gauge};
 
 cinnabar_runtime::metric_names! {
@@ -112,6 +112,9 @@ pub fn machine_call(call: &'static str, done: bool) -> Counter {
 pub fn describe() {
     describe_system_keys();
     describe_names();
+    for limit in ["zone_budget", "machine_budget", "reserve"] {
+        audit_refused(limit).increment(0);
+    }
     rotation(None, None);
     ca_change(None);
     policy_keys_opened().increment(0);

@@ -11,13 +11,18 @@
 //! [`Audit::recover`] as soon as there is room, or before the next entry. After a failed sync, the content of the disk
 //! is unknown, and the process must end. Entries that are written during a sync share the next one.
 //!
+//! The log is a chain of files, of which old ones can be archived (`segments.rs`). Zones and machines have budgets
+//! (`budgets.rs`).
+//!
 //! A line's hash covers the line and, through `previous`, all lines before it. Somebody who can write the file can
 //! still cut off its end or rewrite the whole file. Only an [`AuditHead`] that was kept elsewhere reveals that.
 //! Layout: `docs/formats.md#audit-log`.
 
 pub mod actions;
+mod budgets;
 mod ends;
 mod read;
+mod segments;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -26,16 +31,19 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use cinnabar_runtime::file::{PRIVATE, directory};
+use cinnabar_runtime::file::PRIVATE;
 use cinnabar_runtime::{Clock, ClusterId};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use self::budgets::{Account, Budgets};
+pub use self::budgets::{AuditConfig, zone_actor};
 use self::ends::{read_ends, read_range, set_aside};
 pub use self::read::{Action, Verified, read_actions, verify};
 use crate::limits::{AUDIT_LINES_MAX, AUDIT_READ_BYTES_MAX};
+use crate::problem::Problem;
 
 /// Name of the audit log in the data directory.
 pub const AUDIT_FILE: &str = "audit.log";
@@ -49,6 +57,9 @@ pub const SUBJECT_BYTES_MAX: usize = 1024;
 pub const DETAILS_MAX: usize = 32;
 /// Maximum size of all details of an entry in bytes; the longest one contains the names of a thousand machines.
 pub const DETAILS_BYTES_MAX: usize = 128 * 1024;
+
+/// The action of the first line of every segment but the first.
+pub const CONTINUE: &str = "continue in a new segment";
 
 const FORMAT: u8 = 1;
 const HASH_BYTES: usize = 32;
@@ -311,6 +322,14 @@ impl Line {
         }
     }
 
+    /// The head before the first line of a file.
+    fn predecessor(&self) -> AuditHead {
+        match blake3::Hash::from_hex(&self.previous) {
+            Ok(hash) if self.action == CONTINUE => AuditHead { seq: self.seq.saturating_sub(1), hash: hash.into() },
+            _ => AuditHead::NONE,
+        }
+    }
+
     fn follows(&self, previous: &AuditHead) -> Result<(), &'static str> {
         if previous.seq.checked_add(1) != Some(self.seq) {
             return Err("its number is out of sequence");
@@ -334,12 +353,18 @@ pub struct Audit {
     inner: Mutex<Inner>,
     /// Held during a sync. A thread that waits for it usually finds its own lines already synced.
     syncing: Mutex<()>,
+    budgets: Mutex<Budgets>,
     /// Called after a failed sync, to end the process.
     on_fatal: Option<fn(&AuditError)>,
 }
 
 struct Inner {
+    /// The open segment.
     file: Arc<File>,
+    /// Number of its first line.
+    first: u64,
+    /// Its size in bytes when it last could not be closed; 0 if this never happened.
+    postponed: u64,
     /// End of the written lines; the next line goes there.
     written: End,
     /// End of the lines that are certainly on disk.
@@ -377,17 +402,20 @@ impl Audit {
             .open(path)
             .map_err(failed)?;
         match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(AuditError::Locked { path: path.to_owned() }),
+            Ok(()) if segments::is_named(&file, path).map_err(failed)? => {}
+            // The first case: another process has just closed this segment.
+            Ok(()) | Err(TryLockError::WouldBlock) => return Err(AuditError::Locked { path: path.to_owned() }),
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
         let bytes = file.metadata().map_err(failed)?.len();
-        let (length, head) = read_ends(path, &file, bytes, cluster)?;
+        let (first, End { length, head }) = read_ends(path, &file, bytes, cluster)?;
+        segments::clean(path, &file, first).map_err(failed)?;
         let aside = set_aside(path, &file, length..bytes, head.seq + 1).map_err(failed)?;
         let (file, end) = (Arc::new(file), End { length, head });
-        let inner = Mutex::new(Inner { file, written: end, synced: end, failed_syncs: 0, failing: None });
+        let inner = Inner { file, first, postponed: 0, written: end, synced: end, failed_syncs: 0, failing: None };
+        let (inner, syncing, budgets) = (Mutex::new(inner), Mutex::default(), Mutex::default());
         let (path, cluster) = (path.to_owned(), cluster.clone());
-        let audit = Self { path, cluster, clock, inner, syncing: Mutex::default(), on_fatal: None };
+        let audit = Self { path, cluster, clock, inner, syncing, budgets, on_fatal: None };
         let (torn, mut details) = ((bytes - length).to_string(), Vec::new());
         if bytes > length {
             details.push(("torn_bytes", torn.as_str()));
@@ -408,6 +436,24 @@ impl Audit {
         Self { on_fatal: Some(on_fatal), ..self }
     }
 
+    /// Replaces the default settings.
+    pub fn configure(&self, conf: AuditConfig) {
+        self.budgets.lock().conf = conf;
+    }
+
+    /// Free space of the log's disk in bytes. If it is unknown, the next write decides.
+    fn free_bytes(&self) -> u64 {
+        let file = self.inner.lock().file.clone();
+        rustix::fs::fstatvfs(&*file).map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
+    }
+
+    /// Checks the budget of an actor, and the reserve. Blocks.
+    fn admit(&self, actor: &str, action: &str) -> Result<(), Problem> {
+        let Some(account) = Account::of(actor) else { return Ok(()) };
+        let free = self.free_bytes();
+        self.budgets.lock().admit(&account, action, free, self.clock.unix_ms())
+    }
+
     /// Appends an entry, as one line or several consecutive ones. When it returns, the whole entry is on disk, and the
     /// caller may perform the action. Blocks until the disk has finished.
     ///
@@ -416,7 +462,50 @@ impl Audit {
     /// end the process.
     pub fn append(&self, entry: &Entry<'_>) -> Result<AuditHead, AuditError> {
         entry.check()?;
+        self.roll()?;
         self.write_entries(Some(entry))
+    }
+
+    /// Closes the open segment if it is full. If that fails, as on a full disk, the segment grows by its size again.
+    fn roll(&self) -> Result<(), AuditError> {
+        let size = self.budgets.lock().conf.segment_size.0;
+        let is_due =
+            |inner: &Inner| inner.failing.is_none() && inner.written.length >= inner.postponed.saturating_add(size);
+        if !is_due(&self.inner.lock()) {
+            return Ok(());
+        }
+        let _turn = self.syncing.lock();
+        let mut inner = self.inner.lock();
+        if !is_due(&inner) {
+            return Ok(());
+        }
+        let synced = inner.file.sync_data();
+        synced.map_err(|source| self.fail(&mut inner, source))?;
+        inner.synced = inner.written;
+        let entry = Entry { actor: OURSELVES, action: CONTINUE, subject: self.cluster.as_str(), details: &[] };
+        let (line, head) = Line::new(&entry, self.clock.unix_ms(), &inner.written.head).encode()?;
+        match segments::roll(&self.path, inner.first, &line) {
+            Ok(file) => {
+                let end = End { length: line.len() as u64, head };
+                *inner = Inner {
+                    file: Arc::new(file),
+                    first: head.seq,
+                    postponed: 0,
+                    written: end,
+                    synced: end,
+                    failing: None,
+                    failed_syncs: inner.failed_syncs,
+                };
+                segments::sync_directory(&self.path).map_err(|source| self.fail(&mut inner, source))
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot close a segment of the audit log: it continues in the same file");
+                inner.postponed = inner.written.length;
+                // Otherwise the next start removes the remains.
+                let _ = segments::clean(&self.path, &inner.file, inner.first);
+                Ok(())
+            }
+        }
     }
 
     /// Writes an entry; after a failed write, first the one that reports the failure.
@@ -445,10 +534,13 @@ impl Audit {
         self.write(&mut inner, &lines, head)?;
         let failed_syncs = inner.failed_syncs;
         drop(inner);
+        if let Some(account) = entry.and_then(|entry| Account::of(entry.actor)) {
+            self.budgets.lock().charge(account, lines.len() as u64, self.clock.unix_ms());
+        }
         self.sync(head, failed_syncs)
     }
 
-    /// The file.
+    /// The open segment.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -541,25 +633,25 @@ impl Audit {
         let inner = self.inner.lock();
         inner.file.set_len(inner.written.length)?;
         inner.file.sync_all()?;
-        File::open(directory(&self.path))?.sync_all()
+        segments::sync_directory(&self.path)
     }
 
     /// The newest lines on disk, the newest first: [`AUDIT_LINES_MAX`] at most, and fewer if they are long.
     ///
-    /// Invariant: the work does not depend on the size of the log. Every returned line is on the chain that ends with
+    /// Invariant: the bytes read do not depend on the size of the log. Every line is on the chain that ends with
     /// the head in memory, so a change to the file is found.
     ///
     /// # Errors
     /// [`AuditError::File`], [`AuditError::Damaged`].
     pub fn newest(&self) -> Result<Vec<AuditLine>, AuditError> {
-        let (file, end) = {
+        let (file, first, end) = {
             let inner = self.inner.lock();
-            (inner.file.clone(), inner.synced)
+            (inner.file.clone(), inner.first, inner.synced)
         };
-        let start = end.length.saturating_sub(AUDIT_READ_BYTES_MAX);
-        let bytes = read_range(&file, start..end.length);
+        let bytes = self.last_bytes(&file, first, end.length);
         let bytes = bytes.map_err(|source| AuditError::File { path: self.path.clone(), source })?;
-        let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').skip(usize::from(start > 0)).collect();
+        let is_cut = bytes.len() as u64 == AUDIT_READ_BYTES_MAX;
+        let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').skip(usize::from(is_cut)).collect();
         // Nothing follows the last line end.
         lines.pop();
         let (mut newest, mut expected) = (Vec::new(), hex::encode(end.head.hash));
@@ -573,6 +665,18 @@ impl Audit {
             newest.push(AuditLine { seq, time_ms, actor, action, subject, details });
         }
         Ok(newest)
+    }
+
+    /// The last [`AUDIT_READ_BYTES_MAX`] of the open segment up to `length`, and of the closed ones that are there.
+    fn last_bytes(&self, open: &File, first: u64, length: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = read_range(open, length.saturating_sub(AUDIT_READ_BYTES_MAX)..length)?;
+        let mut closed = segments::before(&self.path, first)?;
+        while let (Some(path), left @ 1..) = (closed.pop(), AUDIT_READ_BYTES_MAX - bytes.len() as u64) {
+            let file = File::open(path)?;
+            let length = file.metadata()?.len();
+            bytes = [read_range(&file, length.saturating_sub(left)..length)?, bytes].concat();
+        }
+        Ok(bytes)
     }
 }
 

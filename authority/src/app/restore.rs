@@ -14,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_authority_api::http::{StoreTaken, WrittenBack};
-use cinnabar_authority_api::records::{Client as KeylessClient, History, TokenScope};
+use cinnabar_authority_api::records::{Client as KeylessClient, History, Token};
 use cinnabar_authority_api::{CertId, RecordKey};
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
 use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::timestamp::rfc3339;
 use tokio::sync::{Mutex, watch};
 
 use crate::app::App;
@@ -87,6 +88,7 @@ impl Restore {
         let (history, written_back) = match known {
             Some(history) => (history, WrittenBack::default()),
             None => {
+                check_segments(&actions)?;
                 let keys = &self.app.issuer.keys;
                 keys.refresh().await;
                 let here = keys.state()?.here;
@@ -166,12 +168,8 @@ impl Restore {
         let ended: Vec<CertId> = {
             let record_index = record_index.read();
             // An enrolment token may have been used after the backup.
-            let is_over = |id: &CertId, scope: &TokenScope| actions.ended.contains(id) || scope.machine().is_some();
-            record_index
-                .tokens()
-                .filter(|token| is_over(&token.id, &token.scope))
-                .map(|token| token.id.clone())
-                .collect()
+            let is_over = |token: &&Token| actions.has_ended(&record_index, token) || token.scope.machine().is_some();
+            record_index.tokens().filter(is_over).map(|token| token.id.clone()).collect()
         };
         self.put(&ended, TOKENS_AT_ONCE, |record_index, plan, id| tokens::end(plan, record_index, id)).await?;
         let removed = actions.removed_clients(&record_index.read());
@@ -359,6 +357,14 @@ impl Restore {
         client.publish_history(&signed).await.map_err(|error| refused("the new history", &error))?;
         Ok(())
     }
+}
+
+/// Refuses a log that may lack revocations which the backup lacks too.
+fn check_segments(actions: &Actions) -> Result<(), Problem> {
+    let Some(time_ms) = actions.missing_before_ms else { return Ok(()) };
+    let detail = format!("The audit log begins at {}, too late for this backup.", rfc3339(time_ms / 1_000));
+    Err(Problem::new(Code::Conflict, detail)
+        .hint("Copy the archived segments back into the authority's `data_dir`; then run the command again."))
 }
 
 /// Refuses to sign a history that voters and replicas would not accept yet. A signature cannot be withdrawn.

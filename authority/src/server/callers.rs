@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, header};
 use cinnabar_authority_api::ZoneId;
 use cinnabar_runtime::{NodeName, PeerInfo, Source};
 
+use crate::audit::zone_actor;
 use crate::customers::tokens::{Provisioner, TokenMaker};
 use crate::customers::zones::{TokenOwner, ZoneCaller, Zones};
 
@@ -92,7 +93,7 @@ impl Caller {
     pub fn actor(&self) -> String {
         match self {
             Self::Anonymous => "nobody".to_owned(),
-            Self::Zone(token) => format!("zone {} by token {}", token.zone, token.token),
+            Self::Zone(token) => zone_actor(&token.zone, &format!("token {}", token.token)),
             Self::Program(name) => format!("operator {name}"),
             Self::Operator(certificate) => certificate.actor(),
             Self::Provisioner(provisioner) => provisioner.certificate.actor(),

@@ -18,7 +18,7 @@ use cinnabar_key_storage::calls::Pairs;
 use cinnabar_runtime::timestamp::rfc3339;
 
 use super::generations::Switch;
-use crate::audit::{Action, AuditError, read_actions};
+use crate::audit::{Action, AuditError, CONTINUE, read_actions};
 use crate::machines::issue::read_issued;
 use crate::records::record_index::RecordIndex;
 
@@ -53,6 +53,9 @@ pub struct Actions {
     until_ms: u64,
     /// The newest time in the log, in milliseconds since 1970.
     pub newest_ms: u64,
+    /// The beginning of the oldest segment, in milliseconds since 1970, if removed ones may have actions that are newer
+    /// than the backup.
+    pub missing_before_ms: Option<u64>,
     /// Machines that were ever revoked.
     pub revoked: BTreeMap<MachineId, Revoked>,
     /// The last key that a machine enrolled with, if that was after the backup.
@@ -71,6 +74,8 @@ pub struct Actions {
     pub stored: Vec<Action>,
     /// Time of the last removal of each Keyless client, in milliseconds since 1970.
     removals: BTreeMap<CertId, u64>,
+    /// Time of the last removal of each zone, in milliseconds since 1970.
+    removed_zones: HashMap<ZoneId, u64>,
     /// Tokens of each zone.
     made: HashMap<ZoneId, Vec<CertId>>,
     /// The last change of each subject after the backup.
@@ -89,8 +94,11 @@ impl Actions {
     }
 
     fn take(&mut self, action: Action) {
-        self.newest_ms = self.newest_ms.max(action.time_ms);
         let is_new = action.time_ms + UNDER_WAY_MS >= self.until_ms;
+        if self.newest_ms == 0 && is_new && action.action == CONTINUE {
+            self.missing_before_ms = Some(action.time_ms);
+        }
+        self.newest_ms = self.newest_ms.max(action.time_ms);
         let detail = |name: &str| action.details.get(name).map(String::as_str).unwrap_or_default();
         let machine = || action.subject.strip_prefix("machine/")?.parse::<MachineId>().ok();
         let token = || action.subject.strip_prefix("token/")?.parse::<CertId>().ok();
@@ -136,6 +144,7 @@ impl Actions {
             }
             "remove zone" => {
                 let zone = action.subject.strip_prefix("zone/").and_then(|zone| zone.parse::<ZoneId>().ok());
+                self.removed_zones.extend(zone.clone().map(|zone| (zone, action.time_ms)));
                 for token in zone.and_then(|zone| self.made.remove(&zone)).into_iter().flatten() {
                     self.changes.remove(&RecordKey::Token(token.clone()).to_string());
                     self.ended.insert(token);
@@ -187,6 +196,13 @@ impl Actions {
     /// The newest switch of generations.
     pub fn switch(&self) -> Option<&Switch> {
         self.switches.values().next_back()
+    }
+
+    /// Was this token of the store ended? The line that created it may be in a segment that was removed.
+    pub fn has_ended(&self, record_index: &RecordIndex, token: &Token) -> bool {
+        let made_ms = record_index.standing(&RecordKey::Token(token.id.clone())).time_ms;
+        let is_removed = |zone: &ZoneId| self.removed_zones.get(zone).is_some_and(|removed_ms| made_ms < *removed_ms);
+        self.ended.contains(&token.id) || matches!(&token.scope, TokenScope::Zone(zone) if is_removed(zone))
     }
 
     /// The Keyless clients of the store that were removed after their records were signed.

@@ -17,7 +17,7 @@ use crate::problem::{Code, Problem, internal};
 /// it waits for the disk.
 ///
 /// # Errors
-/// `unavailable` if the line cannot be written.
+/// `unavailable` if the line cannot be written; `quota` if the actor has spent its budget.
 pub async fn record_action(
     audit: &Arc<Audit>,
     actor: &str,
@@ -28,25 +28,49 @@ pub async fn record_action(
     let (audit, actor, subject) = (audit.clone(), actor.to_owned(), subject.to_string());
     let details: Vec<(&'static str, String)> = details.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
     let appended = blocking(move || {
+        audit.admit(&actor, action)?;
         let details: Vec<(&'static str, &str)> = details.iter().map(|(name, text)| (*name, text.as_str())).collect();
-        audit.append(&Entry { actor: &actor, action, subject: &subject, details: &details })
+        let appended = audit.append(&Entry { actor: &actor, action, subject: &subject, details: &details });
+        appended.map(drop).map_err(|error| {
+            tracing::error!(%error, "cannot write the audit log: request refused");
+            Problem::new(Code::Unavailable, "The audit log cannot be written, so nothing was changed.")
+                .hint("An operator must free space on the authority's disk; then try again.")
+        })
     });
-    let appended = appended.await.map_err(|error| internal("the audit log", &error))?;
-    appended.map(drop).map_err(|error| {
-        tracing::error!(%error, "cannot write the audit log: request refused");
-        Problem::new(Code::Unavailable, "The audit log cannot be written, so nothing was changed.")
-            .hint("An operator must free space on the authority's disk; then try again.")
-    })
+    appended.await.map_err(|error| internal("the audit log", &error))?
+}
+
+/// As [`record_action`], for an action whose details may be long. If a trial of the action has ended with a `refusal`,
+/// writes one short line about that instead.
+///
+/// # Errors
+/// As [`record_action`]; the refusal.
+pub async fn record_unless_refused(
+    audit: &Arc<Audit>,
+    actor: &str,
+    action: &'static str,
+    subject: &(dyn Display + Sync),
+    details: &[(&'static str, &str)],
+    refusal: Option<Problem>,
+) -> Result<(), Problem> {
+    let Some(problem) = refusal else { return record_action(audit, actor, action, subject, details).await };
+    let details = [("request", action), ("problem", problem.code_str())];
+    record_action(audit, actor, "refuse request", subject, &details).await?;
+    Err(problem)
 }
 
 /// Interval between attempts to write to an audit log that failed.
 const RESUME_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Continues the audit log automatically once its disk has room again. Runs until it is dropped.
+/// Continues the audit log automatically once its disk has room again, and sets its gauges. Runs until it is dropped.
 pub async fn resume(audit: Arc<Audit>) {
     loop {
         let failing = audit.failing();
-        metrics::audit_log(failing.is_some());
+        let (reserve, share) = {
+            let mut budgets = audit.budgets.lock();
+            (budgets.conf.reserve.0, budgets.highest_share(audit.clock.unix_ms()))
+        };
+        metrics::audit_log(failing.is_some(), audit.free_bytes().saturating_sub(reserve), share);
         if failing.is_some() {
             let audit = audit.clone();
             if let Ok(Ok(())) = blocking(move || audit.recover()).await {

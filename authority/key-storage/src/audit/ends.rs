@@ -12,7 +12,7 @@ use std::path::Path;
 use cinnabar_runtime::ClusterId;
 use cinnabar_runtime::file::{PRIVATE, write_synced};
 
-use super::{AuditError, AuditHead, BEGIN, LINE_BYTES_MAX, LINE_START, Line};
+use super::{AuditError, AuditHead, BEGIN, CONTINUE, End, LINE_BYTES_MAX, LINE_START, Line};
 
 /// Number of bytes at the end that are checked: more than twice the size of the largest entry.
 pub(super) const TAIL_BYTES: u64 = 4 * 1024 * 1024;
@@ -25,13 +25,8 @@ pub(super) fn is_torn(rest: &[u8]) -> bool {
     rest.contains(&0) || rest.len() < LINE_BYTES_MAX
 }
 
-/// The size of the complete lines in bytes, and the last of them.
-pub(super) fn read_ends(
-    path: &Path,
-    file: &File,
-    bytes: u64,
-    cluster: &ClusterId,
-) -> Result<(u64, AuditHead), AuditError> {
+/// The number of the first line, and the end of the complete lines.
+pub(super) fn read_ends(path: &Path, file: &File, bytes: u64, cluster: &ClusterId) -> Result<(u64, End), AuditError> {
     let failed = |source| AuditError::File { path: path.to_owned(), source };
     let damaged = |line, problem| AuditError::Damaged { path: path.to_owned(), line, problem };
     let first = read_range(file, 0..bytes.min(LINE_BYTES_MAX as u64)).map_err(failed)?;
@@ -40,11 +35,12 @@ pub(super) fn read_ends(
         // acknowledged. Only a possible beginning of our own log is overwritten, because the path may be a mistake.
         let ours = first.iter().all(|byte| *byte == 0) || first.iter().zip(LINE_START).all(|(a, b)| a == b);
         let begun = ours && bytes < LINE_BYTES_MAX as u64;
-        return if begun { Ok((0, AuditHead::NONE)) } else { Err(damaged(1, "not an audit log")) };
+        let empty = End { length: 0, head: AuditHead::NONE };
+        return if begun { Ok((1, empty)) } else { Err(damaged(1, "not an audit log")) };
     };
     let (begin, _) = Line::read(&first[..end]).map_err(|problem| damaged(1, problem))?;
-    begin.follows(&AuditHead::NONE).map_err(|problem| damaged(1, problem))?;
-    if begin.action != BEGIN || begin.subject != cluster.as_str() {
+    begin.follows(&begin.predecessor()).map_err(|problem| damaged(1, problem))?;
+    if ![BEGIN, CONTINUE].contains(&begin.action.as_str()) || begin.subject != cluster.as_str() {
         let (expected, actual) = (cluster.clone(), begin.subject);
         return Err(AuditError::ForeignCluster { path: path.to_owned(), expected, actual });
     }
@@ -52,7 +48,7 @@ pub(super) fn read_ends(
     let start = bytes.saturating_sub(TAIL_BYTES);
     let tail = read_range(file, start..bytes).map_err(failed)?;
     let line_end = |at: usize| tail[at..].iter().position(|byte| *byte == b'\n').map(|length| at + length);
-    let (mut at, mut last, mut time_ms) = (0, Some(AuditHead::NONE), begin.time_ms);
+    let (mut at, mut last, mut time_ms) = (0, Some(begin.predecessor()), begin.time_ms);
     if start > 0 {
         // The end of a line that starts before this part.
         let end = line_end(0).filter(|end| !tail[..*end].contains(&0));
@@ -78,7 +74,7 @@ pub(super) fn read_ends(
         return Err(damaged(0, "the last line is too long"));
     }
     let last = last.ok_or_else(|| damaged(0, "no whole line at the end"))?;
-    Ok((start + at as u64, last))
+    Ok((begin.seq, End { length: start + at as u64, head: last }))
 }
 
 pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {

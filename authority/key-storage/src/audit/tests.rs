@@ -49,7 +49,7 @@ fn entries_survive_a_reopen_and_the_log_continues() {
     assert_eq!(audit.head(), head);
     let next = audit.append(&entry("machine é", &[("zone", "a"), ("name", "b")])).unwrap();
     assert_eq!(next.seq, 5);
-    let expected = Verified { cluster: "prod".to_owned(), head: next, cuts: 0, torn_bytes: 0 };
+    let expected = Verified { cluster: "prod".to_owned(), first: 1, head: next, cuts: 0, torn_bytes: 0 };
     assert_eq!(verify(&path, Some(&head)).unwrap(), expected);
     let last = lines(&path).pop().unwrap();
     let last: Value = serde_json::from_slice(&last).unwrap();
@@ -467,4 +467,88 @@ fn a_failed_sync_refuses_every_entry_that_was_written_before_it() {
     exchange(&audit, good);
     assert_eq!(audit.append(&entry("x", &[])).unwrap().seq, 3, "after the line that says so");
     assert_eq!(verify(audit.path(), None).unwrap().head, audit.head());
+}
+
+/// Opens a log whose segments are closed after every `bytes`.
+fn open_segmented(path: &Path, bytes: u64) -> Audit {
+    let audit = open(path).unwrap();
+    audit.configure(AuditConfig { segment_size: cinnabar_runtime::config::Bytes(bytes), ..AuditConfig::default() });
+    audit
+}
+
+#[test]
+fn old_segments_can_be_archived_and_a_missing_one_in_the_middle_is_found() {
+    let (directory, archive) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let path = directory.path().join("audit.log");
+    let audit = open_segmented(&path, 1);
+    let heads: Vec<_> = (0..4).map(|_| audit.append(&entry("x", &[])).unwrap()).collect();
+    let closed = segments::before(&path, u64::MAX).unwrap();
+    assert_eq!((closed.len(), heads[3].seq), (4, 9));
+    assert!(matches!(open(&path), Err(AuditError::Locked { .. })));
+    assert_eq!((verify(&path, Some(&heads[0])).unwrap().first, audit.newest().unwrap().len()), (1, 9));
+    let archived = |n: usize| archive.path().join(closed[n].file_name().unwrap());
+    fs::rename(&closed[1], archived(1)).unwrap();
+    assert!(matches!(verify(&path, None), Err(AuditError::Damaged { line: 2, .. })));
+    assert!(matches!(audit.newest(), Err(AuditError::Damaged { .. })));
+    fs::rename(&closed[0], archived(0)).unwrap();
+    // The archive ends with the head at which the rest begins.
+    assert_eq!(verify(&archived(1), None).unwrap().head, heads[0]);
+    let rest = verify(&path, Some(&heads[0])).unwrap();
+    assert_eq!((rest.first, rest.head, audit.newest().unwrap().len()), (4, heads[3], 6));
+    drop(audit);
+    assert_eq!(open(&path).unwrap().head(), heads[3]);
+}
+
+#[test]
+fn a_crash_or_an_error_while_a_segment_is_closed_loses_nothing() {
+    for has_link in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
+        let (next, closed) = (path.with_extension("log.next"), path.with_extension(format!("log.{:020}", 1)));
+        let head = log(&path, 3);
+        fs::write(&next, "{").unwrap();
+        if has_link {
+            fs::hard_link(&path, &closed).unwrap();
+        }
+        assert_eq!(verify(&path, None).unwrap().head, head);
+        let audit = open_segmented(&path, 1);
+        assert!(!next.exists() && !closed.exists());
+        // No file can be created under this name.
+        fs::create_dir(&next).unwrap();
+        assert_eq!(audit.append(&entry("x", &[])).unwrap().seq, 4);
+        fs::remove_dir(&next).unwrap();
+        let head = audit.append(&entry("x", &[])).unwrap();
+        assert_eq!((head.seq, lines(&closed).len(), verify(&path, None).unwrap().head), (6, 4, head));
+    }
+}
+
+#[test]
+fn concurrent_entries_stay_chained_across_segments() {
+    let directory = tempfile::tempdir().unwrap();
+    let audit = open_segmented(&directory.path().join("audit.log"), 1_000);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                for _ in 0..4 {
+                    audit.append(&entry("x", &[])).unwrap();
+                }
+            });
+        }
+    });
+    let mut count = 0;
+    read_actions(audit.path(), |action| count += usize::from(action.subject == "x")).unwrap();
+    assert_eq!(count, 16);
+}
+
+#[test]
+fn a_machine_has_one_budget_under_both_of_its_names_and_may_use_the_reserve() {
+    let directory = tempfile::tempdir().unwrap();
+    let audit = open(&directory.path().join("audit.log")).unwrap();
+    let [machine_budget, reserve] = [1, u64::MAX].map(cinnabar_runtime::config::Bytes);
+    audit.configure(AuditConfig { machine_budget, reserve, ..AuditConfig::default() });
+    audit.append(&Entry { actor: "spiffe://prod/edge/fra-1", ..entry("x", &[]) }).unwrap();
+    assert!(audit.admit("machine fra-1", "issue machine keys").is_err());
+    for actor in ["machine fra-2", "authority", "operator eve"] {
+        audit.admit(actor, "issue machine keys").unwrap();
+    }
 }

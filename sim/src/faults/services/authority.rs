@@ -9,7 +9,7 @@ use cinnabar_abe::seal::{OperatorSecretKey, PassphraseCost, Recipient};
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority::app::{App, Build};
 use cinnabar_authority::audit::AUDIT_FILE;
-use cinnabar_authority::config::{AuthorityConfig, IssuerSocket};
+use cinnabar_authority::config::{AuditConfig, AuthorityConfig, IssuerSocket};
 use cinnabar_authority::process::serve;
 use cinnabar_authority_api::records::{FORMAT, Mode};
 use cinnabar_issuer::config::IssuerConfig;
@@ -112,6 +112,13 @@ impl Authority {
             ),
             webhook: None,
             acme: None,
+            // The log is on the real disk, whose free space must not decide a history. Small segments make kills
+            // meet several of them.
+            audit: AuditConfig {
+                reserve: cinnabar_runtime::config::Bytes(0),
+                segment_size: cinnabar_runtime::config::Bytes(8 * 1024),
+                ..AuditConfig::default()
+            },
             log: LogConfig::default(),
         };
         let operator = std::str::from_utf8(operator.to_text().expose())?.to_owned();

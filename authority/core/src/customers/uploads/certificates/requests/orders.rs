@@ -14,6 +14,7 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
 use super::{Draft, is_unusable, joined, rest_on_cert};
 use crate::audit::actions::record_action;
+use crate::audit::zone_actor;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::revocation::{RISK, RevokedKeys, Waiver};
 use crate::customers::uploads::certificates::key_servers;
@@ -105,6 +106,11 @@ fn is_free(order: &Order, now_ms: u64) -> bool {
     order.next_ms <= now_ms || order.next_ms > now_ms + 2 * ACME_RETRY_MS_MAX
 }
 
+/// The actor of a zone's ACME work in the audit log. The zone's budget pays for it.
+pub fn acme_actor(zone: &ZoneId) -> String {
+    zone_actor(zone, "ACME")
+}
+
 impl Uploads {
     /// The standing order of a request or a certificate.
     pub fn order_of(&self, zone: &ZoneId, id: &CertId) -> Option<OrderView> {
@@ -170,7 +176,7 @@ impl Uploads {
     pub async fn begin_attempt(&self, zone: &ZoneId, id: &CertId, pause_ms: u64) -> Result<Option<Attempt>, Problem> {
         self.publisher.guard().check()?;
         let key = RecordKey::Order(zone.clone(), id.clone());
-        record_action(&self.audit, OURSELVES, "order certificate", &key, &[]).await?;
+        record_action(&self.audit, &acme_actor(zone), "order certificate", &key, &[]).await?;
         let written = self.publisher.transact(|record_index| {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
             let is_due = |order: &&Order| {
@@ -219,7 +225,7 @@ impl Uploads {
             if *is_requested { Ok(()) } else { rest_on_cert(record_index, plan, zone, id) }
         };
         let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true, waiver: Waiver::None };
-        Ok(self.put_request(OURSELVES, &self.zone(zone)?, draft, &addition).await?.0)
+        Ok(self.put_request(&acme_actor(zone), &self.zone(zone)?, draft, &addition).await?.0)
     }
 
     /// Asks the store whether an attempt may still get a certificate for these names. All zones share one account, so
@@ -268,7 +274,9 @@ impl Uploads {
     ) -> Result<u64, Problem> {
         let names: Vec<Hostname> = challenges.iter().map(|challenge| challenge.hostname.clone()).collect();
         let key = RecordKey::Order(zone.clone(), id.clone());
-        record_action(&self.audit, OURSELVES, "publish challenges", &key, &[("names", &joined(&names))]).await?;
+        // A revocation is the authority's own work, which no budget stops.
+        let actor = attempt.map_or_else(|| OURSELVES.to_owned(), |_| acme_actor(zone));
+        record_action(&self.audit, &actor, "publish challenges", &key, &[("names", &joined(&names))]).await?;
         let written = self.publisher.transact(|record_index| {
             let (mut plan, now_ms) = (Plan::new(), self.env.clock.unix_ms());
             if let Some(attempt) = attempt {
@@ -303,7 +311,8 @@ impl Uploads {
         // The text may come from the CA.
         let visible = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
         let problem: String = failure.unwrap_or_default().chars().map(visible).take(REASON_BYTES_MAX).collect();
-        record_action(&self.audit, OURSELVES, "end attempt", &attempt.order.key(), &[("problem", &problem)]).await?;
+        let actor = acme_actor(&attempt.order.zone);
+        record_action(&self.audit, &actor, "end attempt", &attempt.order.key(), &[("problem", &problem)]).await?;
         let written = self.publisher.transact(|record_index| {
             let mut plan = Plan::new();
             for ours in
