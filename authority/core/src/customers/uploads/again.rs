@@ -13,7 +13,8 @@ use cinnabar_authority_api::records::Zone;
 use super::Uploads;
 use crate::customers::policies::{Decision, PolicyKey};
 use crate::problem::{Code, Problem};
-use crate::records::publisher::PublishError;
+use crate::records::publisher::{Plan, PublishError};
+use crate::records::record_index::RecordIndex;
 
 /// Pause that lets another process's changes arrive, from the second attempt on.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -24,6 +25,11 @@ pub(super) enum Unwritten {
     Outdated,
     /// The change is refused; a retry does not help.
     Refused(Problem),
+}
+
+/// The problem of a trial, unless it succeeded or may succeed when it is planned again.
+pub(super) fn refusal<T>(trial: Result<T, Unwritten>) -> Option<Problem> {
+    if let Err(Unwritten::Refused(problem)) = trial { Some(problem) } else { None }
 }
 
 impl From<Problem> for Unwritten {
@@ -44,6 +50,18 @@ pub(super) fn contended() -> Problem {
 }
 
 impl Uploads {
+    /// Plans a change and writes it. A trial only plans it, and returns the log index 0.
+    pub(super) async fn write_or_try(
+        &self,
+        is_trial: bool,
+        mut plan: impl FnMut(&RecordIndex) -> Result<(Plan, ()), Unwritten>,
+    ) -> Result<((), u64), Unwritten> {
+        if is_trial {
+            return plan(&self.publisher.record_index().read()).map(|_| ((), 0));
+        }
+        self.publisher.transact(plan).await
+    }
+
     /// Decides about the same policy again.
     pub(super) async fn decide_again(
         self: &Arc<Self>,

@@ -27,10 +27,10 @@ use cinnabar_authority_api::{CertId, Hostname, PolicyKeyVersion, RecordKey, Zone
 
 use self::key_limits::LimitsCheck;
 use self::prewrapped::ProvenKey;
-use super::again::{Unwritten, contended, pause};
+use super::again::{Unwritten, contended, pause, refusal};
 use super::former::check_former;
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
-use crate::audit::actions::record_action;
+use crate::audit::actions::{record_action, record_unless_refused};
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::revocation::Waiver;
@@ -262,10 +262,11 @@ impl Uploads {
             let settings = format!("http2={} min_tls_version={}", tls.http2, tls.min_tls_version);
             let (leaf, policy_id) = (former::logged_leaf(&fresh.chain[0]), decision.id.to_string());
             details.extend([("tls", &*settings), ("leaf", &*leaf), ("policy_id", &*policy_id)]);
-            record_action(&self.audit, actor, action, &fresh.key(), &details).await?;
             let (secret, prewrapped) = (checked.private_key_pkcs8.as_ref(), ready.prewrapped.as_ref());
             let (key_server, may_repeat) = (key_server.as_ref(), ready.may_repeat);
             let attached = Attached { secret, prewrapped, key_server, may_repeat, limits: &ready.limits };
+            let trial = self.publish(zone, &fresh, attached, key.as_ref(), old.as_ref(), true).await;
+            record_unless_refused(&self.audit, actor, action, &fresh.key(), &details, refusal(trial)).await?;
             index = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
@@ -292,7 +293,7 @@ impl Uploads {
         old: &mut Option<StoredCert>,
     ) -> Result<u64, Problem> {
         for n in 0..TRIES_MAX {
-            match self.publish(zone, fresh, attached, key.as_ref(), old.as_ref()).await {
+            match self.publish(zone, fresh, attached, key.as_ref(), old.as_ref(), false).await {
                 Ok(index) => return Ok(index),
                 Err(Unwritten::Refused(problem)) => return Err(problem),
                 Err(Unwritten::Outdated) => {}
@@ -332,9 +333,10 @@ impl Uploads {
         Attached { secret, prewrapped, key_server, may_repeat, limits }: Attached<'_>,
         key: Option<&PolicyKey>,
         old: Option<&StoredCert>,
+        is_trial: bool,
     ) -> Result<u64, Unwritten> {
         let (zone_key, cert_key) = (zone.key(), fresh.key());
-        let written = self.publisher.transact(|record_index| {
+        let written = self.write_or_try(is_trial, |record_index| {
             let mut plan = Plan::new();
             plan.rest_on(zone_key.clone());
             let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;

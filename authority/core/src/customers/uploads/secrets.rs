@@ -8,10 +8,10 @@ use cinnabar_authority_api::http::Deleted;
 use cinnabar_authority_api::records::{Content, Former, PolicyIdField, PolicyRef, Secret, Zone};
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
-use super::again::{Unwritten, contended, pause};
+use super::again::{Unwritten, contended, pause, refusal};
 use super::former::check_former;
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
-use crate::audit::actions::record_action;
+use crate::audit::actions::{record_action, record_unless_refused};
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::earlier_bounded;
 use crate::customers::policies::revocation::Waiver;
@@ -56,9 +56,10 @@ impl Uploads {
         };
         let policy_id = decision.id.to_string();
         let details = [("policy", &*decision.compiled.canonical), ("policy_id", &*policy_id)];
-        record_action(&self.audit, actor, "put secret", &fresh.key(), &details).await?;
+        let trial = self.publish_secret(&zone, &fresh, is_other, &secret, &key, true).await;
+        record_unless_refused(&self.audit, actor, "put secret", &fresh.key(), &details, refusal(trial)).await?;
         for n in 0..TRIES_MAX {
-            match self.publish_secret(&zone, &fresh, is_other, &secret, &key).await {
+            match self.publish_secret(&zone, &fresh, is_other, &secret, &key, false).await {
                 Ok(index) => {
                     accept(&self.publisher, &zone.id, &decision).await;
                     return Ok((decision, index));
@@ -80,8 +81,9 @@ impl Uploads {
         is_other: bool,
         secret: &SecretBytes,
         key: &PolicyKey,
+        is_trial: bool,
     ) -> Result<u64, Unwritten> {
-        let written = self.publisher.transact(|record_index| {
+        let written = self.write_or_try(is_trial, |record_index| {
             let mut plan = Plan::new();
             plan.rest_on(zone.key());
             let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;

@@ -23,12 +23,12 @@ use cinnabar_authority_api::{CertId, Hostname, Kind, PolicyKeyVersion, RecordKey
 
 use super::standing;
 use super::undo::may_be_known;
-use crate::audit::actions::record_action;
+use crate::audit::actions::{record_action, record_unless_refused};
 use crate::customers::accepted::accept;
 use crate::customers::policies::exposure::Exposure;
 use crate::customers::policies::revocation::Waiver;
-use crate::customers::policies::{Decision, shown};
-use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::policies::{Decision, PolicyKey, shown};
+use crate::customers::uploads::again::{Unwritten, contended, pause, refusal};
 use crate::customers::uploads::former::check_former;
 use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
 use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
@@ -185,23 +185,25 @@ impl Uploads {
         let (names, spki) = (joined(&fresh.hostnames), hex::encode(fresh.spki_sha256));
         let (policy, policy_id) = (&*decision.compiled.canonical, decision.id.to_string());
         let details = [("names", &*names), ("policy", policy), ("key", &*spki), ("policy_id", &*policy_id)];
-        record_action(&self.audit, actor, "make key pair", &fresh.key(), &details).await?;
+        let planned = |record_index: &RecordIndex, key: &PolicyKey| {
+            let mut plan = Plan::new();
+            plan.rest_on(zone.key());
+            let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
+            check_names(owner, &fresh.hostnames)?;
+            addition(record_index, owner, &mut plan)?;
+            let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
+            let policy = policy.ok_or(Unwritten::Outdated)?;
+            let mut record = CertRequest { policy: policy.reference(), ..fresh.clone() };
+            let context = record.context(&self.cluster);
+            record.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &context, &secret)?;
+            plan.put(record.clone());
+            check_ended(record_index, &plan, owner)?;
+            Ok::<_, Unwritten>((plan, record))
+        };
+        let refusal = refusal(planned(&self.publisher.record_index().read(), &key));
+        record_unless_refused(&self.audit, actor, "make key pair", &fresh.key(), &details, refusal).await?;
         for n in 0..TRIES_MAX {
-            let written = self.publisher.transact(|record_index| {
-                let mut plan = Plan::new();
-                plan.rest_on(zone.key());
-                let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
-                check_names(owner, &fresh.hostnames)?;
-                addition(record_index, owner, &mut plan)?;
-                let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
-                let policy = policy.ok_or(Unwritten::Outdated)?;
-                let mut record = CertRequest { policy: policy.reference(), ..fresh.clone() };
-                let context = record.context(&self.cluster);
-                record.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &context, &secret)?;
-                plan.put(record.clone());
-                check_ended(record_index, &plan, owner)?;
-                Ok::<_, Unwritten>((plan, record))
-            });
+            let written = self.publisher.transact(|record_index| planned(record_index, &key));
             match written.await {
                 Ok((record, index)) => return Ok((record, decision, index)),
                 Err(Unwritten::Refused(problem)) => return Err(problem),

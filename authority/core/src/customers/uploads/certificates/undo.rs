@@ -14,7 +14,7 @@ use cinnabar_authority_api::{CertId, Hostname, RecordKey, ZoneId};
 
 use super::key_limits::LimitsCheck;
 use super::{CheckedUpload, StoredCert, Upload, Uploads, check_earlier, check_room, standing};
-use crate::audit::actions::record_action;
+use crate::audit::actions::record_unless_refused;
 use crate::customers::expiry;
 use crate::customers::policies::comparison::Comparison;
 use crate::customers::policies::effective::OwnPolicy;
@@ -204,7 +204,9 @@ impl Uploads {
         let (mut cert, mut version) = self.copy(zone, id).await?;
         let names = cert.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("names", names.as_str()), ("key", &hex::encode(cert.spki_sha256))];
-        record_action(&self.audit, actor, "undo replacement", &key, &details).await?;
+        let refusal =
+            self.bring_back(&self.publisher.record_index().read(), cert.clone(), self.env.clock.unix_ms()).err();
+        record_unless_refused(&self.audit, actor, "undo replacement", &key, &details, refusal).await?;
         for n in 0..TRIES_MAX {
             let written = self.publisher.transact(|record_index| {
                 if record_index.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {

@@ -14,10 +14,10 @@ use cinnabar_authority_api::{CertId, RecordKey, ZoneId};
 
 use super::orders::{self, Attempt};
 use super::{is_unusable, joined};
-use crate::audit::actions::record_action;
+use crate::audit::actions::record_unless_refused;
 use crate::customers::policies::revocation::{RevokedKeys, Waiver};
 use crate::customers::policies::shown;
-use crate::customers::uploads::again::{Unwritten, contended, pause};
+use crate::customers::uploads::again::{Unwritten, contended, pause, refusal};
 use crate::customers::uploads::certificates::key_limits::LimitsCheck;
 use crate::customers::uploads::certificates::standing::{fresh, same};
 use crate::customers::uploads::certificates::{
@@ -147,10 +147,11 @@ impl Uploads {
                 let cert = Cert { created_ms, sent, tls, served_by: None, ..completion.cert };
                 (view_of(&cert, &ready.checked.leaf, 1, created_ms), 0)
             } else {
-                self.record_completion(actor, &completion, &ready.decision.compiled.canonical).await?;
                 let planned = |record_index: &RecordIndex| {
                     self.plan_completion(record_index, &completion, attempt).map(|plan| (plan, ()))
                 };
+                let refusal = refusal(planned(&self.publisher.record_index().read()));
+                self.record_completion(actor, &completion, &ready.decision.compiled.canonical, refusal).await?;
                 match self.publisher.transact(planned).await {
                     Ok(((), index)) => (self.get(&zone.id, id).await?, index),
                     Err(Unwritten::Refused(problem)) => return Err(problem),
@@ -166,7 +167,13 @@ impl Uploads {
         Err(contended())
     }
 
-    async fn record_completion(&self, actor: &str, completion: &Completion, policy: &str) -> Result<(), Problem> {
+    async fn record_completion(
+        &self,
+        actor: &str,
+        completion: &Completion,
+        policy: &str,
+        refusal: Option<Problem>,
+    ) -> Result<(), Problem> {
         let Completion { cert, old, .. } = completion;
         let action = if old.is_some() { "replace certificate" } else { "store certificate" };
         let (names, spki) = (joined(&cert.hostnames), hex::encode(cert.spki_sha256));
@@ -175,7 +182,7 @@ impl Uploads {
         let (leaf, policy_id) = (former::logged_leaf(&cert.chain[0]), cert.policy.id.0.to_string());
         let mut details = vec![("names", &*names), ("policy", policy), ("served_by", &*served_by), ("key", &*spki)];
         details.extend([("tls", &*tls), ("leaf", &*leaf), ("policy_id", &*policy_id)]);
-        record_action(&self.audit, actor, action, &cert.key(), &details).await
+        record_unless_refused(&self.audit, actor, action, &cert.key(), &details, refusal).await
     }
 
     fn plan_completion(
