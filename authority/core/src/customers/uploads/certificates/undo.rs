@@ -204,17 +204,19 @@ impl Uploads {
         let (mut cert, mut version) = self.copy(zone, id).await?;
         let names = cert.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
         let details = [("names", names.as_str()), ("key", &hex::encode(cert.spki_sha256))];
-        let refusal =
-            self.bring_back(&self.publisher.record_index().read(), cert.clone(), self.env.clock.unix_ms()).err();
+        let planned = |record_index: &RecordIndex, cert: &Cert| {
+            let mut plan = self.bring_back(record_index, cert.clone(), &limits, self.env.clock.unix_ms())?;
+            RevokedKeys::of(record_index).check_return(&mut plan, cert, acknowledge)?;
+            Ok::<_, Problem>((plan, ()))
+        };
+        let refusal = planned(&self.publisher.record_index().read(), &cert).err();
         record_unless_refused(&self.audit, actor, "undo replacement", &key, &details, refusal).await?;
         for n in 0..TRIES_MAX {
             let written = self.publisher.transact(|record_index| {
                 if record_index.standing(&RecordKey::Undo(zone.clone(), id.clone())).version != version {
                     return Err(Unwritten::Outdated);
                 }
-                let mut plan = self.bring_back(record_index, cert.clone(), &limits, self.env.clock.unix_ms())?;
-                RevokedKeys::of(record_index).check_return(&mut plan, &cert, acknowledge)?;
-                Ok((plan, ()))
+                planned(record_index, &cert).map_err(Unwritten::Refused)
             });
             match written.await {
                 Ok((_, index)) => return Ok(Undone { certificate: self.get(zone, id).await?, index }),
