@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use cinnabar_abe::Policy;
 use cinnabar_abe::signature::SIGNATURE_BYTES;
 use cinnabar_authority_api::enrolment::EnrolmentToken;
-use cinnabar_authority_api::records::{FORMAT, PolicyIdField, PolicyRef, TokenScope};
+use cinnabar_authority_api::records::{FORMAT, FORMAT_OLDEST, PolicyIdField, PolicyRef, TokenScope};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
 use cinnabar_authority_core::customers::tokens::mint;
 use cinnabar_key_storage::calls::{CaAction, Call, VERSION};
@@ -32,7 +32,8 @@ fn directory() -> PathBuf {
 /// The golden records of every format, without their signatures.
 fn records() -> Vec<Vec<u8>> {
     let golden = directory().join("api/testdata/records");
-    let files = (1..=FORMAT).flat_map(|format| fs::read_dir(golden.join(format.to_string())).expect("golden records"));
+    let files = (FORMAT_OLDEST..=FORMAT)
+        .flat_map(|format| fs::read_dir(golden.join(format.to_string())).expect("golden records"));
     let mut seeds = Vec::new();
     for file in files {
         let path = file.expect("a file").path();

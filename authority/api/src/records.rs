@@ -64,7 +64,9 @@ use crate::limits::RECORD_BYTES_MAX;
 
 /// Newest format of records that this build reads: their first byte. Formats count from 1. The authority writes a new
 /// one only once every machine reads it, so a build that brings one can still write the format before.
-pub const FORMAT: u8 = 1;
+pub const FORMAT: u8 = 2;
+/// Oldest format of records that this build reads and writes.
+pub const FORMAT_OLDEST: u8 = 2;
 /// The domain of a record's signature.
 pub const DOMAIN: &str = "cinnabar record v1";
 

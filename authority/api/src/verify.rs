@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::{KeyError, Kind, RecordKey};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::records::{
-    Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, Former, Head,
-    History, KeyGroup, KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext, PolicyRecord,
-    Restriction, Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo, Zone,
+    Accepted, Body, CaChange, Cert, CertRequest, Challenge, Client, Content, DOMAIN, Enrolled, FORMAT, FORMAT_OLDEST,
+    Former, Head, History, KeyGroup, KeyServer, Machine, Maker, Minted, Narrowed, Order, PastIssued, PolicyCiphertext,
+    PolicyRecord, Restriction, Revoked, RevokedKey, Rotation, SchemaRecord, Secret, Signers, Sni, System, Token, Undo,
+    Zone,
 };
 
 /// The reason why a record is not used.
@@ -328,7 +329,7 @@ impl Verifier {
 
     /// The format to read bytes in: their own if it is known, else the newest that is, which then refuses them.
     fn format(&self, bytes: &[u8]) -> u8 {
-        bytes.first().copied().filter(|format| (1..=self.newest).contains(format)).unwrap_or(self.newest)
+        bytes.first().copied().filter(|format| (FORMAT_OLDEST..=self.newest).contains(format)).unwrap_or(self.newest)
     }
 
     /// Reads a record of whatever kind its key names, as [`Verifier::read`] does.

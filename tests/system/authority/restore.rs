@@ -61,6 +61,10 @@ fn waits_for_its_operator(fixture: &Fixture, us: &Customer) {
     assert_eq!(fixture.cluster.status("voter1").unwrap()["applied_index"], index, "nothing is written");
 }
 
+fn lost_names(taken: &serde_json::Value) -> Vec<&str> {
+    taken["lost"].as_array().unwrap().iter().filter_map(|lost| lost["names"].as_str()).collect()
+}
+
 #[test]
 fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     let mut fixture = Fixture::prepared(Cluster::running(1, 67));
@@ -100,13 +104,11 @@ fn a_restored_store_is_taken_by_an_operator_and_undoes_no_revocation() {
     assert_eq!(taken["written_back"]["revoked_machines"], json!(["ams-1"]), "{taken}");
     assert_eq!(taken["written_back"]["revoked_certificates"], json!(["operator/bob"]), "{taken}");
     assert_eq!(taken["written_back"]["enrolled_machines"], json!(["cdg-1", "fra-1"]), "{taken}");
-    let lost: Vec<&str> = taken["lost"].as_array().unwrap().iter().filter_map(|lost| lost["names"].as_str()).collect();
-    assert_eq!(lost, ["lost.shop.example"], "{taken}");
+    assert_eq!(lost_names(&taken), ["lost.shop.example"], "{taken}");
 
     let fra = &machines[0];
     let id = |text: &str| text.parse().unwrap();
-    let history: History = read(&fixture, fra, &RecordKey::History);
-    assert_eq!(Some(history.number), taken["number"].as_u64());
+    assert_eq!(Some(read::<History>(&fixture, fra, &RecordKey::History).number), taken["number"].as_u64());
     assert!(fixture.record("cluster/history").is_some(), "relays are told, too");
     assert_eq!(read::<Revoked>(&fixture, fra, &RecordKey::Revoked(id("ams-1"))).reason, "stolen");
     read::<Enrolled>(&fixture, fra, &RecordKey::Enrolled(id("cdg-1")));

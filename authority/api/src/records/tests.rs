@@ -115,7 +115,7 @@ fn signed_again(found: &Checked<Option<AnyContent>>) -> Bytes {
 
 #[test]
 fn every_kind_has_a_golden_file_that_is_read_and_written_alike() {
-    check_every_kind(&testdata("records/1"), 1);
+    check_every_kind(&testdata("records/2"), 2);
 }
 
 fn check_every_kind(directory: &Path, format: u8) {
@@ -183,6 +183,7 @@ fn a_build_reads_the_formats_up_to_its_newest() {
     let sign = |format| signer.sign_in(format, key.clone(), Some(revoked()), 0, 0).unwrap();
     let newer = verifier().reading(FORMAT + 1);
     for (reader, format, reads) in [
+        (&verifier(), FORMAT_OLDEST - 1, false),
         (&verifier(), FORMAT, true),
         (&verifier(), FORMAT + 1, false),
         (&newer, FORMAT, true),
@@ -197,7 +198,7 @@ fn a_build_reads_the_formats_up_to_its_newest() {
 
 #[test]
 fn no_flipped_bit_and_no_cut_record_is_taken() {
-    for (name, (key, record)) in golden("records/1") {
+    for (name, (key, record)) in golden("records/2") {
         // The large ones by samples, prime so that no field is passed over in step.
         let step = if record.len() > 4_000 { 97 } else { 1 };
         for at in (0..record.len()).step_by(step) {
@@ -213,7 +214,7 @@ fn no_flipped_bit_and_no_cut_record_is_taken() {
 
 #[test]
 fn a_set_in_another_order_is_no_record() {
-    let (key, record) = golden("records/1").into_values().find(|(key, _)| key.starts_with(b"schema/")).unwrap();
+    let (key, record) = golden("records/2").into_values().find(|(key, _)| key.starts_with(b"schema/")).unwrap();
     let mut body = record[..record.len() - cinnabar_abe::signature::SIGNATURE_BYTES].to_vec();
     // The first region of the default ones becomes one that belongs at their end.
     let at = body.windows(3).position(|word| word == b"AFR").unwrap();
@@ -225,7 +226,7 @@ fn a_set_in_another_order_is_no_record() {
 
 #[test]
 fn a_record_under_any_other_key_is_refused_as_moved() {
-    let files = golden("records/1");
+    let files = golden("records/2");
     for (name, (key, _)) in &files {
         for (other, (_, record)) in files.iter().filter(|(_, (other, _))| other != key) {
             let refused = verifier().read_any(key, record).unwrap_err();
@@ -327,7 +328,7 @@ fn a_record_claims_its_version_and_garbage_claims_none() {
     for previous in [0, 6, u64::MAX - 1] {
         let (cluster, key) = (cluster(), authority());
         let signer = Signer { cluster: &cluster, key: &key };
-        for format in 1..=FORMAT {
+        for format in FORMAT_OLDEST..=FORMAT {
             let content = machine("fra-1");
             let record = signer.sign_in(format, content.key(), Some(content), previous, 0).unwrap();
             assert_eq!(verifier().claimed_version(&record), Ok(previous + 1), "format {format}");

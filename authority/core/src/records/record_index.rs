@@ -21,8 +21,8 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
-    Accepted, CaChange, Cert, Client, CompiledPolicy, Enrolled, Head, History, KeyType, Maker, Minted, Mode, PolicyRef,
-    Revoked, RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
+    Accepted, CaChange, Cert, Client, CompiledPolicy, Enrolled, FORMAT_OLDEST, Head, History, KeyType, Maker, Minted,
+    Mode, PolicyRef, Revoked, RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
@@ -232,7 +232,7 @@ impl RecordIndex {
             leaves: HashMap::new(),
             changes: 0,
             rewrap: Arc::default(),
-            format: 1,
+            format: FORMAT_OLDEST,
             lost: BTreeSet::new(),
             losses: Arc::default(),
             store_id: None,

@@ -33,7 +33,7 @@ const PREFIX: &str = "reports/";
 /// Length of a process's name in its keys, in bytes.
 const NAME_BYTES: usize = 16;
 /// The first byte of a value.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Interval between two rounds: the same as between two reports of a machine.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a process collects reports before it shares them: by then, each machine has reported to it. Until
