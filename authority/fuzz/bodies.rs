@@ -91,6 +91,7 @@ pub fn record(data: &[u8]) -> bool {
         Maker,
         Client,
         KeyGroup,
+        Former,
         Minted,
         Accepted,
         Rotation,
