@@ -298,6 +298,7 @@ impl RecordIndex {
         if file.is_revoked()? {
             world.revoke(me.clone());
         }
+        world.is_restriction_unknown = standings.refused(&key_hash(&RecordKey::Restriction.to_bytes())).is_some();
         let inner = Inner {
             copy: local.state(),
             caches: Arc::default(),
@@ -636,9 +637,10 @@ impl RecordIndex {
         self.shared.inner.load().world.revoked.contains(id)
     }
 
-    /// Does a restriction forbid this machine the use of keys?
+    /// Does a restriction forbid this machine the use of keys? An unknown one does.
     pub fn is_restricted(&self) -> bool {
-        self.shared.inner.load().world.restriction_of(&self.shared.me).is_some()
+        let inner = self.shared.inner.load();
+        inner.world.is_restriction_unknown || inner.world.restriction_of(&self.shared.me).is_some()
     }
 
     /// May a machine request signatures, as far as the restriction is concerned?

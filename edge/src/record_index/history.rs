@@ -93,7 +93,7 @@ impl RecordIndex {
     }
 
     /// The certificates that served a name before a restore, while they are still used. None if the name was changed
-    /// since, or if the restored store does not have their policy.
+    /// since, or if the restored store does not have their policy key.
     pub(super) fn serving_before(
         &self,
         host: &Hostname,
@@ -106,7 +106,12 @@ impl RecordIndex {
             return None;
         }
         let serving = self.serving_in(&before.known, host).ok()?;
-        serving.iter().all(|(_, view)| inner.world.policies.contains_key(&view.cert.policy)).then_some(serving)
+        let is_kept = |view: &CertRef| {
+            // The restored store may have made the same version anew.
+            let [now, then] = [&inner.world, &before.known.world].map(|world| world.policies.get(&view.cert.policy));
+            now.zip(then).is_some_and(|(now, then)| now.record.public_key == then.record.public_key)
+        };
+        serving.iter().all(|(_, view)| is_kept(view)).then_some(serving)
     }
 
     /// A certificate with this public key, from a previous copy.

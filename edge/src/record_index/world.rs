@@ -56,6 +56,8 @@ pub(super) struct World {
     pub policies: Arc<HashMap<PolicyRef, Arc<PolicyView>>>,
     /// The machines that the restriction excludes.
     restricted: Option<Arc<RestrictedPlace>>,
+    /// Was the restriction's record refused or missing when the process started? Then it may exclude this machine.
+    pub is_restriction_unknown: bool,
     /// References of destroyed policy keys; nothing else of them is kept.
     destroyed: Arc<HashSet<PolicyRef>>,
     /// Last valid records of policy keys whose records are refused or missing: the next record must follow them.
@@ -80,6 +82,7 @@ impl World {
             refused: self.systems.keys().copied().collect(),
             revoked: self.revoked.clone(),
             restricted: self.restricted.clone(),
+            is_restriction_unknown: self.is_restriction_unknown,
             destroyed: self.destroyed.clone(),
             former,
             ..Self::default()
@@ -104,6 +107,7 @@ impl World {
         let Some(found) = found.live() else {
             if key.kind() == Kind::Restriction {
                 self.restricted = None;
+                self.is_restriction_unknown = false;
             }
             self.drop_key(key);
             return Ok(());
@@ -145,6 +149,7 @@ impl World {
             AnyContent::Revoked(revoked) => self.revoke(revoked.id),
             AnyContent::Restriction(restriction) => {
                 self.restricted = Some(Arc::new(restriction.place().map_err(|error| format!("compiled: {error}"))?));
+                self.is_restriction_unknown = false;
             }
             AnyContent::Head(head) => self.head = Some(head),
             _ => {}

@@ -67,6 +67,27 @@ async fn only_the_authority_lifts_a_restriction() {
     assert!(keyring.could_open(&policy).is_err(), "lifted by a deletion");
 }
 
+#[test]
+fn a_restart_lifts_no_restriction_whose_record_is_forged_or_deleted() {
+    let (directory, mut world) = (tempfile::tempdir().unwrap(), World::new(Mode::Production));
+    world.store.put(restriction("not country: DE"));
+    world.store.cover();
+    let mut record_index = world.store.record_index(Some(directory.path()));
+    for is_forged in [true, false] {
+        if is_forged {
+            world.store.put_raw(&RecordKey::Restriction.to_bytes(), vec![1; 200]);
+        } else {
+            world.store.delete_raw(&RecordKey::Restriction);
+        }
+        record_index.catch_up();
+        record_index = world.store.record_index(Some(directory.path()));
+        assert!(record_index.is_restricted(), "forged: {is_forged}");
+    }
+    world.store.end::<Restriction>(RecordKey::Restriction);
+    record_index.catch_up();
+    assert!(!record_index.is_restricted());
+}
+
 #[tokio::test]
 async fn a_moved_machine_obeys_and_serving_follows_the_flag() {
     let mut world = World::new(Mode::Production);

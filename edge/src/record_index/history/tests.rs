@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use cinnabar_authority_api::records::{Cert, Content};
+use cinnabar_authority_api::records::{Cert, Content, PolicyRecord};
 use cinnabar_authority_api::{MachineId, RecordKey};
 
 use super::super::tests::{reason, served, usable};
@@ -106,6 +106,25 @@ fn machines_that_take_over_a_restore_one_after_the_other_sign_for_each_other() {
     pass(60_000);
     first.catch_up();
     assert_ne!(first.cert_shown(&old.zone, &old.id, &lost_key).unwrap().cert.spki_sha256, lost_key);
+}
+
+#[test]
+fn a_lost_certificate_is_not_served_under_a_policy_key_that_was_made_anew() {
+    let (mut world, [old, _]) = served();
+    let mut restored = world.store.restored();
+    let policy = world.policy("country: FR");
+    world.store.put(world.cert("a.example", 1, &policy));
+    world.store.cover();
+    let record_index = world.store.record_index(None);
+    let lost = shown(&record_index, &old);
+    let made = record_index.policy(&lost.policy).unwrap().record.clone();
+    let other = record_index.policy(&old.policy).unwrap().record.public_key;
+    world.store.clock.0.fetch_add(1000, Ordering::Relaxed);
+    restored.put(PolicyRecord { public_key: other, ..made });
+    restored.put(restored.history(7));
+    let _followed = restored.followed_by(&world.store);
+    record_index.catch_up();
+    assert_eq!(record_index.serving(&old.hostnames[0]).unwrap()[0].1.cert.policy, old.policy);
 }
 
 #[test]
