@@ -2,6 +2,7 @@
 
 pub mod reload;
 pub mod restore;
+pub(crate) mod write_back;
 
 use std::sync::Arc;
 

@@ -107,7 +107,15 @@ impl Store {
     /// The authority's record for a restored store in its current state.
     pub fn history(&self, number: u64) -> History {
         let Head { index, chain_head, state_hash, .. } = self.head();
-        History { number, replaced: [1; 16], store_id: RESTORED.0, index, chain_head, state_hash }
+        History {
+            number,
+            replaced: [1; 16],
+            store_id: RESTORED.0,
+            index,
+            chain_head,
+            state_hash,
+            lost_wrappings: Vec::new(),
+        }
     }
 
     /// Lets the machines with a copy of the old store follow this one: they load a snapshot of it.

@@ -172,6 +172,7 @@ fn restore(desk: &mut Workstation) {
     desk.fixture.core.operate(&["machine", "revoke", &format!("{SPARE}-1"), "--reason", "stolen"]).unwrap();
     let output = desk.run("Restore", 0);
     assert!(output.contains("later.shop.example"), "what the backup lacks is not listed:\n{output}");
+    assert!(output.contains("Waiting up to 30 s for replicas and machines"), "it waits silently:\n{output}");
     // Edge nodes have seen newer versions of its records.
     all_is_well(desk, "later.shop.example");
     let machines = desk.fixture.core.operate(&["machine", "list"]).unwrap();

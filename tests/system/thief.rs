@@ -2,6 +2,7 @@
 //!
 //! Source: docs/threat-model.md#what-a-thief-opens.
 
+use std::fs;
 use std::path::PathBuf;
 
 use cinnabar_edge::identity::{KeyFile, Sealing};
@@ -55,6 +56,51 @@ fn reported(fixture: &EdgeFixture) -> Names {
     listed["keys"].as_array().unwrap().iter().map(fingerprint).collect()
 }
 
+/// The issuer's file with the first system secret key, and a copy of it.
+fn first_key(fixture: &EdgeFixture) -> [PathBuf; 2] {
+    ["data/issuer/system.1.sealed", "system.1.backup"].map(|name| fixture.core.directory.join(name))
+}
+
+/// Makes backups of the store and of the first system secret key; returns the first.
+fn back_up(fixture: &EdgeFixture) -> String {
+    let (file, [key, copy]) = (fixture.core.directory.join("early.backup").display().to_string(), first_key(fixture));
+    fixture.core.cluster.operate("voter1", ["kv", "backup", "--out", &file]).unwrap();
+    fs::copy(key, copy).unwrap();
+    file
+}
+
+/// Restores a backup from before the restriction and the rotation, which has the certificate `old`.
+fn restore_across_the_switch(fixture: &mut EdgeFixture, file: &str, old: &Value) {
+    let [key, copy] = first_key(fixture);
+    eventually(READY_MAX, "the old secret key is destroyed", || (!key.exists()).then_some(()));
+    fixture.core.cluster.stop("voter1");
+    fs::remove_dir_all(&fixture.core.cluster.node("voter1").data).unwrap();
+    fixture.core.cluster.launch("voter1");
+    let core = &fixture.core;
+    let (voter, authority) = (core.cluster.node("voter1").advertise.to_string(), core.listen.to_string());
+    let command = ["cluster", "restore", file, &voter, "--wait", "0", "--authority", &authority];
+    let refused = core.cluster.operate("voter1", command).unwrap_err();
+    assert!(refused.stderr.contains("secret key of generation 1"), "{refused}");
+    fs::copy(copy, key).unwrap();
+    core.unseal();
+    let taken = core.cluster.operate("voter1", command).unwrap();
+    assert!(taken["written_back"]["generation"] == 2 && taken["written_back"]["restriction"].is_string(), "{taken}");
+    eventually(READY_MAX, "the keys are wrapped again", || {
+        let status = core.operate(&["rotate", "status"]).ok()?;
+        let keys = &status["rotation"]["customer_keys"];
+        (status["generation"] == 2 && keys["done"] == keys["of"] && keys["of"] != 0).then_some(())
+    });
+    let name = format!("cert/{ZONE}/{}", old["id"].as_str().unwrap());
+    let record = core.record(&name).unwrap();
+    // A holder, and a machine in the restricted place.
+    for edge in ["fra", "cdg"].map(|id| fixture.edge(id)) {
+        eventually(READY_MAX, &format!("{} serves from the restored store", edge.id), || {
+            edge.record(&name).filter(|there| there[..] == record[..])?;
+            fixture.visitor().forgetful().visit("old.shop.example", edge.visitors).ok()
+        });
+    }
+}
+
 #[test]
 fn stolen_files_open_only_what_is_reported_as_exposed() {
     let mut fixture = EdgeFixture::running(131, &["fra", "ams", "cdg"]);
@@ -70,6 +116,7 @@ fn stolen_files_open_only_what_is_reported_as_exposed() {
     assert_eq!(opened(&fixture, &mut revoked), exposed);
     assert_eq!(reported(&fixture), exposed);
 
+    let early = back_up(&fixture);
     let restriction = "(not country: FR) and (not country: ES)";
     fixture.core.operate(&["restrict", restriction, "--acknowledge", "few-holders"]).unwrap();
     fixture.core.operate(&["rotate", "start", "--because-of", "ams-1"]).unwrap();
@@ -93,4 +140,8 @@ fn stolen_files_open_only_what_is_reported_as_exposed() {
         assert_eq!(opened(&fixture, &mut thief_at(&fixture, id)), Names::new(), "{id}");
     }
     assert!(opened(&fixture, &mut thief_at(&fixture, "fra")).contains(&new), "a holder's files open it");
+
+    restore_across_the_switch(&mut fixture, &early, &old);
+    assert_eq!(opened(&fixture, &mut revoked), exposed);
+    assert!(reported(&fixture).is_superset(&exposed));
 }

@@ -13,32 +13,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::http::{StoreTaken, WrittenBack};
-use cinnabar_authority_api::records::{Client as KeylessClient, History, Token};
-use cinnabar_authority_api::{CertId, RecordKey};
+use cinnabar_authority_api::records::History;
 use cinnabar_kv_api::history::{self, SignedHistory};
 use cinnabar_kv_api::limits::CHECKPOINT_AHEAD_MS_MAX;
 use cinnabar_kv_api::{Checkpoint, Client, ClientError, StoreId, revocations};
 use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::timestamp::rfc3339;
 use tokio::sync::{Mutex, watch};
 
 use crate::app::App;
 use crate::app::reload::reload_and_log;
+use crate::app::write_back::WriteBack;
 use crate::audit::actions::record_action;
-use crate::customers::tokens;
-use crate::limits::{LOST_MAX, MACHINES_AT_ONCE, TOKENS_AT_ONCE};
-use crate::machines::issue::World;
-use crate::machines::revoke::REVOKED_AT_ONCE_MAX;
+use crate::limits::LOST_MAX;
 use crate::problem::{Code, Problem, internal};
 use crate::records::follow::Progress;
 use crate::records::publisher::{Plan, PublishError};
-use crate::records::record_index::RecordIndex;
 use crate::restore::actions::Actions;
-use crate::restore::former;
-use crate::restore::generations::{self, Switch};
-use crate::restore::machines::{self, Missing, is_new, is_new_key};
-use crate::rotation::restriction::waits::moved;
+use crate::restore::generations::lost_wrappings;
 
 /// Longest wait until the new store is read, or until a voter has signed a checkpoint that covers the new records.
 const READ_MAX: Duration = Duration::from_secs(10);
@@ -88,20 +81,17 @@ impl Restore {
         let (history, written_back) = match known {
             Some(history) => (history, WrittenBack::default()),
             None => {
-                check_segments(&actions)?;
-                let keys = &self.app.issuer.keys;
-                keys.refresh().await;
-                let here = keys.state()?.here;
-                let switch = generations::missed(&publisher.record_index().read(), actions.switch(), &here)?;
-                keys.take_store(store_id).await?;
+                let write_back = WriteBack { issuer: &self.app.issuer, inventory: &self.app.inventory };
+                let switch = write_back.check(&actions).await?;
+                self.app.issuer.keys.take_store(store_id).await?;
                 let ours = publisher.guard().ours().map(|(ours, _)| ours).filter(|ours| *ours != store_id);
                 let replaced = ours.unwrap_or(StoreId([0; 16]));
                 let details = [("replaced", replaced.to_string())];
                 let details = details.each_ref().map(|(name, text)| (*name, text.as_str()));
                 record_action(&self.app.audit, actor, "take restored store", &store_id, &details).await?;
-                let generation = self.switch(switch).await?;
-                let written_back = WrittenBack { generation, ..self.write_back(&actions).await? };
-                (self.sign(replaced, store_id, actions.newest_ms).await?, written_back)
+                let revoked_certificates = self.revoke_certificates().await?;
+                let written_back = WrittenBack { revoked_certificates, ..write_back.run(&actions, switch).await? };
+                (self.sign(replaced, store_id, &actions).await?, written_back)
             }
         };
         self.publish(&history).await?;
@@ -142,120 +132,6 @@ impl Restore {
         })
     }
 
-    /// Writes a switch of generations that the backup lacks; returns the new generation.
-    async fn switch(&self, switch: Option<&Switch>) -> Result<Option<u32>, Problem> {
-        let Some(switch) = switch else { return Ok(None) };
-        let public_key = bytes::Bytes::from(self.app.issuer.keys.public_key(switch.new).await?);
-        let put = |record_index: &RecordIndex, plan: &mut Plan, switch: &Switch| {
-            generations::put(record_index, plan, switch, &public_key);
-        };
-        self.put(std::slice::from_ref(switch), 1, put).await?;
-        Ok(Some(switch.new.get()))
-    }
-
-    async fn write_back(&self, actions: &Actions) -> Result<WrittenBack, Problem> {
-        let record_index = self.app.publisher.record_index();
-        let revoked_certificates = self.revoke_certificates().await?;
-        let missing: Vec<_> = {
-            let record_index = record_index.read();
-            actions.revoked.values().filter(|one| !record_index.revoked().contains_key(&one.id)).cloned().collect()
-        };
-        self.put(&missing, REVOKED_AT_ONCE_MAX, |_, plan, revoked| {
-            plan.put(revoked.clone());
-        })
-        .await?;
-        self.revoke_keys(actions).await?;
-        let ended: Vec<CertId> = {
-            let record_index = record_index.read();
-            // An enrolment token may have been used after the backup.
-            let is_over = |token: &&Token| actions.has_ended(&record_index, token) || token.scope.machine().is_some();
-            record_index.tokens().filter(is_over).map(|token| token.id.clone()).collect()
-        };
-        self.put(&ended, TOKENS_AT_ONCE, |record_index, plan, id| tokens::end(plan, record_index, id)).await?;
-        let removed = actions.removed_clients(&record_index.read());
-        self.put(&removed, TOKENS_AT_ONCE, |record_index, plan, id| {
-            if record_index.clients().contains_key(id) {
-                plan.end::<KeylessClient>(RecordKey::Client(id.clone()));
-            }
-        })
-        .await?;
-        let Missing { machines, past } = {
-            let (record_index, inventory) = (record_index.read(), self.app.inventory.load());
-            let cluster = self.app.publisher.cluster();
-            machines::missing(World { cluster, record_index: &record_index, inventory: &inventory }, actions)
-        };
-        // Written before the machines' records, which no longer contain these attributes.
-        self.put(&past, MACHINES_AT_ONCE, |record_index, plan, past| {
-            if is_new(record_index, past) {
-                plan.put(past.clone());
-            }
-        })
-        .await?;
-        self.put(&machines, MACHINES_AT_ONCE, |record_index, plan, machine| {
-            if record_index.machines().get(&machine.id).map(|info| info.record(&machine.id)).as_ref() != Some(machine) {
-                plan.put(machine.clone());
-            }
-            let enrolled = actions.enrolled.get(&machine.id);
-            if let Some(enrolled) = enrolled.filter(|one| is_new_key(record_index, one)) {
-                plan.put(enrolled.clone());
-            }
-        })
-        .await?;
-        // One at a time: two actions may have stored the same key.
-        self.put(&actions.stored, 1, |record_index, plan, action| former::plan(record_index, plan, actions, action))
-            .await?;
-        Ok(WrittenBack {
-            revoked_machines: missing.into_iter().map(|revoked| revoked.id).collect(),
-            revoked_certificates,
-            enrolled_machines: machines.into_iter().map(|machine| machine.id).collect(),
-            generation: None,
-            ended_tokens: ended.len(),
-            restriction: self.restrict_again(actions).await?,
-        })
-    }
-
-    /// Sets the restriction again that the backup lacks; returns its canonical form.
-    async fn restrict_again(&self, actions: &Actions) -> Result<Option<String>, Problem> {
-        let mut missing = actions.restriction(&self.app.publisher.record_index().read());
-        if let Some(restriction) = &mut missing {
-            let inventory = self.app.inventory.load();
-            restriction.moved = moved(&self.app.publisher.record_index().read(), &inventory, restriction);
-        }
-        self.put(missing.as_slice(), 1, |_, plan, restriction| {
-            plan.put(restriction.clone());
-        })
-        .await?;
-        Ok(missing.map(|restriction| restriction.canonical))
-    }
-
-    /// Writes the planned changes for all items, `at_once` items in one write.
-    async fn put<T>(
-        &self,
-        items: &[T],
-        at_once: usize,
-        plan_one: impl Fn(&RecordIndex, &mut Plan, &T),
-    ) -> Result<(), Problem> {
-        for items in items.chunks(at_once) {
-            let written = self.app.publisher.transact_restored(|record_index| {
-                let mut plan = Plan::new();
-                items.iter().for_each(|item| plan_one(record_index, &mut plan, item));
-                Ok::<_, PublishError>((plan, ()))
-            });
-            written.await?;
-        }
-        Ok(())
-    }
-
-    /// Revokes again the keys that machines had before they enrolled again. Call it before their newest keys are
-    /// written, which replace the records of those in the backup.
-    async fn revoke_keys(&self, actions: &Actions) -> Result<(), Problem> {
-        let keys = machines::replaced_keys(&self.app.publisher.record_index().read(), actions);
-        self.put(&keys, MACHINES_AT_ONCE, |_, plan, key| {
-            plan.put(key.clone());
-        })
-        .await
-    }
-
     /// Revokes again the certificates that are valid according to the backup.
     async fn revoke_certificates(&self) -> Result<Vec<String>, Problem> {
         let client = self.app.publisher.client();
@@ -274,8 +150,8 @@ impl Restore {
     }
 
     /// Signs the record by which edge nodes recognise the new store.
-    async fn sign(&self, replaced: StoreId, store_id: StoreId, newest_ms: u64) -> Result<History, Problem> {
-        let publisher = &self.app.publisher;
+    async fn sign(&self, replaced: StoreId, store_id: StoreId, actions: &Actions) -> Result<History, Problem> {
+        let (publisher, newest_ms) = (&self.app.publisher, actions.newest_ms);
         let (index, newest_record_ms, last) = {
             let record_index = publisher.record_index().read();
             (record_index.index(), record_index.newest_ms(), record_index.history().map_or(0, |history| history.number))
@@ -290,6 +166,7 @@ impl Restore {
             index,
             chain_head: chain_head.0,
             state_hash: state_hash.0,
+            lost_wrappings: lost_wrappings(&publisher.record_index().read(), actions.is_rewrapped),
         };
         // Later than every record of the replaced store, even if the clock was ahead at that time.
         let logged_ms = if newest_ms > now_ms { newest_ms + SIGNED_WITHIN_MS } else { 0 };
@@ -357,14 +234,6 @@ impl Restore {
         client.publish_history(&signed).await.map_err(|error| refused("the new history", &error))?;
         Ok(())
     }
-}
-
-/// Refuses a log that may lack revocations which the backup lacks too.
-fn check_segments(actions: &Actions) -> Result<(), Problem> {
-    let Some(time_ms) = actions.missing_before_ms else { return Ok(()) };
-    let detail = format!("The audit log begins at {}, too late for this backup.", rfc3339(time_ms / 1_000));
-    Err(Problem::new(Code::Conflict, detail)
-        .hint("Copy the archived segments back into the authority's `data_dir`; then run the command again."))
 }
 
 /// Refuses to sign a history that voters and replicas would not accept yet. A signature cannot be withdrawn.

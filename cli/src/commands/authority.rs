@@ -81,7 +81,13 @@ pub fn enrol(
 /// the new history. The answer lists these and the lost changes. Safe to repeat.
 pub fn take_restored_store(at: &AuthorityArgs, store_id: &str) -> Result<StoreTaken, CliError> {
     let call = rest::Call::post("/v1/history", &StoreRequest { store_id: store_id.to_owned() });
-    Ok(while_busy(|| at.answer(&call), |_, _| std::thread::sleep(ENROL_PAUSE))?.body)
+    let again = |_: &Rejection, attempt: u32| {
+        print_error(&format!(
+            "The authority cannot accept the store yet; attempt {attempt} of {ENROL_ATTEMPTS_MAX}.\n"
+        ));
+        std::thread::sleep(ENROL_PAUSE);
+    };
+    Ok(while_busy(|| at.answer(&call), again)?.body)
 }
 
 /// Repeats a call that is answered with 503, up to [`ENROL_ATTEMPTS_MAX`] calls in all. `again` gets the reason and the

@@ -52,6 +52,12 @@ pub fn run(
     report["number"] = taken.number.into();
     report["written_back"] = json!(taken.written_back);
     report["lost_count"] = taken.lost_count.into();
+    if !wait.is_zero() {
+        print_error(&format!(
+            "The authority has accepted the new store. Waiting up to {} s for replicas and machines to follow it.\n",
+            wait.as_secs()
+        ));
+    }
     report["not_following"] = await_followers(connect, (&authority, wait), addresses, &store_id)?;
     if format == Format::Json {
         report["lost"] = json!(taken.lost);
@@ -74,10 +80,14 @@ where
     F: Future<Output = Result<T, tonic::Status>>,
 {
     let clock = Env::system().clock;
-    let until = clock.now() + VOTER_WAIT;
+    let (until, mut is_said) = (clock.now() + VOTER_WAIT, false);
     loop {
         match call().await {
-            Err(status) if may_pass(&status) && clock.now() < until => {}
+            Err(status) if may_pass(&status) && clock.now() < until => {
+                if !std::mem::replace(&mut is_said, true) {
+                    print_error(&format!("Waiting up to {} s for a voter to be ready.\n", VOTER_WAIT.as_secs()));
+                }
+            }
             answered => return answered,
         }
         tokio::time::sleep(PAUSE).await;
@@ -147,6 +157,7 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
 }
 
 /// Enrolled machines whose newest report names another store, or that have not reported to this authority process.
+/// Revoked ones never follow, and are left out.
 fn machines_left(machines: &[Reply<MachineView>], store_id: &str) -> Vec<String> {
     let machines = machines.iter().map(|machine| &machine.body);
     let enrolled = machines.filter(|machine| matches!(machine.state.as_str(), "live" | "draining"));

@@ -158,6 +158,8 @@ pub struct History {
     pub chain_head: [u8; 32],
     /// The state's hash after that entry.
     pub state_hash: [u8; 32],
+    /// The generations in which this restore or an earlier one lost wrappings of keys that it kept, ascending.
+    pub lost_wrappings: Vec<Generation>,
 }
 
 impl Content for History {

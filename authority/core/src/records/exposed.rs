@@ -4,7 +4,7 @@
 //! Invariant: a key is checked under every policy key that it was ever wrapped to, and with every certificate that it
 //! was stored with. A machine can open what its attributes satisfied, in each generation in which it was issued a key.
 //! So a new key under a policy key that the machine could never open is not exposed. Former keys count like
-//! stored ones.
+//! stored ones. Wrappings that a restore has lost count as if they were under the owner's policy, without a restriction.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -235,7 +235,26 @@ impl<'a> Reach<'a> {
         let opens = |(generation, set): &(Generation, &Arc<Attributes>)| {
             (is_lost || was_for(*generation)) && policy.is_satisfied_by(set)
         };
-        self.all || self.before.is_some_and(is_before) || self.issued.iter().any(opens)
+        self.all
+            || self.before.is_some_and(is_before)
+            || self.issued.iter().any(opens)
+            || self.opened_lost(record_index, key)
+    }
+
+    /// Could the suspect open a wrapping that a restore has lost, of a secret under this policy key? It was in the
+    /// key's generation or in the next one: older backups are refused.
+    fn opened_lost(&self, record_index: &RecordIndex, key: &PolicyRef) -> bool {
+        let (Some(history), Some(info)) = (record_index.history(), record_index.policy(key)) else { return false };
+        let (lost, first, rotations) = (&history.lost_wrappings, info.record.generation, record_index.rotations());
+        if !lost.contains(&first) {
+            return false;
+        }
+        let own = rotations.narrowed(&key.id.0).map_or(&info.record.compiled, |own| &own.compiled).policy().ok();
+        self.issued.iter().any(|(generation, set)| {
+            lost.contains(generation)
+                && (*generation == first || rotations.of(*generation).is_some_and(|next| next.replaces == first))
+                && own.as_ref().is_none_or(|own| own.is_satisfied_by(set))
+        })
     }
 }
 

@@ -224,7 +224,15 @@ mod tests {
 
     fn history(number: u64, replaced: StoreId, store_id: StoreId) -> History {
         let (chain_head, state_hash) = ([0; 32], [0; 32]);
-        History { number, replaced: replaced.0, store_id: store_id.0, index: 1, chain_head, state_hash }
+        History {
+            number,
+            replaced: replaced.0,
+            store_id: store_id.0,
+            index: 1,
+            chain_head,
+            state_hash,
+            lost_wrappings: Vec::new(),
+        }
     }
 
     #[test]

@@ -72,6 +72,8 @@ pub struct Actions {
     because: Option<Because>,
     /// The actions that stored a key after the backup.
     pub stored: Vec<Action>,
+    /// Were keys wrapped again after the backup?
+    pub is_rewrapped: bool,
     /// Time of the last removal of each Keyless client, in milliseconds since 1970.
     removals: BTreeMap<CertId, u64>,
     /// Time of the last removal of each zone, in milliseconds since 1970.
@@ -150,6 +152,7 @@ impl Actions {
                     self.ended.insert(token);
                 }
             }
+            "wrap keys again" => self.is_rewrapped |= is_new,
             _ => self.take_rotation(&action),
         }
         if is_new && action.details.contains_key("policy_id") {

@@ -4,8 +4,8 @@
 //! counts as open.
 
 use cinnabar_abe::PolicyId;
-use cinnabar_authority_api::records::{FormerCert, FormerKey, PolicyIdField, PolicyRef};
-use cinnabar_authority_api::{PolicyKeyVersion, RecordKey};
+use cinnabar_authority_api::RecordKey;
+use cinnabar_authority_api::records::{FormerCert, FormerKey, PolicyRef};
 
 use super::actions::Actions;
 use crate::audit::Action;
@@ -68,14 +68,8 @@ pub fn plan(record_index: &RecordIndex, plan: &mut Plan, actions: &Actions, acti
     // Then the generation of its policy key is unknown.
     let is_rotated = record_index.rotations().current().is_some()
         || actions.issued.values().flat_map(|issued| issued.keys()).any(|issued| Some(*issued) > active);
-    let policy = match (record_index.active_policy(&id), record_index.newest_policy(&id)) {
-        _ if is_rotated => PolicyRef::ANY,
-        (Some(known), _) => known.record.reference(),
-        (None, None) => PolicyRef { id: PolicyIdField(id), version: PolicyKeyVersion::FIRST },
-        (None, Some(ended)) => {
-            let version = PolicyKeyVersion(ended.record.version.0.saturating_add(1));
-            PolicyRef { id: PolicyIdField(id), version }
-        }
-    };
+    // The restored store may make a missing version anew, in a later generation.
+    let known = record_index.active_policy(&id).filter(|known| !is_rotated && Some(known.record.generation) == active);
+    let policy = known.map_or(PolicyRef::ANY, |known| known.record.reference());
     former::keep(record_index, plan, zone, subject, former::history(record_index, policy, &[]), action.time_ms);
 }

@@ -13,6 +13,7 @@ use cinnabar_authority_api::records::{Because, Rotation, State, System};
 use crate::problem::{Code, Problem};
 use crate::records::publisher::Plan;
 use crate::records::record_index::RecordIndex;
+use crate::rotation::wrapping::pending;
 
 /// The switch of a rotation, from the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +79,10 @@ pub fn put(record_index: &RecordIndex, plan: &mut Plan, switch: &Switch, public_
         }
     }
     plan.put(system(switch.new, State::Active));
-    if record_index.rotations().of(switch.new).is_none() {
+    if let Some(rotation) = record_index.rotations().of(switch.new) {
+        // It was resumed before its switch. A pause would keep the secrets under the old generation.
+        plan.put(Rotation { paused: false, ..rotation.clone() });
+    } else {
         plan.put(Rotation {
             generation: switch.new,
             replaces: switch.old,
@@ -92,4 +96,16 @@ pub fn put(record_index: &RecordIndex, plan: &mut Plan, switch: &Switch, public_
             restriction: None,
         });
     }
+}
+
+/// The list for the record `history`, once the switch is written. `is_rewrapped` if the audit log has a wrapping that
+/// began after the backup; one that began earlier has left work in the backup.
+pub fn lost_wrappings(record_index: &RecordIndex, is_rewrapped: bool) -> Vec<Generation> {
+    let earlier = record_index.history().into_iter().flat_map(|history| &history.lost_wrappings);
+    let mut lost: BTreeSet<Generation> = earlier.copied().collect();
+    if is_rewrapped || record_index.rotations().current().is_some() || !pending(record_index).is_none() {
+        let in_use = record_index.systems().values().filter(|system| system.state.decrypts());
+        lost.extend(in_use.map(|system| system.generation));
+    }
+    lost.into_iter().collect()
 }

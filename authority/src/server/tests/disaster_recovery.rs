@@ -313,7 +313,15 @@ async fn the_record_of_a_restore_comes_back_with_its_time() {
     let written = publisher.transact(|_| {
         let mut plan = Plan::new();
         let (chain_head, state_hash) = ([1; 32], [2; 32]);
-        plan.put(History { number: 7, replaced: [1; 16], store_id: [2; 16], index: 1, chain_head, state_hash });
+        plan.put(History {
+            number: 7,
+            replaced: [1; 16],
+            store_id: [2; 16],
+            index: 1,
+            chain_head,
+            state_hash,
+            lost_wrappings: Vec::new(),
+        });
         Ok::<_, PublishError>((plan, ()))
     });
     written.await.unwrap();

@@ -161,6 +161,51 @@ async fn a_deleted_or_narrowed_key_opens_for_new_machines_until_the_next_rotatio
     assert_eq!(scene.opened(&mut thief), Names::from([live]));
 }
 
+#[tokio::test]
+async fn a_restore_forgets_no_key_that_a_lifted_restriction_gave_away() {
+    let mut scene = Scene::new().await;
+    assert!(scene.restrict(Some(NOT_FRANCE)).await);
+    let ((european, _), _) = (scene.upload("eu", EU).await, scene.upload("german", "country: DE").await);
+    let backup = scene.back_up();
+    assert!(scene.restrict(None).await);
+    scene.turn().await;
+    let mut thief = scene.steal("par-1").await;
+    let (scene, is_restored) = scene.restore(backup).await;
+    assert!(is_restored && scene.status().restriction.is_some());
+    let open = Names::from([european]);
+    assert_eq!((&scene.opened(&mut thief), &scene.reported(Some("par-1")).await), (&open, &open));
+}
+
+#[tokio::test]
+async fn a_restore_forgets_no_key_that_was_wrapped_for_the_next_generation() {
+    let mut scene = Scene::new().await;
+    let (old, id) = scene.upload("old", EU).await;
+    let backup = scene.back_up();
+    scene.rotate(None).await;
+    let late = scene.join("ams").await;
+    let mut thief = scene.steal(&late).await;
+    let (scene, is_restored) = scene.restore(backup).await;
+    assert!(is_restored && scene.active().get() == 2);
+    // Before it is wrapped again.
+    scene.delete(&id).await;
+    let open = Names::from([old]);
+    assert_eq!((&scene.opened(&mut thief), &scene.reported(Some(&late)).await), (&open, &open));
+}
+
+#[tokio::test]
+async fn a_lost_key_stays_listed_when_its_policy_gets_a_key_of_a_later_generation() {
+    let mut scene = Scene::new().await;
+    let backup = scene.back_up();
+    let (lost, _) = scene.upload("lost", EU).await;
+    let mut thief = scene.steal("fra-1").await;
+    let (mut scene, _) = scene.restore(backup).await;
+    scene.revoke("fra-1").await;
+    scene.rotate(Some("fra-1")).await;
+    scene.upload("new", EU).await;
+    let open = Names::from([lost]);
+    assert_eq!((&scene.opened(&mut thief), &scene.reported(Some("fra-1")).await), (&open, &open));
+}
+
 /// Runs a test on its own threads, on which a defect is planted.
 #[cfg(debug_assertions)]
 fn with_defect<F: Future<Output = Verdict>>(defect: &'static str, test: impl FnOnce() -> F + Send) -> Verdict {

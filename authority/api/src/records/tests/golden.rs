@@ -325,6 +325,7 @@ fn write_all(dir: PathBuf) {
         index: 12,
         chain_head: [1; 32],
         state_hash: [2; 32],
+        lost_wrappings: vec![Generation::FIRST],
     });
     let record = golden.good(machine());
     golden.good(PastIssued { machine: machine().id, issued: machine().issued[0].clone() });

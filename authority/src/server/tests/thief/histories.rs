@@ -3,29 +3,17 @@
 //! Invariant: after every step, what a thief opens is reported as exposed for its machine, and nothing of it is safe.
 //! The steps that were taken decide what is safe, never the authority's records.
 
-use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use cinnabar_abe::AttributeKey;
 use cinnabar_authority_api::Generation;
 use cinnabar_runtime::random::{SPLIT_MIX_STEP, split_mix};
 use cinnabar_thief::{Names, Thief, check};
 use serde_json::json;
 
-use super::scene::{Scene, Site, TURNS};
-use crate::customers::zones::Zones;
-use crate::issuer::Issuer;
-use crate::machines::issue::World as Records;
-use crate::problem::Problem;
-use crate::records::publisher::Plan;
-use crate::restore::actions::Actions;
-use crate::restore::former;
-use crate::restore::machines::{Missing, missing};
-use crate::server::Api;
+use super::scene::{Backup, Scene, Site, TURNS};
 use crate::server::tests::requests::pass;
 use crate::server::tests::world::CENTERS;
-use crate::server::tests::wrapping::put;
 
 /// A policy, and the data centers that satisfy it.
 type Rule = (&'static str, &'static str);
@@ -68,12 +56,6 @@ struct Theft {
     is_after_restriction: bool,
 }
 
-struct Backup {
-    records: HashMap<Bytes, (Bytes, u64)>,
-    live: Vec<Live>,
-    at_ms: u64,
-}
-
 struct History {
     scene: Scene,
     random: u64,
@@ -85,8 +67,8 @@ struct History {
     promised: BTreeSet<(String, String)>,
     /// The restriction in force, and the keys that were sent since it began.
     restriction: Option<(Rule, Names)>,
-    /// A backup since which no rotation began and no restriction changed.
-    backup: Option<Backup>,
+    /// A backup, with its certificates and its restriction.
+    backup: Option<(Backup, Vec<Live>, Option<Rule>)>,
     thefts: Vec<Theft>,
 }
 
@@ -126,6 +108,7 @@ impl History {
     /// Returns how many keys the thieves opened, and how many they saw and did not open.
     async fn run(mut self) -> (usize, usize) {
         self.upload().await;
+        self.back_up();
         let theft = self.below(STEPS * 2 / 3);
         for step in 0..STEPS {
             if step == theft {
@@ -232,7 +215,7 @@ impl History {
         let is_set = self.scene.restrict(wanted.map(|(text, _)| text)).await;
         println!("restrict {wanted:?}: {is_set}");
         if is_set {
-            (self.restriction, self.backup) = (wanted.map(|rule| (rule, Names::new())), None);
+            self.restriction = wanted.map(|rule| (rule, Names::new()));
             self.thefts.iter_mut().for_each(|theft| theft.is_after_restriction = false);
             self.work(1).await;
         }
@@ -247,7 +230,6 @@ impl History {
         let lost = self.revoked.last().filter(|_| !is_routine);
         let is_started = self.scene.start(lost.map(String::as_str)).await;
         println!("rotate because of {lost:?}: {is_started}");
-        self.backup = None;
         let turns = [0, 1, 2, TURNS, TURNS, TURNS][self.below(6)];
         self.work(turns).await;
     }
@@ -265,21 +247,26 @@ impl History {
         println!("generations in use: {:?}, active: {}", self.scene.in_use(), self.scene.active());
     }
 
+    fn back_up(&mut self) {
+        println!("back up");
+        let restriction = self.restriction.as_ref().map(|(rule, _)| *rule);
+        self.backup = Some((self.scene.back_up(), self.live.clone(), restriction));
+    }
+
     async fn back_up_or_restore(mut self) -> Self {
-        self.scene.world.unseal().await;
-        let Some(backup) = self.backup.take() else {
-            self.work(TURNS).await;
-            let (records, live) = (self.scene.world.store.0.lock().records.clone(), self.live.clone());
-            // A restore takes the last minute before a backup from the audit log, too.
-            pass(&self.scene.world, 120_000);
-            let at_ms = self.scene.world.api.env.clock.unix_ms();
-            self.backup = (!self.scene.is_rotating()).then_some(Backup { records, live, at_ms });
-            println!("back up: {}", self.backup.is_some());
+        let Some((backup, live, restriction)) = self.backup.take() else {
+            self.back_up();
             return self;
         };
-        println!("restore");
-        self.scene = restore(self.scene, backup.records, backup.at_ms).await;
-        self.live = backup.live;
+        let (scene, is_restored) = self.scene.restore(backup).await;
+        self.scene = scene;
+        println!("restore: {is_restored}");
+        if is_restored {
+            self.live = live;
+            // A lift is lost. The restriction in force stays, and is no longer finished.
+            self.restriction = self.restriction.take().or_else(|| restriction.map(|rule| (rule, Names::new())));
+            self.thefts.iter_mut().for_each(|theft| theft.is_after_restriction = false);
+        }
         self
     }
 
@@ -340,44 +327,6 @@ impl History {
         }
         (open, closed)
     }
-}
-
-/// Puts the records of a backup into the store, starts the authority again, and writes back from the audit log what
-/// `cinnabar cluster restore` writes back for machines and former keys.
-async fn restore(scene: Scene, records: HashMap<Bytes, (Bytes, u64)>, at_ms: u64) -> Scene {
-    let Scene { mut world, hosts, inventory, .. } = scene;
-    world.store.0.lock().records = records;
-    let uploads = world.rival_uploads();
-    let (publisher, audit, env) = (uploads.publisher.clone(), world.audit.clone(), uploads.env.clone());
-    let zones = Zones { publisher: publisher.clone(), audit: audit.clone(), env: env.clone() };
-    let (keys, cores) = (world.keys.remote.clone(), uploads.cores.clone());
-    world.issuer = Arc::new(Issuer { publisher: publisher.clone(), keys, audit, env, cores });
-    world.api = Api::new(uploads, Arc::new(zones), None);
-    let actions = Actions::read(&world.audit_file(), at_ms).unwrap();
-    for revoked in actions.revoked.values() {
-        if !publisher.record_index().read().revoked().contains_key(&revoked.id) {
-            put(&world, revoked.clone()).await;
-        }
-    }
-    let Missing { machines, past } = {
-        let (record_index, inventory) = (publisher.record_index().read(), inventory.load_full());
-        missing(Records { cluster: publisher.cluster(), record_index: &record_index, inventory: &inventory }, &actions)
-    };
-    for record in past {
-        put(&world, record).await;
-    }
-    for record in machines {
-        put(&world, record).await;
-    }
-    for action in &actions.stored {
-        let written = publisher.transact::<_, Problem>(|record_index| {
-            let mut plan = Plan::new();
-            former::plan(record_index, &mut plan, &actions, action);
-            Ok((plan, ()))
-        });
-        written.await.unwrap();
-    }
-    Scene::over(world, hosts)
 }
 
 #[test]

@@ -1,23 +1,31 @@
 //! A system with a thief in it: the authority's real services, machines that fetch real keys, and the store's log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use cinnabar_abe::AttributeKey;
 use cinnabar_authority_api::http::RotationStatus;
-use cinnabar_authority_api::records::{Because, Machine, MachineState, State};
+use cinnabar_authority_api::records::{Because, History, Machine, MachineState, State};
 use cinnabar_authority_api::{Generation, MachineId, Schema, proto};
 use cinnabar_thief::{Names, Thief};
 use rcgen::{KeyPair, PublicKeyData};
 use serde_json::{Value, json};
 
+use crate::app::write_back::WriteBack;
+use crate::customers::zones::Zones;
 use crate::digest::sha256;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
+use crate::issuer::Issuer;
 use crate::machines::{Dependencies, MachineCaller, Machines};
+use crate::restore::actions::Actions;
+use crate::restore::generations::lost_wrappings;
 use crate::rotation::Rotations;
 use crate::rotation::wrapping::Wrapping;
+use crate::server::tests::requests::pass;
 use crate::server::tests::world::{CENTERS, Who, World, certificate_for, new_key};
 use crate::server::tests::wrapping::{put, restrictions};
 use crate::server::{Api, router};
@@ -53,10 +61,17 @@ impl Site {
     }
 }
 
+/// A backup of the store, and of the issuer's system secret keys.
+pub struct Backup {
+    records: HashMap<Bytes, (Bytes, u64)>,
+    keys: tempfile::TempDir,
+    at_ms: u64,
+}
+
 pub struct Scene {
     pub world: World,
     pub hosts: BTreeMap<String, Host>,
-    pub inventory: Arc<ArcSwap<Inventory>>,
+    inventory: Arc<ArcSwap<Inventory>>,
     machines: Arc<Machines>,
     reports: Arc<Reports>,
     rotations: Rotations,
@@ -73,7 +88,7 @@ impl Scene {
     }
 
     /// Starts the services for machines and operators.
-    pub fn over(mut world: World, hosts: BTreeMap<String, Host>) -> Self {
+    fn over(mut world: World, hosts: BTreeMap<String, Host>) -> Self {
         let (uploads, issuer) = (world.api.uploads.clone(), world.issuer.clone());
         let inventory = Arc::new(ArcSwap::from_pointee(inventory(&hosts)));
         let reports = Arc::new(Reports::new(uploads.env.clock.clone(), Arc::default()));
@@ -231,6 +246,60 @@ impl Scene {
             None => format!("secret/shop/{}", key["id"].as_str().unwrap()),
         };
         answer.json()["keys"].as_array().unwrap().iter().map(name).collect()
+    }
+
+    // === Restores ===
+
+    pub fn back_up(&self) -> Backup {
+        let (records, keys) = (self.world.store.0.lock().records.clone(), tempfile::tempdir().unwrap());
+        for generation in self.in_use() {
+            let name = format!("system.{generation}.sealed");
+            fs::copy(self.world.key_storage_directory().join(&name), keys.path().join(&name)).unwrap();
+        }
+        // A restore takes the last minute before a backup from the audit log, too.
+        pass(&self.world, 120_000);
+        Backup { records, keys, at_ms: self.world.api.env.clock.unix_ms() }
+    }
+
+    /// Restores a backup with the real write-back, and starts the authority again; false if the backup is refused.
+    pub async fn restore(self, backup: Backup) -> (Self, bool) {
+        let world = &self.world;
+        let present = std::mem::replace(&mut world.store.0.lock().records, backup.records);
+        for file in fs::read_dir(backup.keys.path()).unwrap().flatten() {
+            let place = world.key_storage_directory().join(file.file_name());
+            if !place.exists() {
+                fs::copy(file.path(), place).unwrap();
+            }
+        }
+        world.unseal().await;
+        let uploads = world.rival_uploads();
+        let (publisher, audit, env) = (uploads.publisher.clone(), world.audit.clone(), uploads.env.clone());
+        let zones = Zones { publisher: publisher.clone(), audit: audit.clone(), env: env.clone() };
+        let (keys, cores) = (world.keys.remote.clone(), uploads.cores.clone());
+        let issuer = Arc::new(Issuer { publisher: publisher.clone(), keys, audit, env, cores });
+        let actions = Actions::read(&world.audit_file(), backup.at_ms).unwrap();
+        let write_back = WriteBack { issuer: &issuer, inventory: &self.inventory };
+        let Ok(switch) = write_back.check(&actions).await else {
+            world.store.0.lock().records = present;
+            return (self, false);
+        };
+        write_back.run(&actions, switch).await.unwrap();
+        let Self { mut world, hosts, .. } = self;
+        world.issuer = issuer;
+        world.api = Api::new(uploads, Arc::new(zones), None);
+        // This store has no checkpoints.
+        let index = world.store.0.lock().index;
+        let history = History {
+            number: index,
+            replaced: [1; 16],
+            store_id: [2; 16],
+            index,
+            chain_head: [1; 32],
+            state_hash: [2; 32],
+            lost_wrappings: lost_wrappings(&publisher.record_index().read(), actions.is_rewrapped),
+        };
+        put(&world, history).await;
+        (Self::over(world, hosts), true)
     }
 
     // === The thief ===
