@@ -39,6 +39,8 @@ pub enum FormerKey {
     Request(CertId, [u8; 32]),
     /// Another secret.
     Secret(SecretName),
+    /// A secret's values from before it was last stored as compromised.
+    OldValue(SecretName),
 }
 
 /// The data by which its issuer knows a certificate.
@@ -113,7 +115,7 @@ impl Former {
     pub fn cert(&self) -> Option<&FormerCert> {
         match &self.subject {
             FormerKey::Cert(cert) => Some(cert.as_ref()),
-            FormerKey::Request(..) | FormerKey::Secret(_) => None,
+            FormerKey::Request(..) | FormerKey::Secret(_) | FormerKey::OldValue(_) => None,
         }
     }
 
@@ -121,7 +123,7 @@ impl Former {
     pub fn acme_mut(&mut self) -> Option<&mut AcmeIssued> {
         match &mut self.subject {
             FormerKey::Cert(cert) => cert.acme.as_mut(),
-            FormerKey::Request(..) | FormerKey::Secret(_) => None,
+            FormerKey::Request(..) | FormerKey::Secret(_) | FormerKey::OldValue(_) => None,
         }
     }
 }

@@ -65,8 +65,8 @@ impl<'a> Opened<'a> {
         }
         for former in record_index.former().all().values() {
             if former_keys(record_index, former).iter().any(|key| opened.opens(key)) {
-                let is_own =
-                    matches!(former.subject, FormerKey::Secret(_)) || former.cert().is_some_and(|c| c.is_remote);
+                let is_own = matches!(former.subject, FormerKey::Secret(_) | FormerKey::OldValue(_))
+                    || former.cert().is_some_and(|c| c.is_remote);
                 opened.key_pairs.insert((is_own.then(|| former.zone.clone()), key_digest(&former.subject)));
             }
         }
@@ -159,7 +159,7 @@ pub fn listed(former: &Former) -> ExposedKey {
     let (kind, id) = match &former.subject {
         FormerKey::Cert(cert) => ("former-certificate", cert.id.as_str()),
         FormerKey::Request(id, _) => ("former-request", id.as_str()),
-        FormerKey::Secret(name) => ("former-secret", name.as_str()),
+        FormerKey::Secret(name) | FormerKey::OldValue(name) => ("former-secret", name.as_str()),
     };
     let certificate = former.cert().map(ExposedCertificate::from);
     ExposedKey { kind: kind.to_owned(), zone: former.zone.clone(), id: id.to_owned(), certificate }

@@ -1,20 +1,23 @@
 //! Former keys: the record that a certificate, a request or a secret leaves when it is deleted or replaced.
 //!
 //! Flow: each change that removes a key calls [`cert`], [`request`] or [`secret`] with its plan. A certificate of the
-//! ACME CA gets its record when it is issued, because only then its origin is known.
+//! ACME CA gets its record when it is issued, because only then its origin is known. So does a key whose write
+//! failed, in [`record_failed`]: the store's log keeps that write.
 //! Invariant: the record is written in the log entry that removes the key, and its history only grows.
+
+use std::collections::HashSet;
 
 use cinnabar_authority_api::limits::REASON_BYTES_MAX;
 use cinnabar_authority_api::records::{
-    AcmeIssued, Cert, Content, Former, FormerCert, FormerKey, KeyHistory, PolicyRef,
+    AcmeIssued, Cert, Content, Former, FormerCert, FormerKey, KeyHistory, PolicyRecord, PolicyRef,
 };
 use cinnabar_authority_api::{CertId, Generation, RecordKey, SecretName, ZoneId};
 
 use crate::digest::sha256;
 use crate::input::certificate::{IssuedBy, validity};
 use crate::limits::{FORMER_AT_ONCE, FORMER_MS_MIN, FORMER_UNDATED_MS};
-use crate::records::publisher::{Plan, PublishError, Publisher};
-use crate::records::record_index::{CertInfo, RecordIndex, key_digest};
+use crate::records::publisher::{Plan, PublishError, Publisher, Wrap};
+use crate::records::record_index::{CertInfo, RecordIndex, key_digest, secret_digest};
 
 /// The history of a key that is wrapped to `now`, and was wrapped to `earlier` before.
 pub fn history(record_index: &RecordIndex, now: PolicyRef, earlier: &[PolicyRef]) -> KeyHistory {
@@ -58,7 +61,7 @@ pub fn policy_keys(record_index: &RecordIndex, history: &KeyHistory) -> Vec<Poli
 }
 
 /// The data by which its issuer knows a certificate.
-fn described(info: &CertInfo, is_remote: bool, acme: Option<AcmeIssued>) -> FormerKey {
+pub fn described(info: &CertInfo, is_remote: bool, acme: Option<AcmeIssued>) -> FormerKey {
     FormerKey::Cert(Box::new(FormerCert {
         id: info.candidate.id.clone(),
         spki_sha256: info.spki_sha256,
@@ -108,6 +111,85 @@ pub fn secret(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, name: 
     keep(record_index, plan, zone, FormerKey::Secret(name.clone()), history, now_ms);
 }
 
+/// Plans the record of the stored or deleted value of a secret, whose owner states that the next one differs.
+pub fn old_value(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, name: &SecretName, now_ms: u64) {
+    let stored = record_index.secrets().get(&(zone.clone(), name.clone()));
+    let stored = stored.map(|policy| history(record_index, *policy, record_index.rotations().earlier(zone, name)));
+    let deleted = record_index.former().with_key(zone, secret_digest(name));
+    let mut histories = deleted.into_iter().map(|former| former.history.clone()).chain(stored);
+    let Some(mut all) = histories.next() else { return };
+    histories.for_each(|history| all.add(&history));
+    keep(record_index, plan, zone, FormerKey::OldValue(name.clone()), all, now_ms);
+}
+
+/// Describes that a key is wrapped to a policy key.
+pub fn wrap(zone: &ZoneId, subject: FormerKey, to: &PolicyRecord) -> Wrap {
+    Wrap { zone: zone.clone(), subject, policy: to.reference(), generation: to.generation }
+}
+
+/// As [`wrap`], for the key of a stored record.
+pub fn wrap_again(record_index: &RecordIndex, key: &RecordKey, to: &PolicyRecord) -> Option<Wrap> {
+    let (zone, subject) = match key {
+        RecordKey::Cert(zone, id) => {
+            let is_remote = record_index.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live;
+            (zone, described(record_index.certs().get(&(zone.clone(), id.clone()))?, is_remote, None))
+        }
+        RecordKey::Undo(zone, id) => {
+            let copy = record_index.rotations().replaced().get(&(zone.clone(), id.clone()))?;
+            (zone, described(&copy.cert, false, None))
+        }
+        RecordKey::Request(zone, id) => {
+            let info = record_index.requests().waiting.get(&(zone.clone(), id.clone()))?;
+            (zone, FormerKey::Request(id.clone(), info.spki_sha256))
+        }
+        RecordKey::Secret(zone, name) => (zone, FormerKey::Secret(name.clone())),
+        _ => return None,
+    };
+    Some(wrap(zone, subject, to))
+}
+
+/// Is the key of a failed write stored under the same policy key by now?
+fn is_repeated(record_index: &RecordIndex, wrap: &Wrap) -> bool {
+    let Wrap { zone, subject, policy, .. } = wrap;
+    match subject {
+        FormerKey::Secret(name) => record_index.secrets().get(&(zone.clone(), name.clone())) == Some(policy),
+        FormerKey::Request(id, spki_sha256) => {
+            let waiting = record_index.requests().waiting.get(&(zone.clone(), id.clone()));
+            waiting.is_some_and(|info| info.spki_sha256 == *spki_sha256 && info.policy == *policy)
+        }
+        FormerKey::Cert(_) | FormerKey::OldValue(_) => {
+            record_index.stored_with_key(zone, key_digest(subject)).iter().any(|info| info.policy == *policy)
+        }
+    }
+}
+
+/// Writes the records of the keys that this process sent in writes that failed or got no answer.
+///
+/// # Errors
+/// [`PublishError`]; the next call tries again.
+pub async fn record_failed(publisher: &Publisher, now_ms: u64) -> Result<(), PublishError> {
+    while !publisher.failed().is_empty() {
+        let written = publisher.transact(|record_index| {
+            let (mut plan, mut wraps, mut keys) = (Plan::new(), publisher.failed(), HashSet::new());
+            // An entry changes a record only once.
+            wraps.retain(|wrap| keys.insert(key_digest(&wrap.subject)));
+            wraps.truncate(FORMER_AT_ONCE);
+            for wrap in &wraps {
+                // Otherwise the policy key is only in the failed write, too, and no record tells who opens it.
+                let is_known = record_index.was_encrypted_for(&wrap.policy, wrap.generation);
+                if !(is_known && is_repeated(record_index, wrap)) {
+                    let policies = vec![if is_known { wrap.policy } else { PolicyRef::ANY }];
+                    let history = KeyHistory { policies, generation: wrap.generation };
+                    keep(record_index, &mut plan, &wrap.zone, wrap.subject.clone(), history, now_ms);
+                }
+            }
+            Ok::<_, PublishError>((plan, wraps))
+        });
+        publisher.forget(&written.await?.0);
+    }
+    Ok(())
+}
+
 /// Before the copy for an undo ends: plans to add the policy keys that it was wrapped to since its replacement.
 /// Call it after [`cert`], which covers a copy of the stored certificate.
 pub fn copy(record_index: &RecordIndex, plan: &mut Plan, zone: &ZoneId, id: &CertId) {
@@ -143,7 +225,7 @@ pub fn keep(
 ) {
     let until_ms = match &subject {
         FormerKey::Cert(cert) => cert.not_after_s.saturating_mul(1000).max(removed_ms + FORMER_MS_MIN),
-        FormerKey::Request(..) | FormerKey::Secret(_) => removed_ms + FORMER_UNDATED_MS,
+        FormerKey::Request(..) | FormerKey::Secret(_) | FormerKey::OldValue(_) => removed_ms + FORMER_UNDATED_MS,
     };
     let Some(known) = known(record_index, zone, &subject) else {
         let slot = free_slot(record_index, plan, zone, &subject);

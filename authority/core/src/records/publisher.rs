@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_abe::signature::RecordSigningKey;
-use cinnabar_authority_api::records::{Content, End, SignError, Signer};
-use cinnabar_authority_api::{Checked, RecordKey};
+use cinnabar_authority_api::records::{Content, End, FormerKey, PolicyRef, SignError, Signer};
+use cinnabar_authority_api::{Checked, Generation, RecordKey, ZoneId};
 use cinnabar_kv_api::proto::GetRequest;
 use cinnabar_kv_api::{Client, ClientError, Condition, Key, Op, WriteOutcome};
 use cinnabar_runtime::id::ClusterId;
@@ -62,11 +62,36 @@ pub enum PublishError {
 /// Signs a record; the arguments are the format, the previous version and the time.
 type Sign = Box<dyn Fn(&Signer<'_>, u8, u64, u64) -> Result<Bytes, SignError> + Send>;
 
+/// A customer's key that a change wraps to a policy key. The store's log keeps it even if the write fails.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Wrap {
+    /// Its zone.
+    pub zone: ZoneId,
+    /// The certificate, request or secret.
+    pub subject: FormerKey,
+    /// The policy key, which may be new in the same change.
+    pub policy: PolicyRef,
+    /// The generation of that key.
+    pub generation: Generation,
+}
+
+/// The wraps of a write that was sent. They count as failed unless they are taken out, also if its future is dropped.
+struct Sent<'a>(Vec<Wrap>, &'a RwLock<Vec<Wrap>>);
+
+impl Drop for Sent<'_> {
+    fn drop(&mut self) {
+        let mut failed = self.1.write();
+        failed.retain(|wrap| !self.0.contains(wrap));
+        failed.append(&mut self.0);
+    }
+}
+
 /// The records that a change writes and deletes, and those that it depends on.
 #[derive(Default)]
 pub struct Plan {
     changes: Vec<(RecordKey, Sign)>,
     rests_on: BTreeSet<RecordKey>,
+    wraps: Vec<Wrap>,
     not_before_ms: u64,
     signed_ms: Option<u64>,
 }
@@ -110,6 +135,12 @@ impl Plan {
     /// Adds the condition that a record is still the one in the record index.
     pub fn rest_on(&mut self, key: RecordKey) -> &mut Self {
         self.rests_on.insert(key);
+        self
+    }
+
+    /// Notes that one of its records has a newly wrapped key.
+    pub fn wraps(&mut self, wrap: Wrap) -> &mut Self {
+        self.wraps.push(wrap);
         self
     }
 
@@ -188,6 +219,7 @@ struct Draft {
     /// The records to sign, each with its previous version.
     changes: Vec<(Key, u64, Sign)>,
     conditions: Vec<Condition>,
+    wraps: Vec<Wrap>,
     not_before_ms: u64,
     signed_ms: Option<u64>,
 }
@@ -213,7 +245,7 @@ impl Draft {
         let history = record_index.standing(&RecordKey::History);
         let after_history = if history.live { history.time_ms + 1 } else { 0 };
         let not_before_ms = planned.not_before_ms.max(after_history);
-        Ok(Self { changes, conditions, not_before_ms, signed_ms: planned.signed_ms })
+        Ok(Self { changes, conditions, wraps: planned.wraps, not_before_ms, signed_ms: planned.signed_ms })
     }
 }
 
@@ -241,6 +273,8 @@ pub struct Publisher {
     writing: Mutex<()>,
     /// Ordinary changes queue here first, so that an urgent one waits for at most one of them.
     ordinary: Mutex<()>,
+    /// The wraps of writes that failed or got no answer, until a record has them.
+    failed: RwLock<Vec<Wrap>>,
 }
 
 impl Publisher {
@@ -254,7 +288,7 @@ impl Publisher {
     ) -> Self {
         let (guard, writing, ordinary) = (Arc::default(), Mutex::default(), Mutex::default());
         let keys = RwLock::new(vec![Arc::new(key)]);
-        Self { client, record_index, cluster, keys, env, guard, writing, ordinary }
+        Self { client, record_index, cluster, keys, env, guard, writing, ordinary, failed: RwLock::default() }
     }
 
     /// The same publisher, which writes only into the store that the guard accepts.
@@ -361,6 +395,16 @@ impl Publisher {
         self.run(plan, Turn::Restore).await
     }
 
+    /// The wraps of writes that failed or got no answer, and that no record has yet.
+    pub fn failed(&self) -> Vec<Wrap> {
+        self.failed.read().clone()
+    }
+
+    /// Forgets failed wraps that a record has now.
+    pub fn forget(&self, wraps: &[Wrap]) {
+        self.failed.write().retain(|wrap| !wraps.contains(wrap));
+    }
+
     /// Waits until the present change has been written.
     pub async fn settle(&self) {
         drop(self.writing.lock().await);
@@ -446,8 +490,10 @@ impl Publisher {
             records.push((key, sign(&signer, format, version, now)?));
         }
         let ops = records.iter().map(|(key, value)| Op::Put { key: key.clone(), value: value.clone() }).collect();
+        let mut sent = Sent(draft.wraps, &self.failed);
         match self.client.write(conditions, ops).await? {
             WriteOutcome::Written { index } => {
+                self.forget(&std::mem::take(&mut sent.0));
                 let mut record_index = self.record_index.write();
                 for (key, record) in &records {
                     record_index.take(key.as_bytes(), record, index)?;

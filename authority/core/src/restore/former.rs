@@ -59,7 +59,7 @@ pub fn plan(record_index: &RecordIndex, plan: &mut Plan, actions: &Actions, acti
             waiting.is_some_and(|info| info.spki_sha256 == *spki_sha256)
                 || !record_index.stored_with_key(zone, *spki_sha256).is_empty()
         }
-        FormerKey::Secret(_) => record_index.policy_of(&key).as_ref().is_some_and(is_under),
+        FormerKey::Secret(_) | FormerKey::OldValue(_) => record_index.policy_of(&key).as_ref().is_some_and(is_under),
     };
     if is_in_backup {
         return;

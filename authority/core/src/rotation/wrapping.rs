@@ -43,6 +43,7 @@ use crate::limits::{
     MINTED_AT_ONCE, REWRAPPED_AT_ONCE, REWRAPPED_BATCHES, REWRAPPED_BYTES_MAX, REWRAPPED_PER_PASS, REWRAPPED_READS,
 };
 use crate::problem::{Code, Problem, internal};
+use crate::records::former;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 use crate::words;
@@ -354,6 +355,9 @@ impl Wrapping {
             }
             for record in records.iter().filter(|one| record_index.standing(&one.key).version == one.version) {
                 record.put(&mut plan);
+                if let Some(wrap) = former::wrap_again(record_index, &record.key, to) {
+                    plan.wraps(wrap);
+                }
             }
             if !plan.is_empty() {
                 plan.rest_on(to.key());

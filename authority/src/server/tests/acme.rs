@@ -222,6 +222,23 @@ async fn a_renewal_is_due_at_two_thirds_and_never_undoes_what_the_owner_did() {
 }
 
 #[tokio::test]
+async fn a_failed_renewal_keeps_its_key_pair_or_leaves_it_on_record() {
+    let (world, ..) = lied_to(json!({})).await;
+    let id = issued(&world).await;
+    let mut keys = Vec::new();
+    // The last attempt comes after the key pair has expired.
+    for days in [60, 1, 7] {
+        pass(&world, days * DAY_S * 1000);
+        let (attempt, request) = begun(&world, &id).await;
+        world.api.uploads.end_attempt(&attempt, &[], Some("refused")).await.unwrap();
+        keys.push(request["key_fingerprint"].clone());
+    }
+    assert!(keys[0] == keys[1] && keys[1] != keys[2], "{keys:?}");
+    let listed = world.call("GET", "/v1/exposed_keys?all=true", Who::Operator, "").await;
+    assert_eq!(listed.text.matches("former-request").count(), 1, "{listed:?}");
+}
+
+#[tokio::test]
 async fn only_a_certificate_of_the_ca_is_renewed_outside_the_shared_budget() {
     let (world, ..) = lied_to(json!({})).await;
     let id = ordered(&world).await;

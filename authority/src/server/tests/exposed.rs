@@ -91,7 +91,8 @@ async fn keys_that_were_replaced_and_secrets_that_were_stored_again_are_listed_t
         );
     }
     put("country: US", true).await;
-    assert_eq!(keys(&world, "machines=fra-1").await.0, 2, "its owner says that it is another");
+    let (total, listed) = keys(&world, "machines=fra-1").await;
+    assert_eq!((total, &listed[2]["kind"]), (3, &json!("former-secret")), "its owner says that the new one differs");
 }
 
 /// The stored certificates whose keys a lost machine may know, in the order of their ids.

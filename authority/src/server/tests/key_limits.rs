@@ -131,7 +131,7 @@ impl PublicKeyData for Respelled {
 }
 
 #[tokio::test]
-async fn the_same_rsa_modulus_is_the_same_key() {
+async fn the_same_rsa_modulus_with_another_exponent_is_refused() {
     let world = World::new().await;
     let key = KeyPair::from_pem(include_str!("../../../testdata/rsa2048-pkcs8.key")).unwrap();
     world.stored(&body("a", &key, json!({ "policy": EU }))).await;
@@ -147,7 +147,7 @@ async fn the_same_rsa_modulus_is_the_same_key() {
         "key_servers": ["keys.shop.example:2407"], "key_server_ca": client["certificate"],
         "client_certificate": client["certificate"], "client_key": client["private_key"],
     });
-    assert_eq!(world.shop("POST", "certificates", &remote).await.code(), WIDER);
+    assert_eq!(world.shop("POST", "certificates", &remote).await.code(), "unsupported-key");
 }
 
 #[tokio::test]

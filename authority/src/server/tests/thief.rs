@@ -5,10 +5,14 @@
 mod histories;
 mod scene;
 
+use cinnabar_abe::SecretBytes;
+use cinnabar_authority_api::ZoneId;
+use cinnabar_authority_api::http::SecretText;
 use cinnabar_thief::{Names, check};
 
 use self::scene::{Scene, Site};
-use super::world::new_key;
+use super::world::{certificate_for, new_key};
+use crate::customers::uploads::Upload;
 
 const EU: &str = "region: EU";
 const NOT_FRANCE: &str = "not country: FR";
@@ -244,4 +248,31 @@ fn every_row_of_the_threat_models_table_names_a_test() {
         let name = row.rsplit('`').nth(1).unwrap_or(row);
         assert!(sources.iter().any(|source| source.contains(&format!("fn {name}()"))), "{row}");
     }
+}
+
+#[tokio::test]
+async fn the_keys_of_writes_that_failed_are_reported() {
+    let mut scene = Scene::new().await;
+    scene.upload("old", EU).await;
+    let mut thief = scene.steal("fra-1").await;
+    // This process never sees the revocation.
+    let (late, zone, key) = (scene.world.rival_uploads(), "shop".parse::<ZoneId>().unwrap(), new_key());
+    scene.revoke("fra-1").await;
+    let upload = Upload {
+        certificate: Some(certificate_for(&["new.shop.example"], &key, |_| ())),
+        private_key: Some(SecretText::new(key.serialize_pem())),
+        policy: Some(EU.to_owned()),
+        ..Upload::default()
+    };
+    // The secret's policy is new, so its policy key is only in the failed write, too.
+    let secret = SecretBytes::new(b"secret".to_vec());
+    let (cert, secret) = tokio::join!(
+        late.create("test", &zone, upload),
+        late.put_secret("test", &zone, "api".parse().unwrap(), secret, Upload::default())
+    );
+    assert!(secret.is_err() && cert.unwrap_err().advice().unwrap().contains("may have reached"));
+    scene.world.follow(&scene.world.api.uploads.publisher);
+    let opened = scene.opened(&mut thief);
+    assert_eq!(opened.len(), 3);
+    check(&opened, &scene.reported(None).await, &Names::new()).unwrap();
 }

@@ -56,7 +56,8 @@ impl Loot {
         }
         let listed = exposed(records, &Suspect::Machines([machine.clone()].into()), None, usize::MAX).keys;
         let mut reported: Names = listed.into_iter().filter_map(|key| Some(key.certificate?.key_fingerprint)).collect();
-        // No list has the key of a failed upload, and an attacker's old record of a machine may lack a generation.
+        // A process that crashes may not have recorded the key of a failed upload, and an attacker's old record of a
+        // machine may lack a generation.
         let is_listed =
             |key: &[u8; 32]| !ledger.was_attacked && ledger.stored.iter().any(|one| one.spki_sha256 == *key);
         reported.extend(ledger.keys.keys().filter(|key| !is_listed(key)).map(hex::encode));

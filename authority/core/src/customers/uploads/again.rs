@@ -13,6 +13,7 @@ use cinnabar_authority_api::records::Zone;
 use super::Uploads;
 use crate::customers::policies::{Decision, PolicyKey};
 use crate::problem::{Code, Problem};
+use crate::records::former;
 use crate::records::publisher::{Plan, PublishError};
 use crate::records::record_index::RecordIndex;
 
@@ -60,6 +61,21 @@ impl Uploads {
             return plan(&self.publisher.record_index().read()).map(|_| ((), 0));
         }
         self.publisher.transact(plan).await
+    }
+
+    /// After the last attempt of an upload: records the keys of failed writes, and adds the risk to a problem.
+    pub(super) async fn conclude<T>(&self, written: Result<T, Problem>) -> Result<T, Problem> {
+        // `end_former` records those that are left.
+        if !written.as_ref().is_err_and(|problem| problem.code() == Code::Unavailable)
+            && let Err(error) = former::record_failed(&self.publisher, self.env.clock.unix_ms()).await
+        {
+            tracing::warn!(%error, "the key of a failed write is not on record yet");
+        }
+        written.map_err(|problem| {
+            let risk = "The key may have reached the store's log, where the machines of its policy can open it.";
+            let hint = problem.advice().map_or_else(|| risk.to_owned(), |hint| format!("{hint} {risk}"));
+            problem.hint(hint)
+        })
     }
 
     /// Decides about the same policy again.

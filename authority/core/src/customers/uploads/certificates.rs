@@ -267,7 +267,8 @@ impl Uploads {
             let attached = Attached { secret, prewrapped, key_server, may_repeat, limits: &ready.limits };
             let trial = self.publish(zone, &fresh, attached, key.as_ref(), old.as_ref(), true).await;
             record_unless_refused(&self.audit, actor, action, &fresh.key(), &details, refusal(trial)).await?;
-            index = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await?;
+            let written = self.publish_settled(zone, &fresh, attached, &mut decision, key, &mut old).await;
+            index = self.conclude(written).await?;
             view.version = old.map_or(1, |old| old.version + 1);
             accept(&self.publisher, &zone.id, &decision).await;
             view.outlook = self.outlook(&zone.id, &id);
@@ -355,6 +356,8 @@ impl Uploads {
                 let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
                 let policy = policy.ok_or(Unwritten::Outdated)?;
                 cert.policy = policy.reference();
+                let subject = former::described(&CertInfo::from(fresh), key_server.is_some(), None);
+                plan.wraps(former::wrap(&zone.id, subject, &policy));
                 cert.wrapped_key = match secret {
                     Some(secret) => wrapped(&*self.env.rng, policy.public_key, &cert.context(&self.cluster), secret)?,
                     None => prewrapped.ok_or_else(prewrapped::outdated)?.under(&policy)?,

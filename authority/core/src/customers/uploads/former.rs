@@ -20,7 +20,7 @@ use crate::metrics;
 use crate::problem::{Code, Problem};
 use crate::records::due::due_ms;
 use crate::records::exposed::is_key_exposed;
-use crate::records::former::{history, history_of, policy_keys};
+use crate::records::former::{history, history_of, policy_keys, record_failed};
 use crate::records::holders::{AttributeIndex, AttributePairs};
 use crate::records::publisher::Plan;
 use crate::records::record_index::{CertInfo, PolicyInfo, RecordIndex, key_digest};
@@ -170,12 +170,13 @@ impl Uploads {
         Ok(FormerPage { certificates: views.collect(), paging, total: all.len() })
     }
 
-    /// Deletes the records of former keys that have expired, up to a limit; returns their number.
+    /// Records the keys of failed writes. Then deletes expired records, up to a limit; returns their number.
     ///
     /// # Errors
     /// `unavailable`.
     pub async fn end_former(&self) -> Result<usize, Problem> {
         let now_ms = self.env.clock.unix_ms();
+        record_failed(&self.publisher, now_ms).await?;
         let over: Vec<(ZoneId, CertId)> = {
             let record_index = self.publisher.record_index().read();
             let part = |zone: &Zone| record_index.former().count(&zone.id) as f64 / limit(zone) as f64;

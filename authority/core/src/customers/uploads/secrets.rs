@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::http::Deleted;
-use cinnabar_authority_api::records::{Content, Former, PolicyIdField, PolicyRef, Secret, Zone};
+use cinnabar_authority_api::records::{Content, Former, FormerKey, PolicyIdField, PolicyRef, Secret, Zone};
 use cinnabar_authority_api::{PolicyKeyVersion, RecordKey, SecretName, ZoneId};
 
 use super::again::{Unwritten, contended, pause, refusal};
@@ -58,19 +58,21 @@ impl Uploads {
         let details = [("policy", &*decision.compiled.canonical), ("policy_id", &*policy_id)];
         let trial = self.publish_secret(&zone, &fresh, is_other, &secret, &key, true).await;
         record_unless_refused(&self.audit, actor, "put secret", &fresh.key(), &details, refusal(trial)).await?;
-        for n in 0..TRIES_MAX {
-            match self.publish_secret(&zone, &fresh, is_other, &secret, &key, false).await {
-                Ok(index) => {
-                    accept(&self.publisher, &zone.id, &decision).await;
-                    return Ok((decision, index));
+        let written = async {
+            for n in 0..TRIES_MAX {
+                match self.publish_secret(&zone, &fresh, is_other, &secret, &key, false).await {
+                    Ok(index) => return Ok(index),
+                    Err(Unwritten::Refused(problem)) => return Err(problem),
+                    Err(Unwritten::Outdated) => {}
                 }
-                Err(Unwritten::Refused(problem)) => return Err(problem),
-                Err(Unwritten::Outdated) => {}
+                pause(n).await;
+                key = self.decide_again(&zone, fresh.key(), &mut decision).await?;
             }
-            pause(n).await;
-            key = self.decide_again(&zone, fresh.key(), &mut decision).await?;
-        }
-        Err(contended())
+            Err(contended())
+        };
+        let index = self.conclude(written.await).await?;
+        accept(&self.publisher, &zone.id, &decision).await;
+        Ok((decision, index))
     }
 
     /// `is_other`: the owner states that this secret differs from the stored one.
@@ -105,13 +107,16 @@ impl Uploads {
                 before.extend(&former.history.policies);
                 plan.end::<Former>(former.key());
             }
+            if is_other {
+                former::old_value(record_index, &mut plan, &zone.id, &fresh.name, self.env.clock.unix_ms());
+            }
             // Of each policy, the first version in this list is kept.
             before.sort_by_key(|policy| policy.version);
             let known = before.into_iter().filter(|_| !is_other);
             let earlier = known.fold(Vec::new(), |all, last| earlier_bounded(record_index, &all, last, now));
             let mut record = Secret { policy: now, earlier, ..fresh.clone() };
             record.wrapped = wrapped(&*self.env.rng, policy.public_key, &record.context(&self.cluster), secret)?;
-            plan.put(record);
+            plan.put(record).wraps(former::wrap(&zone.id, FormerKey::Secret(fresh.name.clone()), &policy));
             check_ended(record_index, &plan, owner)?;
             Ok::<_, Unwritten>((plan, ()))
         });

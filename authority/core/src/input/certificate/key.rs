@@ -8,8 +8,9 @@ use aws_lc_rs::signature::{
     VerificationAlgorithm,
 };
 use cinnabar_abe::SecretBytes;
-use cinnabar_keyless::key::parse::{check_rsa, kind_of_algorithm};
+use cinnabar_keyless::key::parse::{ParseError, check_rsa, kind_of_algorithm};
 use cinnabar_keyless::{KeyKind, SigningKey};
+use rcgen::{PublicKeyData, SignatureAlgorithm};
 use x509_parser::asn1_rs::FromDer as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::public_key::RSAPublicKey;
@@ -31,8 +32,35 @@ const ED25519_KEY_BYTES: usize = 32;
 
 // === The certificate ===
 
-/// The type of the leaf's key.
+/// A public key, for rcgen to encode.
+struct Public<'a>(&'a [u8], KeyType);
+
+impl PublicKeyData for Public<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        match self.1 {
+            KeyType::Rsa(_) => &rcgen::PKCS_RSA_SHA256,
+            KeyType::P256 => &rcgen::PKCS_ECDSA_P256_SHA256,
+            KeyType::P384 => &rcgen::PKCS_ECDSA_P384_SHA384,
+            KeyType::Ed25519 => &rcgen::PKCS_ED25519,
+        }
+    }
+}
+
+/// The type of the leaf's key. A key pair is accepted in one encoding only, whose digest identifies it in the lists of
+/// exposed keys.
 pub(super) fn of_certificate(leaf: &X509Certificate<'_>) -> Result<KeyType, CertificateError> {
+    let (key_type, spki) = (key_type(leaf)?, leaf.public_key());
+    if Public(spki.subject_public_key.data.as_ref(), key_type).subject_public_key_info() != spki.raw {
+        return Err(CertificateError::Malformed { block: 1, problem: "its key is not in the standard encoding" });
+    }
+    Ok(key_type)
+}
+
+fn key_type(leaf: &X509Certificate<'_>) -> Result<KeyType, CertificateError> {
     let refused = |error| CertificateError::of_key(Field::Certificate, error);
     let malformed = |problem| CertificateError::Malformed { block: 1, problem };
     let spki = leaf.public_key();
@@ -48,7 +76,11 @@ pub(super) fn of_certificate(leaf: &X509Certificate<'_>) -> Result<KeyType, Cert
             if !rest.is_empty() {
                 return Err(malformed("its RSA key has trailing bytes"));
             }
-            check_rsa(rsa.modulus, rsa.exponent).map(KeyType::Rsa).map_err(refused)
+            let bits = check_rsa(rsa.modulus, rsa.exponent).map_err(refused)?;
+            if rsa.exponent != [1, 0, 1] {
+                return Err(refused(ParseError::Unsupported("RSA with another public exponent than 65537".to_owned())));
+            }
+            Ok(KeyType::Rsa(bits))
         }
         KeyKind::P256 => on_curve(KeyType::P256, P256_POINT_BYTES),
         KeyKind::P384 => on_curve(KeyType::P384, P384_POINT_BYTES),

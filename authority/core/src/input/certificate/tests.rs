@@ -294,6 +294,12 @@ fn der_that_is_no_certificate_is_refused() {
     two[outer + sha256.len() - 1] = 3;
     refused(&block(&two), &world.key, Code::CertificateMalformed);
     refused(fixture!("p256-compressed.pem"), fixture!("p256.key"), Code::CertificateMalformed);
+    // The same RSA key with another fingerprint: an empty string in place of the algorithm's NULL.
+    let mut rsa = pem::certificates(fixture!("rsa2048.pem")).unwrap().remove(0);
+    let null = rsa.windows(6).position(|bytes| bytes == [0x0d, 1, 1, 1, 5, 0]).unwrap() + 4;
+    rsa[null] = 4;
+    let error = refused(&block(&rsa), fixture!("rsa2048.key"), Code::CertificateMalformed);
+    assert!(error.to_string().contains("standard encoding"), "{error}");
     for broken in [&der[..der.len() - 1], &[der.as_slice(), &[0]].concat(), b"not DER", &[0x30, 0x80]] {
         refused(&block(broken), &world.key, Code::CertificateMalformed);
     }

@@ -38,6 +38,7 @@ pub fn key_digest(subject: &FormerKey) -> [u8; 32] {
         FormerKey::Cert(cert) => cert.spki_sha256,
         FormerKey::Request(_, spki_sha256) => *spki_sha256,
         FormerKey::Secret(name) => secret_digest(name),
+        FormerKey::OldValue(name) => sha256(format!("old value/{name}").as_bytes()),
     }
 }
 
@@ -115,7 +116,7 @@ impl RecordIndex {
                 let mut serving = cert.hostnames.first().into_iter().flat_map(|name| self.names.of(name));
                 serving.any(|one| self.leaves.contains_key(&(one.zone.clone(), cert.leaf_sha256)))
             }
-            FormerKey::Request(..) => false,
+            FormerKey::Request(..) | FormerKey::OldValue(_) => false,
             FormerKey::Secret(name) => {
                 !former.is_orphan && self.secrets.contains_key(&(former.zone.clone(), name.clone()))
             }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_authority_api::http::{RequestView, Requested, WaitingKey};
 use cinnabar_authority_api::records::{
-    CertRequest, Challenge, CompiledPolicy, Content, KeyType, Order, PolicyIdField, PolicyRef, Zone,
+    CertRequest, Challenge, CompiledPolicy, Content, FormerKey, KeyType, Order, PolicyIdField, PolicyRef, Zone,
 };
 use cinnabar_authority_api::{CertId, Hostname, Kind, PolicyKeyVersion, RecordKey, ZoneId};
 
@@ -25,7 +25,7 @@ use super::standing;
 use super::undo::may_be_known;
 use crate::audit::actions::{record_action, record_unless_refused};
 use crate::customers::accepted::accept;
-use crate::customers::policies::exposure::Exposure;
+use crate::customers::policies::exposure::{Exposure, earlier_bounded};
 use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, PolicyKey, shown};
 use crate::customers::uploads::again::{Unwritten, contended, pause, refusal};
@@ -34,7 +34,7 @@ use crate::customers::uploads::{Uploads, acknowledged, check_ended, wrapped};
 use crate::limits::{REQUEST_MS, REQUESTS_ENDED_AT_ONCE, ZONE_REQUESTS_MAX};
 use crate::problem::{Code, Problem, internal, not_found};
 use crate::records::former;
-use crate::records::publisher::{Plan, TRIES_MAX};
+use crate::records::publisher::{Plan, TRIES_MAX, Wrap};
 use crate::records::record_index::RecordIndex;
 
 /// Interval between two searches for records that have expired.
@@ -193,25 +193,36 @@ impl Uploads {
             addition(record_index, owner, &mut plan)?;
             let policy = key.settle(record_index, &mut plan, owner, self.env.clock.unix_ms())?;
             let policy = policy.ok_or(Unwritten::Outdated)?;
-            let mut record = CertRequest { policy: policy.reference(), ..fresh.clone() };
+            let wrap = former::wrap(&zone.id, FormerKey::Request(fresh.id.clone(), fresh.spki_sha256), &policy);
+            let earlier = self.failed_before(record_index, &wrap);
+            let mut record = CertRequest { policy: wrap.policy, earlier, ..fresh.clone() };
             let context = record.context(&self.cluster);
             record.wrapped_key = wrapped(&*self.env.rng, policy.public_key, &context, &secret)?;
-            plan.put(record.clone());
+            plan.put(record.clone()).wraps(wrap);
             check_ended(record_index, &plan, owner)?;
             Ok::<_, Unwritten>((plan, record))
         };
         let refusal = refusal(planned(&self.publisher.record_index().read(), &key));
         record_unless_refused(&self.audit, actor, "make key pair", &fresh.key(), &details, refusal).await?;
-        for n in 0..TRIES_MAX {
-            let written = self.publisher.transact(|record_index| planned(record_index, &key));
-            match written.await {
-                Ok((record, index)) => return Ok((record, decision, index)),
-                Err(Unwritten::Refused(problem)) => return Err(problem),
-                Err(Unwritten::Outdated) => pause(n).await,
+        let written = async {
+            for n in 0..TRIES_MAX {
+                match self.publisher.transact(|record_index| planned(record_index, &key)).await {
+                    Ok(stored) => return Ok(stored),
+                    Err(Unwritten::Refused(problem)) => return Err(problem),
+                    Err(Unwritten::Outdated) => pause(n).await,
+                }
+                key = self.decide_again(zone, fresh.key(), &mut decision).await?;
             }
-            key = self.decide_again(zone, fresh.key(), &mut decision).await?;
-        }
-        Err(contended())
+            Err(contended())
+        };
+        self.conclude(written.await).await.map(|(record, index)| (record, decision, index))
+    }
+
+    /// The stored policy keys that failed attempts wrapped the same key to. With them, ACME renews it if it is exposed.
+    fn failed_before(&self, record_index: &RecordIndex, now: &Wrap) -> Vec<PolicyRef> {
+        let mut failed = self.publisher.failed();
+        failed.retain(|one| one.subject == now.subject && record_index.was_encrypted_for(&one.policy, one.generation));
+        failed.iter().fold(Vec::new(), |all, one| earlier_bounded(record_index, &all, one.policy, now.policy))
     }
 
     /// Reads a waiting key pair, and the version of its record.

@@ -23,6 +23,7 @@ use crate::customers::uploads::{Uploads, check_ended};
 use crate::issuer::OURSELVES;
 use crate::limits::{ACME_LEASE_MS, ACME_RETRY_MS_MAX};
 use crate::problem::{Code, Problem, not_found};
+use crate::records::former;
 use crate::records::publisher::Plan;
 use crate::records::record_index::RecordIndex;
 
@@ -195,20 +196,21 @@ impl Uploads {
         Ok(written.await?.0)
     }
 
-    /// The key pair of an attempt: the one that the owner requested, or a new one under the certificate's policy.
+    /// The key pair of an attempt: the one that the owner requested, or a new one under the certificate's policy. A
+    /// renewal keeps that of its failed attempts: each key pair that leaves takes one of the zone's former records.
     ///
     /// # Errors
     /// As [`Uploads::request`]; `conflict`.
     pub async fn key_pair_for(self: &Arc<Self>, attempt: &Attempt) -> Result<CertRequest, Problem> {
         let Order { zone, id, is_requested, .. } = &attempt.order;
+        let is_usable = |request: &CertRequest| {
+            let record_index = self.publisher.record_index().read();
+            !is_unusable(&record_index, request) && RevokedKeys::of(&record_index).check_request(request).is_ok()
+        };
         let (hostnames, policy, served_by) = if *is_requested {
             let (request, _) = self.waiting(zone, id).await?.ok_or_else(|| not_found("request"))?;
             self.confirm_attempt(attempt, &request.hostnames).await?;
-            let is_usable = {
-                let record_index = self.publisher.record_index().read();
-                !is_unusable(&record_index, &request) && RevokedKeys::of(&record_index).check_request(&request).is_ok()
-            };
-            if is_usable {
+            if is_usable(&request) {
                 return Ok(request);
             }
             (request.hostnames, request.policy_text, request.served_by)
@@ -217,11 +219,19 @@ impl Uploads {
             if key_servers::is_registered(&self.publisher.record_index().read(), zone, id) {
                 return Err(Problem::new(Code::Conflict, "The key is on a key server now, so it is not renewed here."));
             }
+            if let Some((request, _)) = self.waiting(zone, id).await?
+                && (&request.hostnames, &request.policy_text) == (&cert.hostnames, &cert.policy_text)
+                && is_usable(&request)
+            {
+                self.confirm_attempt(attempt, &request.hostnames).await?;
+                return Ok(request);
+            }
             (cert.hostnames, cert.policy_text, None)
         };
         check_possible(&hostnames, true)?;
         let addition = |record_index: &RecordIndex, _: &Zone, plan: &mut Plan| {
             attempt.check(record_index, plan)?;
+            former::request(record_index, plan, zone, id, self.env.clock.unix_ms());
             if *is_requested { Ok(()) } else { rest_on_cert(record_index, plan, zone, id) }
         };
         let draft = Draft { id: id.clone(), hostnames, policy, served_by, is_acknowledged: true, waiver: Waiver::None };
