@@ -48,8 +48,7 @@ impl Weights {
     /// No randomness, or a key that is too long.
     pub fn weigh(key_bytes: u16) -> anyhow::Result<Self> {
         let (cluster, schema): (ClusterId, _) = ("simulated".parse()?, Schema::default());
-        let env = Env::system();
-        let mut random = generator(&*env.rng)?;
+        let mut random = generator(&*Env::system().rng)?;
         let (public, secret) = setup(&mut random)?;
         let signing_key = RecordSigningKey::generate(&mut random);
         let weigh = Scale(Signer { cluster: &cluster, key: &signing_key });
