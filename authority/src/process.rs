@@ -280,8 +280,7 @@ fn assemble(
     let (inventory, measured) = (Arc::new(ArcSwap::from_pointee(inventory)), Arc::<ArcSwap<RoundTrips>>::default());
     let (rng, seen) = (env.rng.clone(), measured.clone());
     let policies = Arc::new(Policies::new(cluster.clone(), record_index, inventory.clone(), seen, rng));
-    let issuer =
-        Issuer { publisher: publisher.clone(), keys, audit: audit.clone(), env: env.clone(), cores: cores.clone() };
+    let issuer = Issuer { publisher: publisher.clone(), keys, audit: audit.clone(), env: env.clone() };
     let issuer = Arc::new(issuer);
     let uploads = Arc::new(Uploads {
         cluster,

@@ -18,9 +18,7 @@ pub use cinnabar_key_storage::calls::Access;
 use cinnabar_key_storage::calls::PublicKeyDigest;
 use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
 use cinnabar_key_storage::remote::Remote;
-use cinnabar_key_storage::start::on_core;
 use cinnabar_runtime::Env;
-use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
@@ -43,8 +41,6 @@ pub struct Issuer {
     pub audit: Arc<Audit>,
     /// Clocks and randomness.
     pub env: Env,
-    /// One permit for each piece of work that keeps a core busy.
-    pub cores: Arc<Semaphore>,
 }
 
 impl Issuer {
@@ -200,14 +196,5 @@ impl Issuer {
         record_action(&self.audit, OURSELVES, "destroy system secret key", &format!("generation {generation}"), &[])
             .await?;
         self.keys.destroy_generation(generation).await
-    }
-
-    /// Runs work that keeps a core busy outside the asynchronous threads. Its result is wiped if the caller no longer
-    /// waits.
-    pub(crate) async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Problem> {
-        on_core(&self.cores, work).await
     }
 }

@@ -280,10 +280,11 @@ pub struct ExposedKeys {
 /// A key that may be known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExposedKey {
-    /// `certificate`, `secret`, or `replaced-certificate`: one that was replaced and can be brought back. Kinds that
-    /// begin with `former` were deleted or replaced.
+    /// `certificate`, `secret`, `request`, or `replaced-certificate`: one that was replaced and can be brought back.
+    /// Kinds that begin with `former` were deleted or replaced.
     #[schemars(extend("enum" = [
-        "certificate", "secret", "replaced-certificate", "former-certificate", "former-request", "former-secret"
+        "certificate", "secret", "request", "replaced-certificate", "former-certificate", "former-request",
+        "former-secret"
     ]))]
     pub kind: String,
     /// Its zone.

@@ -314,6 +314,11 @@ pub fn exposed(
             page.add(RecordKey::Secret(zone.clone(), name.clone()), "secret", zone, name.as_str(), None);
         }
     }
+    for ((zone, id), info) in &record_index.requests().waiting {
+        if opened.was_open(&info.policy, &info.earlier) {
+            page.add(RecordKey::Request(zone.clone(), id.clone()), "request", zone, id.as_str(), None);
+        }
+    }
     for ((zone, id), replaced) in record_index.rotations().replaced() {
         if opened.has_cert(&replaced.cert) {
             let key = RecordKey::Undo(zone.clone(), id.clone());

@@ -222,7 +222,7 @@ fn certified(authority: &CertificateAuthority, directory: &Path, role: &str) -> 
     std::fs::write(&files.ca, authority.certificate_pem()).unwrap();
     // The certificate expires before its CA, which was made a moment ago.
     let issued = authority.issue(&identity, &[], Validity::days(3_600, SystemClock.unix_ms()), &SystemRng).unwrap();
-    issued.write(&files.cert, &files.key, false).unwrap();
+    issued.write(&files.cert, &files.key, true).unwrap();
     Tls::load(&files, authority.cluster(), Arc::new(SystemClock)).unwrap()
 }
 

@@ -96,12 +96,13 @@ async fn deleted_secrets_and_the_keys_of_deleted_requests_stay_exposed() {
     let world = World::new().await;
     let (_, id) = requested(&world, json!({ "hostnames": ["www.shop.example"] })).await;
     done(&world, "DELETE", &format!("requests/{id}"), &json!({})).await;
+    requested(&world, json!({ "hostnames": ["waiting.shop.example"] })).await;
     done(&world, "PUT", "secrets/api", &json!({ "secret": "c2VjcmV0" })).await;
     done(&world, "DELETE", "secrets/api", &json!({})).await;
     revoke(&world).await;
     let mut kinds: Vec<String> = listed(&world).await.iter().map(|key| key["kind"].as_str().unwrap().into()).collect();
     kinds.sort();
-    assert_eq!(kinds, ["former-request", "former-secret"]);
+    assert_eq!(kinds, ["former-request", "former-secret", "request"]);
 }
 
 #[tokio::test]

@@ -18,7 +18,6 @@ use cinnabar_authority_api::records::{Because, Cert, Content, PolicyCiphertext, 
 use cinnabar_authority_api::{Generation, Hostname, MachineId, RecordKey, proto};
 use cinnabar_issuer::testing::TestIssuer;
 use serde_json::json;
-use tokio::sync::Semaphore;
 
 use super::world::{World, upload};
 use crate::fleet::reports::{Reports, SILENT_MS};
@@ -50,14 +49,13 @@ impl Process {
     /// A process with its own directory of sealed keys.
     async fn over(world: &World, directory: &Path) -> Self {
         let (env, uploads) = (world.api.uploads.env.clone(), world.rival_uploads());
-        let (keys, cores) = (TestIssuer::start(directory, &world.opener, &env).await, Arc::new(Semaphore::new(2)));
+        let keys = TestIssuer::start(directory, &world.opener, &env).await;
         keys.unseal(&world.opener).await;
         let issuer = Arc::new(Issuer {
             publisher: uploads.publisher.clone(),
             keys: keys.remote.clone(),
             audit: world.audit.clone(),
             env: env.clone(),
-            cores,
         });
         let inventory = Arc::new(ArcSwap::new(world.api.uploads.policies.inventory()));
         let reports = Arc::new(Reports::new(env.clock.clone(), Arc::default()));

@@ -207,13 +207,8 @@ impl World {
         let audit = Arc::new(Audit::open(&directory.path().join("audit"), &cluster, clock.clone()).unwrap());
         let cores = Arc::new(Semaphore::new(2));
         let (publisher_again, audit_again) = (publisher.clone(), audit.clone());
-        let issuer = Issuer {
-            publisher: publisher_again,
-            keys: keys.remote.clone(),
-            audit: audit_again,
-            env: env.clone(),
-            cores: cores.clone(),
-        };
+        let issuer =
+            Issuer { publisher: publisher_again, keys: keys.remote.clone(), audit: audit_again, env: env.clone() };
         let issuer = Arc::new(issuer);
         let zones = Arc::new(Zones { publisher: publisher.clone(), audit: audit.clone(), env: env.clone() });
         let uploads = Uploads { cluster, publisher, policies, audit: audit.clone(), env, cores };

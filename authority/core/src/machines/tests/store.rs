@@ -24,7 +24,6 @@ use cinnabar_runtime::{PeerInfo, Role};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::UnixListener;
-use tokio::sync::Semaphore;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -129,14 +128,8 @@ fn service(
     let schema = Schema::from_toml(SCHEMA).unwrap();
     let inventory = Inventory::from_toml(&inventory_text(), &schema, &cluster()).unwrap();
     let audit = Arc::new(Audit::open(&directory.path().join(audit), &cluster(), env.clock.clone()).unwrap());
-    let cores = Arc::new(Semaphore::new(2));
-    let issuer = Issuer {
-        publisher: publisher.clone(),
-        keys: keys.remote.clone(),
-        audit: audit.clone(),
-        env: env.clone(),
-        cores,
-    };
+    let issuer =
+        Issuer { publisher: publisher.clone(), keys: keys.remote.clone(), audit: audit.clone(), env: env.clone() };
     let deps = Dependencies {
         publisher: publisher.clone(),
         inventory: Arc::new(ArcSwap::from_pointee(inventory)),

@@ -275,8 +275,8 @@ impl Scene {
         let uploads = world.rival_uploads();
         let (publisher, audit, env) = (uploads.publisher.clone(), world.audit.clone(), uploads.env.clone());
         let zones = Zones { publisher: publisher.clone(), audit: audit.clone(), env: env.clone() };
-        let (keys, cores) = (world.keys.remote.clone(), uploads.cores.clone());
-        let issuer = Arc::new(Issuer { publisher: publisher.clone(), keys, audit, env, cores });
+        let keys = world.keys.remote.clone();
+        let issuer = Arc::new(Issuer { publisher: publisher.clone(), keys, audit, env });
         let actions = Actions::read(&world.audit_file(), backup.at_ms).unwrap();
         let write_back = WriteBack { issuer: &issuer, inventory: &self.inventory };
         let Ok(switch) = write_back.check(&actions).await else {
