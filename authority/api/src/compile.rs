@@ -238,6 +238,18 @@ fn suggestion(word: &str, words: &BTreeSet<String>) -> String {
     })
 }
 
+/// The canonical text of a compiled policy in the customers' words, which [`compile`] accepts again.
+pub fn decompile(policy: &Policy, schema: &Schema) -> String {
+    let is_set = |name: &str, member: &str| matches!(schema.labels().get(name), Some(Label::Set(members)) if members.contains(member));
+    let mut shown = Vec::with_capacity(policy.conditions());
+    let visited = policy.try_map_conditions(|_, label, value| {
+        let (name, word) = label.split_once('_').filter(|&(set, member)| is_set(set, member)).unwrap_or((label, value));
+        shown.push(format!("{name}: {word}"));
+        Ok::<_, cinnabar_abe::Error>((label.to_owned(), value.to_owned()))
+    });
+    if visited.is_ok() { canonical(policy, &shown) } else { policy.to_string() }
+}
+
 /// The one text of a policy: operators of one kind joined, their parts in order and each only once.
 fn canonical(policy: &Policy, conditions: &[String]) -> String {
     let whole = match conditions.len() {

@@ -59,7 +59,7 @@ fn shown(view: CertView, now_s: u64) -> CertificateResult {
 
 fn before(before: &PreviousAccess) -> Message {
     let names = before.could_open.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    Message { code: BEFORE, message: format!("{} ({names})", before.note) }
+    Message { code: BEFORE, message: format!("{} ({names}) {}", before.note, before.readable_until.message) }
 }
 
 /// Names the zone's other records of the same certificate: their policies still apply to its key.

@@ -190,3 +190,12 @@ proptest! {
         prop_assert_eq!(compiled.unsatisfied(&machines()).is_some(), nobody);
     }
 }
+
+#[test]
+fn a_compiled_policy_is_shown_in_the_words_of_its_source() {
+    for text in ["region: EU", "standard: iso_27001 and not (region: EU or country: US)"] {
+        let Compiled { policy, canonical, .. } = compiled(text).unwrap();
+        let stored = Policy::parse(&policy.to_string()).unwrap();
+        assert_eq!(decompile(&stored, &schema()), canonical);
+    }
+}

@@ -40,7 +40,7 @@ pub struct CertView {
     /// Fields that are returned as they were sent.
     #[serde(skip)]
     pub sent: EchoedOptions,
-    /// The compiled policy of the machines that may request signatures; none for all machines.
+    /// The canonical policy of the machines that may request signatures; none for all machines.
     pub served_by: Option<String>,
     /// Its TLS settings.
     #[serde(flatten)]
@@ -65,7 +65,7 @@ pub struct CertView {
 pub struct KeyLimits {
     /// The policy of the machines that may hold it.
     pub policy: String,
-    /// The compiled policy of the machines that may request signatures; none for all machines.
+    /// The canonical policy of the machines that may request signatures; none for all machines.
     pub served_by: Option<String>,
     /// The oldest TLS version for which it signs.
     pub min_tls_version: TlsVersion,
@@ -157,7 +157,7 @@ pub struct PreviousAccess {
 pub struct ReadableUntil {
     /// Is that generation destroyed?
     pub is_gone: bool,
-    /// Time at which the rotation that destroys it is due, RFC 3339; none if that rotation has begun.
+    /// Time at which the rotation that destroys it is due, RFC 3339; none if it has begun, or if the key is stored.
     pub rotation_due_on: Option<String>,
     /// The same as a sentence.
     pub message: String,
@@ -178,6 +178,9 @@ pub struct FormerView {
     /// Its revocation at the ACME CA; absent unless it is exposed and the authority ordered it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revocation: Option<CaRevocation>,
+    /// A stored certificate of the zone with the same key pair. While there is one, the key is not gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored_as: Option<CertId>,
     /// Access to its key.
     pub before: PreviousAccess,
 }
@@ -230,13 +233,16 @@ pub struct Deployed {
     pub warnings: Vec<Warning>,
     /// The log entry; 0 if nothing was written.
     pub index: u64,
+    /// The data centers that could open the key under the previous policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<PreviousAccess>,
 }
 
 impl Deployed {
     /// The result of a deployment that stored or replaced a certificate.
     pub fn new(outcome: Outcome, uploaded: Uploaded) -> Self {
-        let Uploaded { certificate, placement, index, .. } = uploaded;
-        Self { outcome, certificate, warnings: placement.warnings, index }
+        let Uploaded { certificate, placement, index, before } = uploaded;
+        Self { outcome, certificate, warnings: placement.warnings, index, before }
     }
 }
 

@@ -137,6 +137,32 @@ async fn deleting_and_narrowing_say_when_the_key_is_gone_and_count_revoked_and_l
 }
 
 #[tokio::test]
+async fn a_former_certificate_has_the_history_of_its_key_pair_and_is_not_gone_while_that_is_stored() {
+    let (world, key) = (World::new().await, new_key());
+    delete(&world, &world.stored(&body("a.shop.example", &key, USA)).await).await;
+    let again = world.stored(&body("b.shop.example", &key, FRANCE)).await;
+    let page = get(&world, "former_certificates").await;
+    let (former, until) = (&page["certificates"][0], &page["certificates"][0]["before"]["readable_until"]);
+    assert_eq!((&former["stored_as"], &former["before"]["could_open"]), (&json!(again), &json!(["iad", "par"])));
+    assert!(until["rotation_due_on"].is_null() && until["message"].as_str().unwrap().contains(&again), "{until}");
+    delete(&world, &again).await;
+    for former in get(&world, "former_certificates").await["certificates"].as_array().unwrap() {
+        assert_eq!((&former["stored_as"], &former["before"]["could_open"]), (&Value::Null, &json!(["iad", "par"])));
+    }
+}
+
+#[tokio::test]
+async fn a_deployment_that_narrows_and_the_compatible_api_say_when_the_key_is_gone() {
+    let (world, key) = (World::new().await, new_key());
+    let id = world.stored(&body("a.shop.example", &key, "country: FR or country: US")).await;
+    let deployed = done(&world, "POST", "certificates:deploy", &body("a.shop.example", &key, USA)).await;
+    assert_eq!(deployed["before"]["could_open"], json!(["iad", "par"]));
+    let path = format!("/client/v4/zones/shop/custom_certificates/{id}");
+    let deleted = world.call("DELETE", &path, Who::Token(&world.shop), "").await;
+    assert!(deleted.text.contains("unreadable after the next rotation"), "{deleted:?}");
+}
+
+#[tokio::test]
 async fn a_key_that_was_wrapped_for_the_new_generation_outlasts_the_rotation_under_way() {
     let world = World::new().await;
     world.unseal().await;

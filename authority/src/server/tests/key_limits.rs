@@ -43,6 +43,9 @@ async fn no_path_stores_a_key_under_wider_limits_than_it_has() {
             }
         }
     }
+    // The limit is shown as it can be sent.
+    assert_eq!(get(&world, &twin).await["served_by"], EU);
+    assert!(world.shop("PUT", &twin, &json!({ "served_by": "" })).await.text.contains(EU));
     for change in [json!({ "served_by": "" }), json!({ "min_tls_version": "1.2" })] {
         assert_eq!(world.shop("PUT", &twin, &change).await.code(), WIDER);
     }

@@ -9,7 +9,7 @@ use cinnabar_authority_api::http::{
 use cinnabar_authority_api::records::TlsVersion;
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::policy::preview;
 use super::prewrap::{Prewrap, Target, prewrapped_to};
@@ -298,6 +298,15 @@ pub fn before(before: &PreviousAccess) -> String {
     }
 }
 
+/// Replaces the object `before` of an answer with two sentences.
+fn explain(answer: &mut Value, before: &PreviousAccess) {
+    answer["before"] = match before.could_open.len() {
+        0 => Value::Null,
+        _ => format!("{}. {}", names(&before.could_open), before.note).into(),
+    };
+    answer["gone"] = before.readable_until.message.as_str().into();
+}
+
 /// Runs `cert`.
 pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let path = |zone: &str| format!("/v1/zones/{zone}/certificates");
@@ -324,6 +333,9 @@ pub fn run(command: Cert, at: &AuthorityArgs, format: Format) -> Result<(), CliE
             }
             if let (Format::Text, Some(limits)) = (format, &body.certificate.key_limits) {
                 json["key_limits"] = widest(limits).into();
+            }
+            if let (Format::Text, Some(before)) = (format, &body.before) {
+                explain(&mut json, before);
             }
             show(format, &json, None)
         }
@@ -379,16 +391,22 @@ fn list(at: &AuthorityArgs, format: Format, path: Option<String>, expiring: Opti
 fn former(at: &AuthorityArgs, format: Format, zone: &str) -> Result<(), CliError> {
     let path = format!("/v1/zones/{zone}/former_certificates");
     let list = at.list(&path, "certificates", |page: FormerPage| (page.certificates, Next::Total(page.total)))?;
-    show_list(format, "certificates", list, |FormerView { id, certificate, exposed, revocation, before, .. }| {
-        let until = &before.readable_until;
-        let gone = if until.is_gone { "yes" } else { "when the rotation ends" };
-        let gone = until.rotation_due_on.as_ref().map_or(gone.to_owned(), |due| format!("rotation due {due:.10}"));
-        json!({
-            "id": id, "hostnames": certificate.hostnames, "issuer": certificate.issuer, "serial": certificate.serial,
-            "not_after": certificate.not_after, "exposed": exposed, "could_open": before.could_open, "gone": gone,
-            "revocation": revocation.as_ref().map(|at_ca| at_ca.problem.as_ref().unwrap_or(&at_ca.state)),
-        })
-    })
+    show_list(
+        format,
+        "certificates",
+        list,
+        |FormerView { id, certificate, exposed, revocation, stored_as, before, .. }| {
+            let until = &before.readable_until;
+            let gone = if until.is_gone { "yes" } else { "when the rotation ends" };
+            let gone = until.rotation_due_on.as_ref().map_or(gone.to_owned(), |due| format!("rotation due {due:.10}"));
+            let gone = stored_as.as_ref().map_or(gone, |other| format!("no: {other} has the same key"));
+            json!({
+                "id": id, "hostnames": certificate.hostnames, "issuer": certificate.issuer, "serial": certificate.serial,
+                "not_after": certificate.not_after, "exposed": exposed, "could_open": before.could_open, "gone": gone,
+                "revocation": revocation.as_ref().map(|at_ca| at_ca.problem.as_ref().unwrap_or(&at_ca.state)),
+            })
+        },
+    )
 }
 
 fn deleted(at: &AuthorityArgs, format: Format, path: String) -> Result<(), CliError> {
@@ -419,6 +437,15 @@ pub fn run_secret(command: Secret, at: &AuthorityArgs, format: Format) -> Result
 mod tests {
     use super::*;
     use crate::commands::authority::tests::{typed, with_placement};
+
+    #[test]
+    fn earlier_policies_are_shown_as_sentences() {
+        let until = json!({ "is_gone": false, "rotation_due_on": null, "message": "Later." });
+        let access = json!({ "could_open": ["fra"], "note": "Note.", "readable_until": until });
+        let mut answer = json!({ "before": access });
+        explain(&mut answer, &typed(&access));
+        assert_eq!(answer, json!({ "before": "fra. Note.", "gone": "Later." }));
+    }
 
     #[test]
     fn a_certificate_is_stored_under_an_id_and_a_secret_under_its_name() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use cinnabar_authority_api::http::{Deployed, Outcome, PrewrapRequest};
 use hyper::Method;
 
-use super::cert::{Upload, serves, way_back};
+use super::cert::{Upload, before, serves, way_back};
 use super::prewrap::{Target, prewrapped_to};
 use super::rest::AuthorityArgs;
 use super::show_as;
@@ -101,6 +101,7 @@ fn text(answer: &Deployed, prewrapped: &str, chain: &Path) -> String {
     for warning in &answer.warnings {
         out += &format!("Warning  {} [{}]\n", people::plain(&warning.message), people::plain(&warning.code));
     }
+    out.extend(answer.before.as_ref().map(before));
     out + &way_back(&answer.certificate)
 }
 

@@ -214,7 +214,7 @@ impl AuthorityArgs {
         if (200..300).contains(&status) {
             return Reply::decode(answer);
         }
-        let policy = call.body.as_ref().and_then(|body| body.get("policy")?.as_str().map(str::to_owned));
+        let policy = call.body.as_ref().and_then(|body| refused_policy(body, &answer));
         Err(CliError::Refused(Box::new(Rejection { status, problem: answer, policy })))
     }
 
@@ -431,9 +431,24 @@ fn option(pointer: &str) -> Option<String> {
     }
 }
 
+/// The text that the span of a problem refers to.
+fn refused_policy(body: &Value, problem: &Value) -> Option<String> {
+    let field = if problem["pointer"] == "/served_by" { "served_by" } else { "policy" };
+    body.get(field)?.as_str().map(str::to_owned)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_caret_is_in_the_text_that_was_refused() {
+        let body = json!({ "policy": "country: DE", "served_by": "colour: red" });
+        for field in ["policy", "served_by"] {
+            let problem = json!({ "pointer": format!("/{field}") });
+            assert_eq!(refused_policy(&body, &problem).as_deref(), body[field].as_str());
+        }
+    }
 
     #[test]
     fn a_rejection_names_options_instead_of_json() {

@@ -241,7 +241,7 @@ impl Uploads {
             earlier: Vec::new(),
             chain: checked.chain.iter().cloned().map(Bytes::from).collect(),
         };
-        let mut view = view_of(&fresh, &checked.leaf, old.as_ref().map_or(1, |old| old.version + 1), now_ms);
+        let mut view = self.view_of(&fresh, &checked.leaf, old.as_ref().map_or(1, |old| old.version + 1), now_ms);
         view.key_servers = match &key_server {
             None if key.is_none() => self.key_servers(&zone.id, &id).await?,
             sent => sent.as_ref().map(|record| record.addresses.clone()),
@@ -434,7 +434,7 @@ impl Uploads {
         let described = certificate::describe(&content.chain[0]).map_err(|error| error.problem())?;
         let (key_servers, outlook) = (self.key_servers(zone, id).await?, self.outlook(zone, id));
         let key_limits = LimitsCheck::default().widest(&self.publisher.record_index().read(), &content);
-        Ok(CertView { key_limits, key_servers, outlook, ..view_of(&content, &described, version, time_ms) })
+        Ok(CertView { key_limits, key_servers, outlook, ..self.view_of(&content, &described, version, time_ms) })
     }
 
     async fn cert(&self, zone: &ZoneId, id: &CertId) -> Result<StoredCert, Problem> {
@@ -448,6 +448,36 @@ impl Uploads {
         let (version, time_ms) = (found.version(), found.time_ms());
         let content = found.into_content().ok_or_else(|| not_found("certificate"))?;
         Ok(StoredCert { content, version, time_ms, may_return: false })
+    }
+
+    /// The view of a certificate, without its key servers and its outlook.
+    fn view_of(&self, cert: &Cert, leaf: &LeafSummary, version: u64, modified_ms: u64) -> CertView {
+        let served_by = cert.served_by.as_ref().map(|text| {
+            let record_index = self.publisher.record_index().read();
+            text.policy().map_or_else(|_| text.to_string(), |policy| key_limits::written(&record_index, &policy))
+        });
+        CertView {
+            id: cert.id.clone(),
+            zone: cert.zone.clone(),
+            hostnames: cert.hostnames.clone(),
+            key_type: cert.key_type.to_string(),
+            key_fingerprint: hex::encode(cert.spki_sha256),
+            issuer: leaf.issuer.clone(),
+            signature: leaf.signature_algorithm.to_owned(),
+            not_before: leaf.not_before_s,
+            not_after: leaf.not_after_s,
+            created_ms: cert.created_ms,
+            modified_ms,
+            version,
+            policy: shown(&cert.policy_text).to_owned(),
+            sent: cert.sent,
+            served_by,
+            tls: cert.tls,
+            key_limits: None,
+            key_servers: None,
+            outlook: Outlook::default(),
+            active_on: None,
+        }
     }
 
     /// Is a policy key under the policy of this decision, regardless of restrictions that began or ended since?
@@ -518,32 +548,6 @@ fn check_new(record_index: &RecordIndex, zone: &Zone, fresh: &Cert, may_repeat: 
             .hint("PUT to that id changes it."));
     }
     check_quota(record_index, zone)
-}
-
-/// The view of a certificate, without its key servers and its outlook.
-fn view_of(cert: &Cert, leaf: &LeafSummary, version: u64, modified_ms: u64) -> CertView {
-    CertView {
-        id: cert.id.clone(),
-        zone: cert.zone.clone(),
-        hostnames: cert.hostnames.clone(),
-        key_type: cert.key_type.to_string(),
-        key_fingerprint: hex::encode(cert.spki_sha256),
-        issuer: leaf.issuer.clone(),
-        signature: leaf.signature_algorithm.to_owned(),
-        not_before: leaf.not_before_s,
-        not_after: leaf.not_after_s,
-        created_ms: cert.created_ms,
-        modified_ms,
-        version,
-        policy: shown(&cert.policy_text).to_owned(),
-        sent: cert.sent,
-        served_by: cert.served_by.as_ref().map(ToString::to_string),
-        tls: cert.tls,
-        key_limits: None,
-        key_servers: None,
-        outlook: Outlook::default(),
-        active_on: None,
-    }
 }
 
 /// Converts a chain to PEM.

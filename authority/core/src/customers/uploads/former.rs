@@ -90,6 +90,30 @@ fn readable_until(record_index: &RecordIndex, generation: Generation) -> Readabl
     ReadableUntil { is_gone, rotation_due_on, message }
 }
 
+/// The history of a key pair in all of a zone's records, added to `all`, and its stored certificates. A certificate of
+/// a key server does not count: its record has another key.
+fn key_pair(
+    record_index: &RecordIndex,
+    zone: &ZoneId,
+    key: [u8; 32],
+    mut all: KeyHistory,
+) -> (KeyHistory, Vec<CertId>) {
+    let mut stored = Vec::new();
+    for info in record_index.stored_with_key(zone, key) {
+        let id = &info.candidate.id;
+        if !record_index.standing(&RecordKey::KeyServer(zone.clone(), id.clone())).live {
+            all.add(&history(record_index, info.policy, &info.earlier));
+            stored.push(id.clone());
+        }
+    }
+    for former in record_index.former().with_key(zone, key) {
+        if former.cert().is_none_or(|cert| !cert.is_remote) {
+            all.add(&history_of(record_index, former));
+        }
+    }
+    (all, stored)
+}
+
 fn revocation(acme: &AcmeIssued) -> CaRevocation {
     let problem = Some(acme.problem.clone()).filter(|problem| !problem.is_empty());
     let revoked_ms = Some(acme.revoked_ms).filter(|at_ms| *at_ms > 0);
@@ -108,10 +132,9 @@ impl Uploads {
         let (history, same_key) = match key {
             RecordKey::Cert(zone, id) => {
                 let info = record_index.certs().get(&(zone.clone(), id.clone()))?;
-                let same_key = record_index.stored_with_key(zone, info.spki_sha256);
-                let mut all = history(&record_index, info.policy, &info.earlier);
-                same_key.iter().for_each(|one| all.add(&history(&record_index, one.policy, &one.earlier)));
-                (all, same_key.iter().map(|one| &one.candidate.id).find(|other| *other != id).cloned())
+                let own = history(&record_index, info.policy, &info.earlier);
+                let (all, stored) = key_pair(&record_index, zone, info.spki_sha256, own);
+                (all, stored.into_iter().find(|other| other != id))
             }
             RecordKey::Request(zone, id) => {
                 let info = record_index.requests().waiting.get(&(zone.clone(), id.clone()))?;
@@ -156,15 +179,30 @@ impl Uploads {
         let mut all: Vec<_> = gone.filter_map(|former| Some((former, former.cert()?))).collect();
         all.sort_by_key(|(former, _)| std::cmp::Reverse(former.removed_ms));
         let issued = IssuedKeys::new(&record_index);
+        // Renewals can leave many records with one key pair, which is searched once.
+        let mut key_pairs: HashMap<[u8; 32], (KeyHistory, Vec<CertId>)> = HashMap::new();
         let views = all[paging.range(all.len())].iter().map(|&(former, cert)| {
             let exposed = is_key_exposed(&record_index, zone, cert.spki_sha256);
+            let (mut known, mut stored_as) = (history_of(&record_index, former), None);
+            if !cert.is_remote {
+                let search = || key_pair(&record_index, zone, cert.spki_sha256, known.clone());
+                let (whole, stored) = key_pairs.entry(cert.spki_sha256).or_insert_with(search);
+                known.add(whole);
+                stored_as = stored.first().cloned();
+            }
+            let mut before = issued.access(&known);
+            if let Some(id) = &stored_as {
+                let message = format!("The key is not gone: certificate {id} has the same one.");
+                before.readable_until = ReadableUntil { is_gone: false, rotation_due_on: None, message };
+            }
             FormerView {
                 id: cert.id.clone(),
                 certificate: cert.into(),
                 removed_ms: former.removed_ms,
                 exposed,
                 revocation: cert.acme.as_ref().filter(|acme| exposed || acme.attempts > 0).map(revocation),
-                before: issued.access(&history_of(&record_index, former)),
+                stored_as,
+                before,
             }
         });
         Ok(FormerPage { certificates: views.collect(), paging, total: all.len() })

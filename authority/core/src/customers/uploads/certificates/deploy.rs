@@ -48,7 +48,7 @@ impl Uploads {
         match found {
             ExistingCert::Same(id) if !is_changed => {
                 let certificate = self.get(zone, &id).await?;
-                Ok(Deployed { outcome: Outcome::Unchanged, certificate, warnings: Vec::new(), index: 0 })
+                Ok(Deployed { outcome: Outcome::Unchanged, certificate, warnings: Vec::new(), index: 0, before: None })
             }
             ExistingCert::Same(id) | ExistingCert::Renewed(id) => {
                 self.check_stays_home(zone, &id, &upload)?;

@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 
 use cinnabar_abe::Policy;
 use cinnabar_authority_api::CertId;
-use cinnabar_authority_api::compile::{Compiled, EVERYWHERE};
+use cinnabar_authority_api::compile::{Compiled, EVERYWHERE, decompile};
 use cinnabar_authority_api::http::KeyLimits;
 use cinnabar_authority_api::records::{Cert, CompiledPolicy, Content, KeyGroup, TlsVersion};
 use cinnabar_runtime::simulation::is_planted;
@@ -70,7 +70,7 @@ impl LimitsCheck {
             }
             let narrower = others(record_index, cert, key_id).find(|(_, other)| new.exceeds(other, limit, comparison));
             if let Some((id, other)) = narrower {
-                let (field, theirs) = (limit.field(), other.text(limit));
+                let (field, theirs) = (limit.field(), other.text(record_index, limit));
                 let detail = format!(
                     "Certificate {id} limits the same key pair by `{field}` to `{theirs}`; this one may allow more."
                 );
@@ -105,8 +105,8 @@ impl LimitsCheck {
         }
         let [policies, served_by, versions] = &widest;
         (!certificates.is_empty()).then(|| KeyLimits {
-            policy: either(policies, Limit::Policy),
-            served_by: served_by[0].served_by.is_some().then(|| either(served_by, Limit::ServedBy)),
+            policy: either(record_index, policies, Limit::Policy),
+            served_by: served_by[0].served_by.is_some().then(|| either(record_index, served_by, Limit::ServedBy)),
             min_tls_version: versions[0].min_tls_version,
             certificates,
         })
@@ -134,11 +134,16 @@ fn others<'a>(
     })
 }
 
+/// A compiled policy as a customer can send it.
+pub(super) fn written(record_index: &RecordIndex, policy: &Policy) -> String {
+    record_index.schema().map_or_else(|| policy.to_string(), |(_, schema)| decompile(policy, schema))
+}
+
 /// The text of a limit that allows what any of these allows.
-fn either(all: &[Limits], limit: Limit) -> String {
+fn either(record_index: &RecordIndex, all: &[Limits], limit: Limit) -> String {
     match all {
-        [one] => one.text(limit),
-        _ => all.iter().map(|one| format!("({})", one.text(limit))).collect::<Vec<_>>().join(" or "),
+        [one] => one.text(record_index, limit),
+        _ => all.iter().map(|one| format!("({})", one.text(record_index, limit))).collect::<Vec<_>>().join(" or "),
     }
 }
 
@@ -194,10 +199,12 @@ impl Limits {
         }
     }
 
-    fn text(&self, limit: Limit) -> String {
+    fn text(&self, record_index: &RecordIndex, limit: Limit) -> String {
         match limit {
             Limit::Policy => self.canonical.clone(),
-            Limit::ServedBy => self.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), ToString::to_string),
+            Limit::ServedBy => {
+                self.served_by.as_ref().map_or_else(|| EVERYWHERE.to_owned(), |policy| written(record_index, policy))
+            }
             Limit::MinTlsVersion => self.min_tls_version.to_string(),
         }
     }

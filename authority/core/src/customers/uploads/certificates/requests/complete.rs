@@ -20,9 +20,7 @@ use crate::customers::policies::shown;
 use crate::customers::uploads::again::{Unwritten, contended, pause, refusal};
 use crate::customers::uploads::certificates::key_limits::LimitsCheck;
 use crate::customers::uploads::certificates::standing::{fresh, same};
-use crate::customers::uploads::certificates::{
-    CheckedUpload, StoredCert, changed_tls, check_room, key_servers, undo, view_of,
-};
+use crate::customers::uploads::certificates::{CheckedUpload, StoredCert, changed_tls, check_room, key_servers, undo};
 use crate::customers::uploads::{FEW_HOLDERS, Upload, Uploads, check_ended, check_quota};
 use crate::digest::sha256;
 use crate::input::certificate;
@@ -145,7 +143,7 @@ impl Uploads {
             let (certificate, index) = if upload.dry_run {
                 let (created_ms, sent, tls) = (self.env.clock.unix_ms(), Default::default(), Default::default());
                 let cert = Cert { created_ms, sent, tls, served_by: None, ..completion.cert };
-                (view_of(&cert, &ready.checked.leaf, 1, created_ms), 0)
+                (self.view_of(&cert, &ready.checked.leaf, 1, created_ms), 0)
             } else {
                 let planned = |record_index: &RecordIndex| {
                     self.plan_completion(record_index, &completion, attempt).map(|plan| (plan, ()))
