@@ -321,6 +321,9 @@ fn a_revoked_machine_uses_nothing_and_reports_the_reason() {
     let (trust, limits) = (record_index.trust(), Staleness { head_max_ms: u64::MAX, remote_stale_max_ms: u64::MAX });
     assert_eq!((trust.word(), trust.may_sign_local(), trust.may_sign_for_others(&limits)), ("revoked", false, false));
     assert!(record_index.alarms(&limits)[0].contains("this machine is revoked"));
+    let mut later = trust;
+    (later.head_age_ms, later.checkpoint_age_ms) = (u64::MAX, u64::MAX);
+    assert_eq!(later.alarms(&limits).len(), 1, "it blames neither the authority nor the network");
 }
 
 #[test]

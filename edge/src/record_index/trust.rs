@@ -102,8 +102,9 @@ impl Trust {
             self.serving && !self.covered && !self.forked && !self.overrun,
             "no signed head covers the copy yet: nothing is used",
         );
-        say(self.head_age_ms > FRESH_MS, "the authority may be down: its newest head is old");
-        say(self.checkpoint_age_ms > FRESH_MS, "this machine is cut off from the store");
+        // A revoked machine gets no new entries, so its ages say nothing about the others.
+        say(!self.revoked && self.head_age_ms > FRESH_MS, "the authority may be down: its newest head is old");
+        say(!self.revoked && self.checkpoint_age_ms > FRESH_MS, "this machine is cut off from the store");
         let ended = self.may_sign_local() && !self.may_sign_for_others(limits);
         say(ended, "cut off for too long: nothing is signed for others");
         alarms

@@ -275,10 +275,13 @@ impl<'a> Fleet<'a> {
 // === Waits ===
 
 fn waits_for_machine(id: &MachineId, report: Option<&GenerationReport>, rotation: &Rotation) -> Blocker {
-    let has_key = report.map_or(0, |report| report.generation) >= rotation.generation.get();
-    let last = report
-        .map_or_else(|| "no report yet".to_owned(), |report| format!("last report {} s ago", report.ago.as_secs()));
-    blocker(id, has_key, &last, rotation)
+    let Some(report) = report else {
+        // After a restart of this process, the machine may well have its key.
+        let reason = "no report yet to this process of the authority".to_owned();
+        return Blocker { reason, ..blocker(id, false, "", rotation) };
+    };
+    let last = format!("last report {} s ago", report.ago.as_secs());
+    blocker(id, report.generation >= rotation.generation.get(), &last, rotation)
 }
 
 /// A machine that lacks its new key, or else its proof. `reports` describes its reports.

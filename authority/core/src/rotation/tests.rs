@@ -235,6 +235,16 @@ fn a_routine_rotation_goes_through_its_steps_and_names_its_blockers() {
 }
 
 #[test]
+fn a_restarted_process_does_not_claim_that_machines_lack_their_keys() {
+    let mut sim = Sim::new();
+    sim.start(Because::Routine);
+    sim.hearing = GenerationReports::default();
+    let waits = sim.progress().unwrap().1.view.waits_for;
+    let waiting = waits.iter().find(|waiting| waiting.machine == Some(machine(0))).unwrap();
+    assert_eq!(waiting.reason, "no report yet to this process of the authority");
+}
+
+#[test]
 fn a_rotation_is_due_when_the_oldest_key_of_the_active_generation_reaches_its_age() {
     let mut sim = Sim::new();
     let due_ms = Some(NOW_MS + crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT);

@@ -63,13 +63,17 @@ pub fn run(zone: &str, mut upload: Upload, at: &AuthorityArgs, format: Format) -
     let (target, mut body) = (Target { zone, method: Method::POST, path, offer }, upload.body()?);
     let wait = |error: &CliError| {
         if format == Format::Text {
-            print_error(&format!("{error}; retrying in {} s\n", PAUSE.as_secs()));
+            print_error(&retry_line(error));
         }
         std::thread::sleep(PAUSE);
     };
     let answer = persist(|| upload.prewrap.send(at, &target, &mut body, |answer: &Deployed| answer.index), wait)?;
     let chain = upload.certificate.unwrap_or_default();
     answer.map_or(Ok(()), |sent| show_as(format, &sent, |answer| text(answer, &prewrapped_to(&sent.json), &chain)))
+}
+
+fn retry_line(error: &CliError) -> String {
+    format!("{}; retrying in {} s\n", error.to_string().trim_end_matches('.'), PAUSE.as_secs())
 }
 
 /// Repeats a call that may succeed a moment later.
@@ -126,6 +130,12 @@ mod tests {
             assert_eq!(found(&[(chain, "/a.crt")]), None);
             assert_eq!(found(&[(chain, ""), (key, "/a.key")]), None);
         }
+    }
+
+    #[test]
+    fn a_retry_is_announced_in_one_sentence() {
+        let rejection = Rejection { status: 409, problem: json!({ "detail": "It must wait." }), policy: None };
+        assert_eq!(retry_line(&CliError::Refused(Box::new(rejection))), "It must wait; retrying in 10 s\n");
     }
 
     #[test]

@@ -109,7 +109,7 @@ pub fn run_machine(command: Machine, at: &AuthorityArgs, format: Format) -> Resu
             let report = machine.report.as_ref();
             json!({
                 "id": machine.id, "data_center": machine.data_center, "state": machine.state,
-                "reason": machine.revoked.as_ref().map(|revoked| &revoked.reason), "key_generations": machine.issued,
+                "reason": machine.revoked.as_ref().map(|revoked| &revoked.reason), "issued_generations": machine.issued,
                 "last_report_ms": report.map(|report| report.at_ms), "version": report.map(|report| &report.version),
                 "address": machine.address,
             })
@@ -150,8 +150,7 @@ fn revoked(answer: &Revocation, dry_run: bool) -> String {
         out += &format!("They could open keys under {}:\n", count(policies.len(), "policy"));
     }
     out.extend(policies.iter().map(|policy| format!("  {}\n", people::plain(&policy.canonical))));
-    let (keys, others) = (count(certificates.len() + replaced.len(), "certificate"), count(secrets.len(), "secret"));
-    out += &format!("They may have read the keys of {keys}, and {others}. Replace these at their issuers:\n");
+    out += &read_line(certificates.len() + replaced.len(), secrets.len());
     out += &certificate_lines("certificate", certificates);
     out += &certificate_lines("replaced certificate", replaced);
     out.extend(secrets.iter().map(|secret| format!("  secret {}/{}\n", secret.zone, secret.name)));
@@ -161,6 +160,18 @@ fn revoked(answer: &Revocation, dry_run: bool) -> String {
     }
     out.extend(former.iter().map(former_line));
     out
+}
+
+/// The line above the stored keys that revoked machines could open; empty if there are none.
+fn read_line(certificates: usize, secrets: usize) -> String {
+    let (keys, others) = (count(certificates, "certificate"), count(secrets, "secret"));
+    let read = match (certificates, secrets) {
+        (0, 0) => return String::new(),
+        (0, _) => others,
+        (_, 0) => format!("the keys of {keys}"),
+        _ => format!("the keys of {keys}, and {others}"),
+    };
+    format!("They may have read {read}. Replace these at their issuers:\n")
 }
 
 /// The state of the rotation that a revocation needs, and what is refused until then.
@@ -347,6 +358,7 @@ mod tests {
         let radius = json!({ "policies": [], "certificates": [], "replaced_certificates": [], "secrets": secrets });
         let text = revoked(&Revocation { blast_radius: typed(&radius), ..answer }, false);
         assert!(text.contains("  secret shop/api\n") && !text.contains("no stored key"), "{text}");
+        assert!(text.contains("They may have read 1 secret. "), "{text}");
     }
 
     #[test]

@@ -98,6 +98,8 @@ fn shown(answer: &RestrictionStatus) -> String {
         out = format!("there is no restriction\n{}", lift_waits(&answer.lift_waits_for));
     }
     match answer.customer_keys_left {
+        // The count leaves out keys that stay under the restriction because of a revoked machine.
+        0 if !answer.lift_waits_for.is_empty() => out,
         0 => out + "no customer key has to be wrapped again\n",
         left => out + &format!("{} still to be wrapped again\n", count(left, "customer key")),
     }
@@ -186,5 +188,13 @@ mod tests {
         assert_eq!(changed(&Restricted::default(), false), "there is no restriction to lift\n");
         let none = RestrictionStatus { restriction: None, customer_keys_left: 7, lift_waits_for: Vec::new() };
         assert!(shown(&none).ends_with("7 customer keys still to be wrapped again\n"), "{}", shown(&none));
+    }
+
+    #[test]
+    fn a_lift_that_waits_is_not_called_done() {
+        let reason = "5 customer keys to be wrapped again".to_owned();
+        let lift_waits_for = vec![Blocker { machine: None, reason, advice: String::new() }];
+        let message = shown(&RestrictionStatus { restriction: None, customer_keys_left: 0, lift_waits_for });
+        assert!(message.ends_with("  waits for 5 customer keys to be wrapped again\n"), "{message}");
     }
 }

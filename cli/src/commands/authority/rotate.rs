@@ -152,8 +152,15 @@ fn exposed(machines: &[String], all: bool) -> String {
 
 /// The first keys of a report, and how to get all of them.
 fn message(ExposedKeys { keys, total, .. }: &ExposedKeys, machines: &[String]) -> String {
-    if keys.is_empty() {
+    if keys.is_empty() && machines.is_empty() {
         return "No customer's key has to be replaced.\n".to_owned();
+    }
+    if keys.is_empty() {
+        // Other revoked machines, or those in a restricted place, may know keys.
+        return format!(
+            "{} could open no customer's key. For other machines: cinnabar rotate report\n",
+            names(machines)
+        );
     }
     let shown = Vec::from_iter(keys.iter().take(SHOWN_MAX).map(key_row));
     let more = total.saturating_sub(shown.len());
@@ -399,6 +406,12 @@ mod tests {
             "{both}"
         );
         assert_eq!(record_key(&typed(&json!({ "key": "ab", "since": null, "last_ends_on": null }))), "");
+    }
+
+    #[test]
+    fn an_empty_report_is_only_about_the_named_machines() {
+        let message = message(&typed(&json!({ "keys": [], "total": 0 })), &["gru-1".to_owned()]);
+        assert!(message.starts_with("gru-1 could open no customer's key."), "{message}");
     }
 
     #[test]
