@@ -118,12 +118,15 @@ async fn newest_index(store: &Client) -> Result<u64, CliError> {
     let applied = store.status().await?.applied_index;
     match store.get(GetRequest { linearizable: true, ..Client::get_request(history::KEY) }).await {
         Ok(newest) => Ok(newest.stamp.map_or(applied, |stamp| stamp.applied_index)),
-        Err(error @ (ClientError::Refused(_) | ClientError::Unreachable { .. })) => {
-            print_error(&format!("warning: the backup may lack writes after entry {applied}: {error}\n"));
-            Ok(applied)
-        }
+        Err(ClientError::Certificate(_)) => Ok(uncertain(applied, &"the node is not a voter")),
+        Err(error @ (ClientError::Refused(_) | ClientError::Unreachable { .. })) => Ok(uncertain(applied, &error)),
         Err(error) => Err(error.into()),
     }
+}
+
+fn uncertain(applied: u64, reason: &dyn std::fmt::Display) -> u64 {
+    print_error(&format!("warning: the backup may lack writes after entry {applied}: {reason}\n"));
+    applied
 }
 
 /// `cinnabar kv verify`.
