@@ -224,7 +224,7 @@ const CASES: &[Case] = &[
     ("cert requests shop", &[("zone", ""), ("key_fingerprint", ""), ("csr", "")]),
     ("cert requests shop {request-omega}", &[("key_fingerprint", ""), ("csr", "BEGIN CERTIFICATE REQUEST")]),
     ("cert cancel shop {request-alpha}", &[INDEX, GONE, DUE, ("id", "deleted"), ("deleted", "deleted")]),
-    ("cert show shop {cert-omega}", &[("active_on", "machine"), GONE, DUE]),
+    ("cert show shop {cert-omega}", &[("active_on", "machine"), ("warnings/code", ""), GONE, DUE]),
     ("cert rm shop {cert-alpha}", &[INDEX, GONE, DUE, ("id", "deleted"), ("deleted", "deleted")]),
     (
         "cert former shop",
@@ -281,6 +281,8 @@ const CASES: &[Case] = &[
             ("started_on", ""),
             ("customer_keys", ""),
             ("due_on", ""),
+            // The age of a report changes between the two runs.
+            ("waits_for/reason", "last report"),
             ("proofs", "proofs"),
             FIRST_RECORD_KEY,
         ],

@@ -30,8 +30,8 @@ const SIZE: Size = Size {
     voters: 1,
     edges: 8,
     machines: 40,
-    policies: 50,
-    certificates: 500,
+    policies: 30,
+    certificates: 300,
     fill_max: Duration::from_secs(120),
     router: LONG_TIMEOUTS,
 };

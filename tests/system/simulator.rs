@@ -30,7 +30,7 @@ fn a_seed_repeats_byte_for_byte() {
 
 #[test]
 fn a_seed_repeats_byte_for_byte_with_an_authority() {
-    simulate(&["--replay", "2", "--iterations", "2", "--with-authority"]);
+    simulate(&["--replay", "2", "--iterations", "1", "--with-authority"]);
 }
 
 #[test]

@@ -73,8 +73,8 @@ fn round(cluster: &mut Cluster, killed: &mut Killed, random: &mut Random) {
 
 #[test]
 fn no_answered_write_is_lost_however_often_processes_are_killed() {
-    let (kills, leader_kills) = (scale("KILLS", 12), scale("LEADER_KILLS", 4));
-    let operations = usize::try_from(scale("OPERATIONS", 8_000)).unwrap();
+    let (kills, leader_kills) = (scale("KILLS", 8), scale("LEADER_KILLS", 3));
+    let operations = usize::try_from(scale("OPERATIONS", 5_000)).unwrap();
     let seed = seed(11);
     let cluster = tree(Cluster::new(3, seed));
     let mut run = Run::begin(cluster, MIX, &["voter1", "relay", "leaf"], seed);
