@@ -107,7 +107,7 @@ impl RecordIndex {
         }
         let serving = self.serving_in(&before.known, host).ok()?;
         let is_kept = |view: &CertRef| {
-            // The restored store may have made the same version anew.
+            // The restored store may have made the same version again.
             let [now, then] = [&inner.world, &before.known.world].map(|world| world.policies.get(&view.cert.policy));
             now.zip(then).is_some_and(|(now, then)| now.record.public_key == then.record.public_key)
         };

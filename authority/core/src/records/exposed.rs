@@ -4,7 +4,7 @@
 //! Invariant: a key is checked under every policy key that it was ever wrapped to, and with every certificate that it
 //! was stored with. A machine can open what its attributes satisfied, in each generation in which it was issued a key.
 //! So a new key under a policy key that the machine could never open is not exposed. Former keys count like
-//! stored ones. Wrappings that a restore has lost count as if they were under the owner's policy, without a restriction.
+//! stored ones. Wrappings that a restore has lost count as under the owner's policy, without a restriction.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;

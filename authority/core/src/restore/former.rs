@@ -68,7 +68,7 @@ pub fn plan(record_index: &RecordIndex, plan: &mut Plan, actions: &Actions, acti
     // Then the generation of its policy key is unknown.
     let is_rotated = record_index.rotations().current().is_some()
         || actions.issued.values().flat_map(|issued| issued.keys()).any(|issued| Some(*issued) > active);
-    // The restored store may make a missing version anew, in a later generation.
+    // The restored store may make a missing version again, in a later generation.
     let known = record_index.active_policy(&id).filter(|known| !is_rotated && Some(known.record.generation) == active);
     let policy = known.map_or(PolicyRef::ANY, |known| known.record.reference());
     former::keep(record_index, plan, zone, subject, former::history(record_index, policy, &[]), action.time_ms);

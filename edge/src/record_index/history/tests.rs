@@ -109,7 +109,7 @@ fn machines_that_take_over_a_restore_one_after_the_other_sign_for_each_other() {
 }
 
 #[test]
-fn a_lost_certificate_is_not_served_under_a_policy_key_that_was_made_anew() {
+fn a_lost_certificate_is_not_served_under_a_policy_key_that_was_made_again() {
     let (mut world, [old, _]) = served();
     let mut restored = world.store.restored();
     let policy = world.policy("country: FR");
