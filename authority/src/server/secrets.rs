@@ -10,6 +10,8 @@ use zeroize::Zeroize;
 
 use super::Request;
 use super::answers::{Answer, Reply};
+use crate::customers::policies::comparison::Comparison;
+use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::uploads::Upload;
 use crate::problem::{Code, Problem, not_found};
 use crate::records::exposed::is_secret_exposed;
@@ -43,13 +45,14 @@ pub(super) async fn put(request: Request) -> Reply<SecretPut> {
     let key = RecordKey::Secret(zone.clone(), name.clone());
     let own = {
         let record_index = request.api.uploads.publisher.record_index().read();
-        record_index.policy_of(&key).map(|policy| record_index.rotations().own(&policy.id.0))
+        record_index.policy_of(&key).and_then(|policy| OwnPolicy::of(&record_index, &policy))
     };
     let before = request.api.uploads.before(&key);
     let (decision, index) =
         request.api.uploads.put_secret(&request.actor(), &zone, name.clone(), bytes(&secret)?, upload).await?;
     let least = request.api.zones.get(&zone)?.limits.data_centers_min;
-    let (policy, before) = (decision.shown_text().to_owned(), before.filter(|_| own != Some(decision.effective.own)));
+    let is_narrowed = own.is_none_or(|own| own.is_narrowed_by(&decision.compiled.policy, &mut Comparison::default()));
+    let (policy, before) = (decision.shown_text().to_owned(), before.filter(|_| is_narrowed));
     Answer::ok(&SecretPut { name, zone, policy, placement: decision.placement(least), index, before })
 }
 

@@ -150,7 +150,7 @@ fn replaced_and_deleted(fixture: &Fixture, us: &Customer, id: &str) {
     let args = ["cert", "replace", "shop", id, "--policy", "region: EU", "--key-file", &us.key, "-o", "json"];
     let replaced: Json = serde_json::from_str(&run(&args).unwrap()).unwrap();
     assert_eq!((replaced["id"].as_str(), replaced["version"].as_u64()), (Some(id), Some(2)));
-    assert_eq!(replaced["before"]["could_open"], serde_json::json!(["ams", "fra"]));
+    assert!(replaced["before"].is_null(), "a wider policy takes the key from nobody");
     let deleted: Json = serde_json::from_str(&run(&["cert", "rm", "shop", id, "-o", "json"]).unwrap()).unwrap();
     assert_eq!(deleted["before"]["could_open"], serde_json::json!(["ams", "cdg", "fra"]));
     assert_eq!(run(&["cert", "show", "shop", id]).unwrap_err().code, Some(5));

@@ -194,8 +194,10 @@ async fn the_limit_refuses_no_deletion_and_slots_of_expired_records_are_used_aga
         Ok::<_, Problem>((plan, ()))
     });
     filled.await.unwrap();
-    assert_eq!(world.shop("POST", "certificates", &fresh()).await.code(), "quota");
-    assert_eq!(world.shop("PUT", &format!("certificates/{}", ids[1]), &fresh()).await.code(), "quota");
+    for query in ["", "?dry_run=true"] {
+        assert_eq!(world.shop("POST", &format!("certificates{query}"), &fresh()).await.code(), "quota");
+        assert_eq!(world.shop("PUT", &format!("certificates/{}{query}", ids[1]), &fresh()).await.code(), "quota");
+    }
     delete(&world, &ids[1]).await;
 
     pass(&world, 90 * DAY_S * 1000);
@@ -243,4 +245,28 @@ async fn a_restore_keeps_the_certificates_after_its_backup_on_the_list() {
     let mut expected = listed(&world).await;
     expected[0]["kind"] = "former-certificate".into();
     assert_eq!(listed(&backup).await, expected, "{safe} and the other American key are not exposed");
+}
+
+#[tokio::test]
+async fn a_new_key_pair_leaves_a_key_behind_and_a_wider_policy_does_not() {
+    let (world, key, wide) = (World::new().await, new_key(), "country: FR or country: US");
+    let path = format!("certificates/{}", world.stored(&body("a.shop.example", &key, USA)).await);
+    assert!(done(&world, "PUT", &path, &body("a.shop.example", &key, wide)).await["before"].is_null());
+    assert!(get(&world, &path).await["before"].is_null());
+    let replaced = done(&world, "PUT", &path, &body("a.shop.example", &new_key(), wide)).await;
+    assert_eq!(replaced["before"]["could_open"], json!(["iad", "par"]));
+    assert!(replaced["before"]["note"].as_str().unwrap().contains("the old key"), "{replaced}");
+    for (policy, is_narrowed) in [(USA, false), (wide, false), (FRANCE, true)] {
+        let secret = json!({ "secret": "c2VjcmV0", "policy": policy, "acknowledge": ["few-holders"] });
+        assert_eq!(done(&world, "PUT", "secrets/api", &secret).await["before"].is_object(), is_narrowed, "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn a_dry_run_counts_the_keys_of_its_zone() {
+    let (world, fresh) = (World::new().await, || body("www.shop.example", &new_key(), USA));
+    world.stored(&fresh()).await;
+    let limits = json!({ "limits": { "keys_max": 1 } }).to_string();
+    assert_eq!(world.call("PATCH", "/v1/zones/shop", Who::Operator, limits).await.status, 200);
+    assert_eq!(world.shop("POST", "certificates?dry_run=true", &fresh()).await.code(), "quota");
 }

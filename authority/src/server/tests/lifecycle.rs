@@ -28,13 +28,15 @@ async fn a_certificate_is_stored_shown_changed_and_deleted() {
     assert_eq!((&shown["policy"], &shown["version"]), (&body["policy"], &json!(1)));
     let list = ok(&world.shop("GET", "certificates?page=1&per_page=1", &json!({})).await, 200);
     assert_eq!((&list["total"], &list["certificates"][0]["id"]), (&json!(1), &json!(id)));
-    assert_eq!(world.shop("POST", "certificates", &body).await.code(), "certificate-stored");
-    // A change of the policy needs the key again. The answer names the data centers that could open the key before.
+    for path in ["certificates", "certificates?dry_run=true"] {
+        assert_eq!(world.shop("POST", path, &body).await.code(), "certificate-stored");
+    }
+    // A change of the policy needs the key again.
     assert_eq!(world.shop("PUT", &one, &json!({ "policy": "region: EU" })).await.code(), "key-required");
     let change = json!({ "policy": "region: EU", "private_key": body["private_key"] });
     let changed = ok(&world.shop("PUT", &one, &change).await, 200);
     assert_eq!((&changed["id"], &changed["version"]), (&json!(id), &json!(2)));
-    assert_eq!(changed["before"]["could_open"], json!(["ams", "fra", "waw"]));
+    assert!(changed["before"].is_null(), "a wider policy takes the key from nobody");
     // The same policy with another spelling does not need the key.
     ok(&world.shop("PUT", &one, &json!({ "policy": "(region: EU)" })).await, 200);
     // An operator can also read it, but no other zone can.
@@ -68,7 +70,8 @@ async fn the_cloudflare_api_stores_shows_edits_and_deletes() {
         let edited = ok(&world.call("PATCH", &one, as_shop, edit.to_string()).await, 200);
         assert_eq!(edited["result"]["id"], id);
         assert_eq!(edited["result"]["geo_restrictions"]["label"], "eu");
-        assert!(edited["messages"].as_array().unwrap().iter().any(|message| message["code"] == 80_101));
+        let is_narrowed = edited["messages"].as_array().unwrap().iter().any(|message| message["code"] == 80_101);
+        assert_eq!(is_narrowed, policy.contains("US"));
         let shown = ok(&world.call("GET", &one, as_shop, "").await, 200);
         assert_eq!(shown["result"]["policy_restrictions"], "region: EU");
         let gone = ok(&world.call("DELETE", &one, as_shop, "").await, 200);

@@ -14,6 +14,7 @@ use cinnabar_authority_api::records::{CompiledPolicy, Narrowed, PolicyIdField, P
 use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_runtime::ClusterId;
 
+use super::comparison::Comparison;
 use crate::problem::{Code, Problem, internal};
 use crate::records::record_index::RecordIndex;
 
@@ -44,6 +45,11 @@ impl OwnPolicy {
         };
         let (text, canonical, compiled) = (text.clone(), canonical.clone(), compiled.clone());
         Some(Self { text, canonical, compiled, schema: record.schema })
+    }
+
+    /// Could a machine satisfy this policy but not `new`?
+    pub fn is_narrowed_by(&self, new: &Policy, comparison: &mut Comparison) -> bool {
+        self.compiled.policy().ok().is_none_or(|old| comparison.is_wider(&old, new))
     }
 
     /// A policy that a customer sent.

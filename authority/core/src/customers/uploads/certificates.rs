@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::compile::EVERYWHERE;
-use cinnabar_authority_api::http::{CertView, Deleted, Outlook, SecretText, Uploaded};
+use cinnabar_authority_api::http::{CertView, Deleted, Outlook, PreviousAccess, SecretText, Uploaded};
 use cinnabar_authority_api::limits::EARLIER_POLICIES_MAX;
 use cinnabar_authority_api::records::{
     Cert, CompiledPolicy, Content, EchoedOptions, KeyServer, PolicyIdField, PolicyRef, TlsOptions, Zone,
@@ -32,6 +32,8 @@ use super::former::check_former;
 use super::{Upload, Uploads, check_ended, check_quota, wrapped};
 use crate::audit::actions::{record_action, record_unless_refused};
 use crate::customers::accepted::accept;
+use crate::customers::policies::comparison::Comparison;
+use crate::customers::policies::effective::OwnPolicy;
 use crate::customers::policies::exposure::earlier_of_key;
 use crate::customers::policies::revocation::Waiver;
 use crate::customers::policies::{Decision, PolicyKey, shown};
@@ -221,7 +223,6 @@ impl Uploads {
     ) -> Result<Uploaded, Problem> {
         let CheckedUpload { checked, mut decision, key, key_server, served_by, sent, tls, is_new_chain, .. } = ready;
         let now_ms = self.env.clock.unix_ms();
-        let old_policy = old.as_ref().map(|old| old.content.policy);
         let fresh = Cert {
             zone: zone.id.clone(),
             id: id.clone(),
@@ -246,11 +247,12 @@ impl Uploads {
             None if key.is_none() => self.key_servers(&zone.id, &id).await?,
             sent => sent.as_ref().map(|record| record.addresses.clone()),
         };
-        let before =
-            old_policy.filter(|policy| !self.is_under(&decision, policy)).and_then(|_| self.before(&fresh.key()));
+        let before = old.as_ref().and_then(|old| self.left_behind(old, &fresh, &decision));
         let mut index = 0;
         if dry_run {
-            ready.limits.check(&self.publisher.record_index().read(), &fresh)?;
+            let record_index = self.publisher.record_index().read();
+            check_stored(&record_index, zone, &fresh, old.as_ref(), ready.may_repeat)?;
+            ready.limits.check(&record_index, &fresh)?;
         } else {
             let action = if old.is_some() { "replace certificate" } else { "store certificate" };
             let names = fresh.hostnames.iter().map(Hostname::as_str).collect::<Vec<_>>().join(" ");
@@ -342,14 +344,11 @@ impl Uploads {
             plan.rest_on(zone_key.clone());
             let owner = record_index.zones().get(&zone.id).ok_or_else(|| not_found("zone"))?;
             self.check_names(owner, &fresh.hostnames)?;
-            check_room(record_index, fresh)?;
             let standing = record_index.standing(&cert_key);
             if standing.version != old.map_or(0, |old| old.version) {
                 return Err(Unwritten::Outdated);
             }
-            if old.is_none() {
-                check_new(record_index, owner, fresh, may_repeat)?;
-            }
+            check_stored(record_index, owner, fresh, old, may_repeat)?;
             limits.plan(record_index, &mut plan, fresh)?;
             let mut cert = fresh.clone();
             if let Some(key) = key {
@@ -376,7 +375,7 @@ impl Uploads {
                 cert.uploaded_ms = serving::uploaded_ms(record_index, &cert.hostnames, now_ms);
                 plan.not_before(cert.uploaded_ms);
             }
-            plan_former(record_index, &mut plan, owner, &cert, old, now_ms)?;
+            plan_former(record_index, &mut plan, &cert, old, now_ms);
             let before = old.map(|old| old.content.hostnames.as_slice()).unwrap_or_default();
             serving::put(record_index, &mut plan, &cert, before);
             if key_server.is_some() || key_servers::is_registered(record_index, &cert.zone, &cert.id) {
@@ -480,28 +479,52 @@ impl Uploads {
         }
     }
 
+    /// The access to a key that a replacement takes from machines: by a new key pair, or by a narrower policy.
+    fn left_behind(&self, old: &StoredCert, new: &Cert, decision: &Decision) -> Option<PreviousAccess> {
+        if old.content.spki_sha256 == new.spki_sha256 {
+            let own = OwnPolicy::of(&self.publisher.record_index().read(), &old.content.policy);
+            let is_narrowed =
+                own.is_none_or(|own| own.is_narrowed_by(&decision.compiled.policy, &mut Comparison::default()));
+            return if is_narrowed { self.before(&new.key()) } else { None };
+        }
+        let mut before = self.before(&new.key())?;
+        if old.may_return {
+            before.readable_until.message += " No rotation removes the old key while an undo is possible.";
+        }
+        let note = "These data centers may have read the old key. Revoke its certificate if one must not have it.";
+        Some(PreviousAccess { note: note.to_owned(), ..before })
+    }
+
     /// Is a policy key under the policy of this decision, regardless of restrictions that began or ended since?
     fn is_under(&self, decision: &Decision, policy: &PolicyRef) -> bool {
         self.publisher.record_index().read().rotations().own(&policy.id.0) == decision.effective.own
     }
 }
 
-/// Plans the record of the certificate or policy that an upload replaces, and checks the zone's limit of such records.
-fn plan_former(
-    record_index: &RecordIndex,
-    plan: &mut Plan,
-    owner: &Zone,
-    cert: &Cert,
-    old: Option<&StoredCert>,
-    now_ms: u64,
-) -> Result<(), Problem> {
+/// Plans the record of the certificate or policy that an upload replaces.
+fn plan_former(record_index: &RecordIndex, plan: &mut Plan, cert: &Cert, old: Option<&StoredCert>, now_ms: u64) {
     let old = old.map(|old| &old.content);
     let is_new_leaf = old.is_none_or(|old| old.chain[0] != cert.chain[0]);
-    if is_new_leaf {
-        check_former(record_index, owner, old.map(|old| old.spki_sha256))?;
-    }
     if is_new_leaf || old.is_some_and(|old| old.policy.id != cert.policy.id) {
         former::cert(record_index, plan, &cert.zone, &cert.id, now_ms);
+    }
+}
+
+/// Checks an upload against the stored certificates and the zone's quotas, also in a dry run.
+fn check_stored(
+    record_index: &RecordIndex,
+    owner: &Zone,
+    fresh: &Cert,
+    old: Option<&StoredCert>,
+    may_repeat: bool,
+) -> Result<(), Problem> {
+    check_room(record_index, fresh)?;
+    let old = old.map(|old| &old.content);
+    if old.is_none() {
+        check_new(record_index, owner, fresh, may_repeat)?;
+    }
+    if old.is_none_or(|old| old.chain[0] != fresh.chain[0]) {
+        check_former(record_index, owner, old.map(|old| old.spki_sha256))?;
     }
     Ok(())
 }

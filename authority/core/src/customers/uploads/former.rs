@@ -14,6 +14,8 @@ use cinnabar_runtime::timestamp::rfc3339;
 
 use super::Uploads;
 use crate::audit::actions::record_action;
+use crate::customers::policies::comparison::Comparison;
+use crate::customers::policies::effective::OwnPolicy;
 use crate::issuer::OURSELVES;
 use crate::limits::{ENDED_AT_ONCE, FORMER_PER_KEY, ZONE_FORMER_MIN};
 use crate::metrics;
@@ -153,14 +155,19 @@ impl Uploads {
         Some(access)
     }
 
-    /// The access to the key of a stored certificate under the other policies that it had; none if it had none.
+    /// The access to the key of a stored certificate under the wider policies that it had; none if it had none.
     pub fn earlier_access(&self, zone: &ZoneId, id: &CertId) -> Option<PreviousAccess> {
         let record_index = self.publisher.record_index().read();
         let info = record_index.certs().get(&(zone.clone(), id.clone()))?;
         let own = |policy: &PolicyRef| record_index.rotations().own(&policy.id.0);
+        let present = OwnPolicy::of(&record_index, &info.policy)?.compiled.policy().ok()?;
+        let mut comparison = Comparison::default();
+        let mut was_wider = |policy: &PolicyRef| {
+            OwnPolicy::of(&record_index, policy).is_none_or(|old| old.is_narrowed_by(&present, &mut comparison))
+        };
         let histories = record_index.former().with_key(zone, info.spki_sha256).into_iter();
         let mut others = histories.map(|former| history_of(&record_index, former)).filter_map(|mut history| {
-            history.policies.retain(|policy| own(policy) != own(&info.policy));
+            history.policies.retain(|policy| own(policy) != own(&info.policy) && was_wider(policy));
             (!history.policies.is_empty()).then_some(history)
         });
         let mut all = others.next()?;

@@ -137,9 +137,8 @@ impl Uploads {
                 Ok((completion, ready))
             });
             let (completion, ready) = checked.await?;
-            let before = completion.old.as_ref().map(|old| old.content.policy);
-            let before = before.filter(|policy| !self.is_under(&ready.decision, policy));
-            let before = before.and_then(|_| self.before(&completion.cert.key()));
+            let before =
+                completion.old.as_ref().and_then(|old| self.left_behind(old, &completion.cert, &ready.decision));
             let (certificate, index) = if upload.dry_run {
                 let (created_ms, sent, tls) = (self.env.clock.unix_ms(), Default::default(), Default::default());
                 let cert = Cert { created_ms, sent, tls, served_by: None, ..completion.cert };
