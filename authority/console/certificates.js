@@ -4,7 +4,7 @@ import { api, get, path, policyText } from './api.js';
 import { confirmAction } from './dialog.js';
 import { h, render } from './dom.js';
 import { PolicyEditor } from './editor.js';
-import { WIDER_LIMITS, policyForm } from './form.js';
+import { REVOKED_MACHINE, WIDER_LIMITS, policyForm } from './form.js';
 import { pemFiles } from './pem.js';
 import { acmeState, requestList } from './requests.js';
 import { badge, button, card, checkbox, empty, facts, heading, link, liveView } from './widgets.js';
@@ -180,8 +180,15 @@ function details(certificate) {
   ];
 }
 
-/** `refusal` is the problem `wider-limits` of the first attempt. */
-function undo(certificate, refusal) {
+/** The acknowledgements that overcome a refusal of an undo, by the problem's code. */
+const UNDO_RISKS = new Map([
+  ['rotation-required', { word: 'revoked-machine', risk: REVOKED_MACHINE }],
+  ['wider-limits', { word: 'wider-limits', risk: WIDER_LIMITS }],
+]);
+
+/** `refusal` is the problem of the last attempt, and `accepted` has the acknowledgements that were sent with it. */
+function undo(certificate, refusal, accepted = []) {
+  const { word, risk } = UNDO_RISKS.get(refusal?.code) ?? {};
   const effect = [
     h('p', 'The previous certificate returns, with its key and its policy. The present one is deleted.'),
     h('p.quiet', `This is possible until ${utc(certificate.undo_until_ms)}.`),
@@ -189,14 +196,15 @@ function undo(certificate, refusal) {
   confirmAction({
     title: 'Undo the last replacement?',
     label: 'Undo replacement',
-    assess: () => (refusal ? { effect: h('p', sentence(refusal.message)), risk: WIDER_LIMITS } : { effect }),
+    assess: () => (refusal ? { effect: h('p', sentence(refusal.message)), risk } : { effect }),
     async perform(agreed) {
-      const address = `${addressOf(certificate)}/undo${agreed ? '?acknowledge=wider-limits' : ''}`;
+      const words = agreed ? [...accepted, word] : accepted;
+      const address = `${addressOf(certificate)}/undo${words.length > 0 ? `?acknowledge=${words.join(',')}` : ''}`;
       try {
         navigate(pageOf(await api('POST', address)), 'Brought back.');
       } catch (problem) {
-        if (problem.code !== 'wider-limits') throw problem;
-        undo(certificate, problem);
+        if (!UNDO_RISKS.has(problem.code)) throw problem;
+        undo(certificate, problem, words);
       }
     },
   });

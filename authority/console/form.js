@@ -9,6 +9,8 @@ const FILE_BYTES_MAX = 1 << 20;
 
 /** The sentence with which a customer acknowledges `wider-limits`. */
 export const WIDER_LIMITS = 'I accept that this key gets wider limits than another certificate sets for it.';
+/** The same for `revoked-machine`. */
+export const REVOKED_MACHINE = 'I accept that a revoked machine could open this key.';
 
 /**
  * The editor as a form, next to its preview. `first` and `last` are further fields, around the policy.
@@ -19,7 +21,7 @@ export function policyForm(editor, { first, last, label, save }) {
   const agreed = h('input', { type: 'checkbox' });
   const agreement = checkbox(agreed, 'I accept that fewer data centers hold this key than advised.');
   const risked = h('input', { type: 'checkbox' });
-  const risk = checkbox(risked, 'I accept that a revoked machine could open this key.');
+  const risk = checkbox(risked, REVOKED_MACHINE);
   const widened = h('input', { type: 'checkbox' });
   const widening = checkbox(widened, WIDER_LIMITS);
   let agreedText = null;

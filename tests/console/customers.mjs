@@ -63,8 +63,18 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   const replacement = requests.findLast((request) => request.method() === 'PUT').postDataJSON();
   assert.equal(replacement.policy, undefined, 'an unchanged policy is not sent');
   assert.notEqual((await stored(host)).key_fingerprint, narrowed.key_fingerprint);
+  const refusals = ['rotation-required', 'wider-limits'];
+  await page.route(/\/undo/, (route) => {
+    const code = refusals.shift();
+    return code ? route.fulfill({ status: 409, json: { code, detail: 'Refused.' } }) : route.fallback();
+  });
+  for (const risk of ['a revoked machine could open', 'gets wider limits']) {
+    await button(page.getByRole('dialog'), 'Undo replacement').click();
+    await page.getByRole('dialog').getByLabel(risk).check();
+  }
   await button(page.getByRole('dialog'), 'Undo replacement').click();
   await shows(notice(page), /Brought back/);
+  assert.ok(requests.some((request) => request.url().endsWith('/undo?acknowledge=revoked-machine,wider-limits')));
   assert.equal((await stored(host)).key_fingerprint, narrowed.key_fingerprint);
 
   await button(page, 'Delete').click();
