@@ -23,6 +23,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use cinnabar_abe::envelope::{PolicySecretKey, WrappedSecret};
 use cinnabar_abe::{AttributeKey, Ciphertext, SecretBytes};
 use cinnabar_authority_api::records::{KeyServer, PolicyRef};
+use cinnabar_authority_api::schema::CLUSTER;
 use cinnabar_authority_api::{CertId, Generation, SecretName, ZoneId};
 use cinnabar_runtime::Shutdown;
 use cinnabar_runtime::threads::{self, blocking};
@@ -195,6 +196,25 @@ impl Keyring {
     /// [`KeyUnavailable`].
     pub fn could_open(&self, policy: &PolicyRef) -> Result<(), KeyUnavailable> {
         self.openable(policy).map(drop)
+    }
+
+    /// Why this machine cannot open a policy, for people; none if it can.
+    pub fn why_not(&self, policy: &PolicyRef) -> Option<String> {
+        let error = self.could_open(policy).err()?;
+        Some(if error == KeyUnavailable::NotSatisfied && self.satisfies_own(policy) == Some(true) {
+            "the key is still under the policy that a restriction narrowed, until it is wrapped again".to_owned()
+        } else {
+            error.to_string()
+        })
+    }
+
+    /// Does this machine satisfy the customer's side of a policy that a restriction narrowed? None for other policies.
+    fn satisfies_own(&self, policy: &PolicyRef) -> Option<bool> {
+        let view = self.shared.record_index.policy(policy)?;
+        // The authority writes `OWN and (not cluster:narrowed_ID and RESTRICTION)`; customers cannot name this label.
+        view.policy.attribute_value_pairs().get(CLUSTER)?.iter().find(|value| value.starts_with("narrowed_"))?;
+        let (_, [own, _]) = view.policy.sides(view.policy.conditions().checked_sub(2)?)?;
+        Some(view.policy.truth(self.machine_key(view.record.generation).ok()?.attributes()).of(own))
     }
 
     /// The newest generation of which this machine has a usable key; 0 for none.

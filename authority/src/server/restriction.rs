@@ -1,5 +1,7 @@
 //! The operators' calls that restrict where keys may be used.
 
+use std::sync::Arc;
+
 use cinnabar_authority_api::http::{Restricted, RestrictionRequest, RestrictionStatus};
 use cinnabar_authority_api::records::Because;
 
@@ -7,7 +9,8 @@ use super::Request;
 use super::answers::{Answer, Reply};
 use crate::customers::uploads::acknowledged;
 use crate::problem::Problem;
-use crate::rotation::restriction::Wanted;
+use crate::rotation::Rotations;
+use crate::rotation::restriction::{Restrictions, Wanted};
 use crate::rotation::wrapping::pending;
 
 /// `GET /v1/restriction`
@@ -18,20 +21,32 @@ pub(super) async fn status(request: Request) -> Reply<RestrictionStatus> {
     Answer::ok(&RestrictionStatus { restriction, customer_keys_left: pending.customer_keys, lift_waits_for })
 }
 
-/// `PUT /v1/restriction`. The restriction is written first: it must not wait for an unseal or for another rotation.
+/// `PUT /v1/restriction`
 pub(super) async fn restrict(request: Request) -> Reply<Restricted> {
-    let RestrictionRequest { policy: text, no_serving, rotate, acknowledge, dry_run } = request.json()?;
-    let acknowledged = acknowledged(&acknowledge)?;
+    let wanted: RestrictionRequest = request.json()?;
+    let acknowledged = acknowledged(&wanted.acknowledge)?;
     let (admin, actor) = (request.api.admin()?, request.actor());
-    let mut restricted = admin.restrictions.set(&actor, Wanted { text, no_serving }, acknowledged, dry_run).await?;
-    if rotate && ((dry_run && restricted.changed) || admin.rotations.restriction_needs_one()) {
-        let started = admin.rotations.start(&actor, Because::Routine, dry_run).await;
+    Answer::ok(&apply(&admin.restrictions, &admin.rotations, &actor, wanted, acknowledged).await?)
+}
+
+/// The restriction is written first: it must not wait for an unseal or for another rotation.
+pub(super) async fn apply(
+    restrictions: &Arc<Restrictions>,
+    rotations: &Rotations,
+    actor: &str,
+    wanted: RestrictionRequest,
+    acknowledged: bool,
+) -> Result<Restricted, Problem> {
+    let RestrictionRequest { policy: text, no_serving, rotate, dry_run, .. } = wanted;
+    let mut restricted = restrictions.set(actor, Wanted { text, no_serving }, acknowledged, dry_run).await?;
+    if rotate && ((dry_run && restricted.changed) || rotations.restriction_needs_one()) {
+        let started = rotations.start(actor, Because::Routine, dry_run).await;
         started.map_err(|problem| not_rotated(&problem, dry_run))?;
     }
     if !dry_run {
-        restricted.restriction = admin.rotations.status().restriction;
+        restricted.restriction = rotations.status().restriction;
     }
-    Answer::ok(&restricted)
+    Ok(restricted)
 }
 
 fn not_rotated(problem: &Problem, dry_run: bool) -> Problem {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cinnabar_authority_api::http::{AlarmsAnswer, ReloadRequest, Reloaded, Shares};
+use cinnabar_authority_api::http::{AlarmsAnswer, Blocker, ReloadRequest, Reloaded, Shares};
 
 use super::answers::{Answer, Reply};
 use super::{Request, not_served};
@@ -14,7 +14,18 @@ pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
     let mut found = request.api.watch.get().ok_or_else(not_served)?.alarms();
     // The last evaluation may be older than a revocation that the caller has just made.
     found.unrotated = unrotated(&request.api.uploads.publisher.record_index().read(), &BTreeSet::new());
-    Answer::ok(&AlarmsAnswer { alarms: found.lines(), found })
+    let mut alarms = found.lines();
+    alarms.extend(request.api.admin.get().and_then(|admin| lift_alarm(&admin.rotations.lift_waits_for())));
+    Answer::ok(&AlarmsAnswer { alarms, found })
+}
+
+/// The alarm while keys are still under a restriction that was lifted.
+pub(super) fn lift_alarm(waits: &[Blocker]) -> Option<String> {
+    let wait = |Blocker { reason, advice, .. }: &Blocker| {
+        if advice.is_empty() { reason.clone() } else { format!("{reason} (`{advice}`)") }
+    };
+    let waits = waits.iter().map(wait).collect::<Vec<_>>().join("; ");
+    (!waits.is_empty()).then(|| format!("The lift of the restriction is not complete. It waits for {waits}."))
 }
 
 /// `GET /v1/canaries`

@@ -76,7 +76,7 @@ impl AgentService {
     }
 
     fn explained(&self, cert: &CertRef) -> proto::ExplainedCertificate {
-        let could = self.keyring.could_open(&cert.cert.policy);
+        let why_not = self.keyring.why_not(&cert.cert.policy);
         proto::ExplainedCertificate {
             zone: cert.cert.zone.to_string(),
             id: cert.cert.id.to_string(),
@@ -84,8 +84,8 @@ impl AgentService {
             key_type: cert.cert.key_type.to_string(),
             policy: cert.cert.policy_text.clone(),
             compiled: cert.policy.to_string(),
-            here: could.is_ok(),
-            why: could.err().map(|error| error.to_string()).unwrap_or_default(),
+            here: why_not.is_none(),
+            why: why_not.unwrap_or_default(),
             holders: self.holders(cert),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::records::{Because, Issued, Machine, Rotation, State, System};
@@ -10,13 +11,15 @@ use serde_json::json;
 
 use super::world::{World, upload};
 use super::wrapping::{put, restrictions, stored, wrap_all};
-use crate::fleet::reports::Reports;
+use crate::fleet::reports::{Reports, SILENT_MS};
 use crate::problem::Code;
 use crate::records::exposed::{Suspect, exposed};
 use crate::records::holders::Circuit;
 use crate::restore::actions::Actions;
 use crate::rotation::Rotations;
 use crate::rotation::restriction::Wanted;
+use crate::server::restriction::apply;
+use crate::server::watch::lift_alarm;
 use crate::watch::answering;
 
 const NOT_FRANCE: &str = "not country: FR";
@@ -181,4 +184,60 @@ async fn a_restore_sets_the_restriction_again_that_the_backup_lacks() {
     assert_eq!((missing(&backup), missing(&world)), (in_force, None));
     restrictions.lift("test", false).await.unwrap();
     assert_eq!(missing(&backup), None);
+}
+
+#[tokio::test]
+async fn a_restriction_starts_its_rotation_once_and_stays_in_force_if_it_cannot() {
+    let world = World::new().await;
+    world.unseal().await;
+    let (operator, restrictions) = (Operator::new(&world), restrictions(&world));
+    let restrict = async |policy: &str, dry_run: bool| {
+        let body = json!({ "policy": policy, "rotate": true, "dry_run": dry_run });
+        apply(&restrictions, &operator.rotations, "test", serde_json::from_value(body).unwrap(), false).await
+    };
+    restrict(NOT_FRANCE, true).await.unwrap();
+    assert!(operator.rotations.status().rotation.is_none());
+    for _ in 0..2 {
+        let view = restrict(NOT_FRANCE, false).await.unwrap().restriction.unwrap();
+        assert_eq!(view.waits_for[0].reason, "the end of the rotation");
+        assert_eq!(operator.rotations.status().rotation.unwrap().generation, 2);
+    }
+    for (dry_run, message, country) in [(true, "would not start", "FR"), (false, "has not started", "IN")] {
+        let refused = restrict("not country: IN", dry_run).await.unwrap_err();
+        assert!(refused.code() == Code::RotationUnderWay && refused.detail().contains(message), "{refused:?}");
+        assert!(operator.rotations.status().restriction.unwrap().policy.contains(country));
+    }
+}
+
+#[tokio::test]
+async fn a_restriction_advises_to_revoke_a_silent_machine_in_its_place() {
+    let world = World::new().await;
+    world.unseal().await;
+    let operator = Operator::new(&world);
+    restrictions(&world).set("test", NOT_FRANCE, false, false).await.unwrap();
+    operator.rotate().await;
+    let advice = || {
+        let waits = operator.rotations.status().restriction.unwrap().waits_for;
+        waits.into_iter().map(|wait| wait.advice).collect::<Vec<_>>()
+    };
+    tokio::time::pause();
+    operator.report("par-1", 1);
+    assert_eq!(advice(), [""]);
+    tokio::time::advance(Duration::from_millis(SILENT_MS)).await;
+    assert_eq!(advice(), ["cinnabar machine revoke par-1 --reason restricted"]);
+}
+
+#[tokio::test]
+async fn a_lift_that_waits_for_an_unseal_is_an_alarm() {
+    let world = World::new().await;
+    let (operator, restrictions) = (Operator::new(&world), restrictions(&world));
+    let alarm = || lift_alarm(&operator.rotations.lift_waits_for());
+    restrictions.set("test", NOT_FRANCE, false, false).await.unwrap();
+    stored(&world, "www.shop.example", "region: EU").await;
+    assert_eq!(alarm(), None);
+    restrictions.lift("test", false).await.unwrap();
+    assert!(alarm().unwrap().contains("cinnabar-issuer unseal"), "{:?}", alarm());
+    world.unseal().await;
+    wrap_all(&world).await;
+    assert_eq!(alarm(), None);
 }

@@ -92,6 +92,12 @@ fn lift_waits(blockers: &[Blocker]) -> String {
     format!("keys that were wrapped under the restriction are not back yet\n{}", waits(blockers))
 }
 
+/// Asks what the end of the last restriction waits for; empty if nothing.
+pub fn pending_lift(at: &AuthorityArgs) -> Result<String, CliError> {
+    let answer = at.call::<RestrictionStatus>(&Call::get(RESTRICTION))?;
+    Ok(answer.map(|answer| lift_waits(&answer.body.lift_waits_for)).unwrap_or_default())
+}
+
 fn shown(answer: &RestrictionStatus) -> String {
     let mut out = in_force(answer.restriction.as_ref());
     if out.is_empty() {

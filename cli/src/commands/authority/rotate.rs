@@ -92,7 +92,7 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
             return start(&because_of, system_compromised, dry_run, at, format);
         }
         Rotate::Status { watch: true } => return watch(at, format),
-        Rotate::Status { watch: false } => return at.show(&Call::get(ROTATION), format, text),
+        Rotate::Status { watch: false } => return status(at, format),
         Rotate::RecordKey { at_once } => {
             let body = RecordKeyRequest { at_once };
             return at.show(&Call::post(format!("{ROTATION}:record_key"), &body), format, text);
@@ -106,6 +106,12 @@ pub fn run(command: Rotate, at: &AuthorityArgs, format: Format, is_csv: bool) ->
         Rotate::Finish { force } => RotationChange { force: Some(force), ..change("finish") },
     };
     at.show(&Call::post(format!("{ROTATION}:change"), &body), format, text)
+}
+
+fn status(at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
+    let Some(answer) = at.call::<RotationStatus>(&Call::get(ROTATION))? else { return Ok(()) };
+    show_as(format, &answer, text)?;
+    if format == Format::Text { print_text(&super::restrict::pending_lift(at)?) } else { Ok(()) }
 }
 
 fn start(

@@ -116,3 +116,17 @@ fn a_key_counts_as_erased_only_when_the_file_was_replaced() {
     held.note_stored(Some(generation(2)));
     assert_eq!(held.oldest(), 2);
 }
+
+#[test]
+fn after_a_lift_the_narrowed_policy_is_blamed_only_where_the_own_one_is_satisfied() {
+    let mut world = World::new(Mode::Production);
+    let [lifted, foreign] = ["(country: DE or country: US)", "country: US"]
+        .map(|own| world.policy(&format!("({own} and (not cluster:narrowed_00 and not country: DE))")).0);
+    let (plain, _) = world.policy("country: DE and country: US");
+    world.store.cover();
+    let keyring = Keyring::new(world.store.record_index(None), keys(&world, "DE"));
+    assert!(keyring.why_not(&lifted).unwrap().contains("a restriction narrowed"));
+    for policy in [foreign, plain] {
+        assert!(keyring.why_not(&policy).unwrap().contains("do not satisfy"));
+    }
+}

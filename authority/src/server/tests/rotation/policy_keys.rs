@@ -1,8 +1,10 @@
 //! Tests that a policy key belongs to one generation, and ends with it.
 
 use super::*;
+use crate::problem::Problem;
 use crate::restore::actions::Actions;
-use crate::restore::generations::{missed, put};
+use crate::restore::generations::{Switch, missed, put};
+use crate::server::tests::wrapping::{put as put_record, rotate as prepare};
 
 /// Runs a routine rotation to its end. `kept` gets every ciphertext that was ever in the store.
 async fn rotate(world: &World, process: &Process, edges: &mut [Edge], kept: &mut Vec<PolicyCiphertext>) {
@@ -76,4 +78,24 @@ async fn a_backup_from_before_a_rotation_keeps_the_switch_or_is_refused() {
     put(&record_index, &mut plan, switch, &public_key);
     let written: Vec<RecordKey> = plan.keys().cloned().collect();
     assert_eq!(written, [RecordKey::System(Generation::FIRST), RecordKey::System(SECOND), RecordKey::Rotation(SECOND)]);
+}
+
+#[tokio::test]
+async fn a_switch_that_is_written_back_resumes_a_rotation_that_is_paused_in_the_backup() {
+    let world = World::new().await;
+    world.unseal().await;
+    let (publisher, new) = (&world.api.uploads.publisher, prepare(&world).await);
+    let current = || publisher.record_index().read().rotations().current().unwrap().clone();
+    let (resumed, mut paused) = (current(), current());
+    paused.paused = true;
+    put_record(&world, paused).await;
+    let switch = Switch { old: Generation::FIRST, new, because: Because::Routine, at_ms: 1 };
+    let written = publisher.transact(|record_index| {
+        let mut plan = Plan::new();
+        put(record_index, &mut plan, &switch, &record_index.systems()[&new].public_key);
+        Ok::<_, Problem>((plan, ()))
+    });
+    written.await.unwrap();
+    assert_eq!(current(), resumed);
+    assert_eq!(publisher.record_index().read().active_system().unwrap().generation, new);
 }
