@@ -47,8 +47,8 @@ impl Weights {
     /// # Errors
     /// No randomness, or a key that is too long.
     pub fn weigh(key_bytes: u16) -> anyhow::Result<Self> {
-        let (cluster, schema): (ClusterId, _) = ("simulated".parse()?, Schema::default());
-        let mut random = generator(&*Env::system().rng)?;
+        let (cluster, schema, env): (ClusterId, _, _) = ("simulated".parse()?, Schema::default(), Env::system());
+        let mut random = generator(&*env.rng)?;
         let (public, secret) = setup(&mut random)?;
         let signing_key = RecordSigningKey::generate(&mut random);
         let weigh = Scale(Signer { cluster: &cluster, key: &signing_key });
