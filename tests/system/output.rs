@@ -282,7 +282,8 @@ const CASES: &[Case] = &[
             ("customer_keys", ""),
             ("due_on", ""),
             // The age of a report changes between the two runs.
-            ("waits_for/reason", "last report"),
+            ("waits_for/reason", "report"),
+            ("waits_for/advice", "rotate exclude"),
             ("proofs", "proofs"),
             FIRST_RECORD_KEY,
         ],

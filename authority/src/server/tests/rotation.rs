@@ -534,7 +534,7 @@ async fn operators_can_pause_and_force_a_rotation_and_invalid_requests_are_refus
         edge.live(&process).await;
     }
     let refused = change(Change::Finish { force: false }).await.unwrap_err();
-    assert!(refused.code() == Code::RotationWaits && refused.detail().contains("ams-1 (no key"), "{refused:?}");
+    assert!(refused.code() == Code::RotationWaits && refused.detail().contains("ams-1 (no report"), "{refused:?}");
     assert!(refused.advice().unwrap().contains("rotate exclude ams-1"), "{refused:?}");
     assert_eq!(change(Change::Pause).await.unwrap().rotation.unwrap().state, "paused");
     assert!(!process.rotations.look().await.unwrap());
