@@ -49,7 +49,7 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   await drop(page, first.key);
   await button(page, 'Save changes').click();
   await shows(errors(page), /few-holders/);
-  await page.getByLabel('I accept').check();
+  await page.getByLabel('I accept that fewer').check();
   await button(page, 'Save changes').click();
   await shows(notice(page), /Saved\. 2 of \d+ data centers/);
   await shows(notice(page).locator('.caution'), /syd/);
@@ -57,7 +57,7 @@ flow('a certificate is uploaded, narrowed, replaced, brought back and deleted', 
   assert.equal(narrowed.policy, 'region: EU and not dc: cdg');
 
   await drop(page, second.chain, second.key);
-  await page.getByLabel('I accept').check();
+  await page.getByLabel('I accept that fewer').check();
   await button(page, 'Save changes').click();
   await button(page, 'Undo replacement').click();
   const replacement = requests.findLast((request) => request.method() === 'PUT').postDataJSON();
