@@ -271,8 +271,14 @@ fn revoked_machine(desk: &mut Workstation) {
     let id = output.lines().find(|line| line.contains(&format!(" {HOST}"))).and_then(|line| line.split("shop/").nth(1));
     let id = id.and_then(|rest| rest.split(' ').next()).unwrap_or_else(|| panic!("{HOST} is not listed:\n{output}"));
     desk.name("shop ID", &format!("shop {id}"));
-    // Only a few machines are left here, and the drill leaves out the rotation.
-    desk.name("--key-file new.key", "--key-file new.key --acknowledge few-holders --acknowledge revoked-machine");
+    // Only a few machines are left here.
+    desk.name("--key-file new.key", "--key-file new.key --acknowledge few-holders");
+    // The page links to these steps. New keys are safe from the switch on.
+    desk.fixture.core.unseal();
+    desk.fixture.core.operate(&["rotate", "start", "--because-of", "fra-1"]).unwrap();
+    eventually(READY_MAX, "the new generation is in use", || {
+        (desk.fixture.core.operate(&["rotate", "status"]).ok()?["generation"] == 2).then_some(())
+    });
     let refused = eventually(READY_MAX, "the revoked machine serves nobody", || {
         desk.fixture.visitor().visit(HOST, desk.fixture.edge("fra").visitors).err()
     });
