@@ -480,9 +480,9 @@ pub const TOKENS_AT_ONCE: usize = 200;
 pub const MACHINES_AT_ONCE: usize = 50;
 /// Maximum number of lost changes in the answer to a restore.
 pub const LOST_MAX: usize = 1_000;
-/// Largest file with what is known about the store, in bytes: as many revocations as the store accepts, with the
-/// longest names.
-pub const STORE_FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Largest file with what is known about the store, in bytes: as many revoked certificates as the store accepts,
+/// and more than 100,000 revoked machines, with the longest names.
+pub const STORE_FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum number of machines in an inventory.
 pub const MACHINES_MAX: usize = 200_000;

@@ -193,6 +193,7 @@ impl Follower {
         record_index.correct_generations();
         record_index.follow_to(point.index);
         if self.guard.see(point.store_id, record_index.history()) {
+            keep_revoked(&self.guard, &mut record_index);
             tracing::info!(store = %point.store_id, index = point.index, "the store was read");
         } else {
             tracing::error!(store = %point.store_id, "the store was replaced: nothing is written into it yet");
@@ -233,6 +234,7 @@ impl Follower {
             // Another process of this authority may have accepted the store.
             self.guard.see(from.store_id, self.record_index.read().history());
         }
+        self.guard.remember_machines(self.record_index.read().revoked());
         self.progress.send_replace(Some(Progress { checkpoint, changed }));
         Ok(last)
     }
@@ -253,6 +255,15 @@ impl Follower {
         }
         Ok(checkpoint)
     }
+}
+
+/// After a reading of the whole store: revokes the machines again whose records were deleted while no process ran, and
+/// saves the others.
+pub fn keep_revoked(guard: &StoreGuard, record_index: &mut RecordIndex) {
+    for revoked in guard.revoked_machines() {
+        record_index.recall(revoked);
+    }
+    guard.remember_machines(record_index.revoked());
 }
 
 /// The prefixes of the store's keys, in the order in which they are read. Other tasks use the record index in the

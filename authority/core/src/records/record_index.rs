@@ -313,6 +313,7 @@ impl RecordIndex {
             RecordKey::Zone(id) => self.keys_of(id) > 0,
             RecordKey::Sni(hostname) => !self.names.of(hostname).is_empty(),
             RecordKey::Machine(id) => self.enrolled.contains_key(id),
+            RecordKey::Revoked(id) => self.revoked.contains_key(id),
             _ => false,
         }
     }

@@ -6,13 +6,14 @@
 //! Invariant: a store that was replaced without the authority's knowledge gets no record and no credentials from it.
 //!
 //! File `store.json` in the data directory; the layout is in `docs/formats.md#store-of-the-authority`. It also contains
-//! the revoked certificates, because a restored store may no longer have them.
+//! the revoked certificates and machines, because a store may lose them while no process runs.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cinnabar_authority_api::records::History;
+use cinnabar_authority_api::MachineId;
+use cinnabar_authority_api::records::{History, Revoked};
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::file::{PRIVATE, read_bounded, write_synced};
 use cinnabar_runtime::{NodeName, Revocation, Role};
@@ -25,6 +26,8 @@ use crate::problem::{Code, Problem};
 /// Name of the file.
 pub const STORE_FILE: &str = "store.json";
 const FORMAT: u8 = 1;
+/// Reason of a revocation whose record the store has lost.
+const LOST_REASON: &str = "see the audit log";
 
 /// The store differs from the one that the authority knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +64,9 @@ struct GuardFile {
     restored: Option<Restored>,
     /// Revoked certificates: `ROLE/NAME`, and the time before which they were issued, in milliseconds since 1970.
     revoked: BTreeMap<String, u64>,
+    /// Revoked machines, and the time of each revocation in milliseconds since 1970.
+    #[serde(default)]
+    revoked_machines: BTreeMap<String, u64>,
 }
 
 /// A store that an operator restored.
@@ -187,6 +193,27 @@ impl StoreGuard {
         self.keep(&mut inner, next);
     }
 
+    /// Every revocation of a machine that was ever saved, without its reason.
+    pub fn revoked_machines(&self) -> Vec<Revoked> {
+        let inner = self.inner.lock();
+        let read = |(id, at_ms): (&String, &u64)| {
+            Some(Revoked { id: id.parse().ok()?, at_ms: *at_ms, reason: LOST_REASON.to_owned() })
+        };
+        inner.kept.iter().flat_map(|kept| &kept.revoked_machines).filter_map(read).collect()
+    }
+
+    /// Adds revoked machines to the saved ones.
+    pub fn remember_machines(&self, revoked: &BTreeMap<MachineId, Revoked>) {
+        let mut inner = self.inner.lock();
+        let Some(kept) = &inner.kept else { return };
+        if revoked.keys().all(|id| kept.revoked_machines.contains_key(id.as_str())) {
+            return;
+        }
+        let mut next = kept.clone();
+        next.revoked_machines.extend(revoked.values().map(|one| (one.id.as_str().to_owned(), one.at_ms)));
+        self.keep(&mut inner, next);
+    }
+
     /// Replaces the saved state, on disk first. If the disk fails, the next change tries again: until the next restore,
     /// the store itself has all of it.
     fn keep(&self, inner: &mut Inner, next: GuardFile) {
@@ -206,7 +233,14 @@ impl StoreGuard {
 
 impl GuardFile {
     fn new(store_id: StoreId) -> Self {
-        Self { format: FORMAT, store_id: store_id.to_string(), history: 0, restored: None, revoked: BTreeMap::new() }
+        Self {
+            format: FORMAT,
+            store_id: store_id.to_string(),
+            history: 0,
+            restored: None,
+            revoked: BTreeMap::new(),
+            revoked_machines: BTreeMap::new(),
+        }
     }
 
     fn store_id(&self) -> StoreId {

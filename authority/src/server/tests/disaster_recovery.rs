@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use cinnabar_authority_api::records::{Cert, Content, Enrolled, FORMAT, History, Machine, Signer, Sni, System, Zone};
+use cinnabar_authority_api::records::{
+    Cert, Content, Enrolled, FORMAT, History, Machine, Revoked, Signer, Sni, System, Zone,
+};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, Key, Op, StateHash, StoreId, Write};
 use cinnabar_runtime::ClusterId;
@@ -16,10 +18,11 @@ use super::key_servers::at_home;
 use super::operations::Operation;
 use super::world::{NOW_S, Who, World, upload};
 use crate::machines::heal::Healer;
-use crate::records::follow::{Progress, apply};
+use crate::records::follow::{Progress, apply, keep_revoked};
 use crate::records::head;
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::records::record_index::RecordIndex;
+use crate::records::store_guard::StoreGuard;
 use crate::restore::actions::Actions;
 use crate::rotation::restriction::Restrictions;
 use crate::server::routes::ROUTES;
@@ -127,6 +130,26 @@ async fn deleted_records_come_back_with_the_next_version_and_lost_keys_are_ended
     assert_eq!((look().await, publisher.record_index().read().lost().count()), (0, 0));
     let logged = std::fs::read_to_string(world.audit_file()).unwrap();
     assert!(logged.contains("replace missing records") && logged.contains(&cert(&ids[1]).to_string()), "{logged}");
+}
+
+#[tokio::test]
+async fn a_revocation_that_was_deleted_while_no_process_ran_comes_back() {
+    let world = World::new().await;
+    let (publisher, directory) = (world.api.uploads.publisher.clone(), tempfile::tempdir().unwrap());
+    let id: MachineId = "fra-1".parse().unwrap();
+    let before = StoreGuard::open(directory.path()).unwrap();
+    assert!(before.see(StoreId([1; 16]), None));
+    let revoked = Revoked { id: id.clone(), at_ms: 7, reason: "stolen".to_owned() };
+    before.remember_machines(&[(id.clone(), revoked)].into());
+
+    // The next process reads a store without the record.
+    keep_revoked(&StoreGuard::open(directory.path()).unwrap(), &mut publisher.record_index().write());
+    assert!(publisher.record_index().read().trusted().all(|(trusted, _)| *trusted != id));
+    assert_eq!(healer(&world, &publisher).look().await.unwrap(), 1);
+    let (number, record) = version::<Revoked>(&world, &RecordKey::Revoked(id)).unwrap();
+    assert!(number > 1, "edge nodes know the first version");
+    assert_eq!(record.unwrap().at_ms, 7);
+    assert_eq!(healer(&world, &publisher).look().await.unwrap(), 0);
 }
 
 #[tokio::test]

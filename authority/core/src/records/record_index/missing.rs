@@ -7,7 +7,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use cinnabar_authority_api::{Fingerprint, RecordError, RecordKey};
+use cinnabar_authority_api::records::Revoked;
+use cinnabar_authority_api::{Fingerprint, Kind, RecordError, RecordKey};
 use tokio::sync::Notify;
 
 use super::{RecordIndex, Standing};
@@ -70,6 +71,15 @@ impl RecordIndex {
         if let Some(known) = self.standings.get_mut(key).filter(|known| known.mod_index > 0) {
             (known.fingerprint, known.is_replaced) = (Fingerprint::default(), true);
             self.miss(key);
+        }
+    }
+
+    /// Puts a revocation from before this process's start in force, if the store no longer has it.
+    pub fn recall(&mut self, revoked: Revoked) {
+        if !self.revoked.contains_key(&revoked.id) {
+            self.miss(&RecordKey::Revoked(revoked.id.clone()));
+            self.count_change(Kind::Revoked);
+            self.put_revoked(revoked);
         }
     }
 
