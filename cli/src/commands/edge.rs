@@ -74,7 +74,7 @@ struct Enrol {
     #[arg(long, conflicts_with = "again")]
     init: bool,
     /// Replace the files of an earlier enrolment of this machine, because its certificate expired or was revoked, or
-    /// its key was copied. The edge node may run meanwhile.
+    /// its key was copied. The edge node may run meanwhile. Its attribute keys stay valid: revoke a stolen machine.
     #[arg(long)]
     again: bool,
 }
@@ -172,7 +172,20 @@ fn enrol(command: Enrol, format: Format) -> Result<(), CliError> {
             report[name] = path.display().to_string().into();
         }
     }
-    print(format, &report, None)
+    print(format, &with_warning(report, command.again), None)
+}
+
+/// Adds what a repeated enrolment does not end to its report.
+fn with_warning(mut report: Value, again: bool) -> Value {
+    if again {
+        let machine = report["machine"].as_str().unwrap_or("ID");
+        let warning = format!(
+            "the earlier attribute keys still open customers' keys, also new ones; if somebody else may have them: \
+             cinnabar machine revoke {machine} --reason TEXT --rotate"
+        );
+        report["warning"] = warning.into();
+    }
+    report
 }
 
 /// Runs `explain`.
@@ -271,6 +284,12 @@ mod tests {
         assert!(matches!(error, CliError::Unreachable(_)), "{error}");
         let text = error.to_string();
         assert!(text.contains("/nowhere/edge.sock") && text.contains("--edge-socket"), "{text}");
+    }
+
+    #[test]
+    fn only_a_repeated_enrolment_warns_of_the_earlier_attribute_keys() {
+        let warning = |again| with_warning(json!({ "machine": "fra-1" }), again)["warning"].clone();
+        assert!(warning(true).as_str().unwrap().contains("machine revoke fra-1") && warning(false).is_null());
     }
 
     #[test]

@@ -59,6 +59,8 @@ pub struct Decision {
     pub is_open_to_revoked: bool,
     /// The reason to wrap the secret even then.
     pub waiver: Waiver,
+    /// Could a machine that moved into the restricted place open such a key?
+    is_open_to_moved: bool,
     /// The restriction in force, in canonical form.
     restriction: Option<String>,
     /// Number of data centers that would hold the key without the restriction.
@@ -274,6 +276,11 @@ impl Decision {
         }
         if self.is_open_to_revoked {
             warnings.push(Warning::new(REVOKED_MACHINE, "warning", RISK.to_owned(), Vec::new()));
+        }
+        if self.is_open_to_moved {
+            let message = "A machine that moved into the restricted place could open keys under this policy until the \
+                           operators rotate the keys.";
+            warnings.push(Warning::new("restricted", "warning", message.to_owned(), Vec::new()));
         }
         if let Some(restriction) = self.restriction.as_ref().filter(|_| count < self.own_count) {
             let message = format!(

@@ -162,6 +162,11 @@ async fn a_moved_machine_is_no_holder_and_keeps_a_restriction_unfinished() {
     let watched = answering(&world.api.uploads.publisher.record_index().read(), &HashSet::new());
     let circuit = Circuit::from(&cinnabar_abe::Policy::parse("country: NL").unwrap());
     assert_eq!((holders, watched.holders(&circuit).len()), (1, 1));
+    let warns = |policy: &str| {
+        let warnings = world.api.uploads.policies.decide(policy, "/policy").unwrap().warnings(1);
+        warnings.iter().any(|warning| warning.severity == "warning" && warning.message.contains("moved"))
+    };
+    assert!(warns("country: NL") && !warns("country: DE"), "only uploads that it opens are warned");
 
     operator.rotate().await;
     operator.report("par-1", 2);

@@ -31,6 +31,8 @@ pub struct Fleet {
     pub(super) sets: Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>,
     /// The same without the machines that moved into a restricted place; none without a restriction.
     unmoved: Option<Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>>,
+    /// Attributes from elsewhere that machines in a restricted place have in the active generation.
+    misplaced: Vec<Arc<Attributes>>,
     regions: Regions,
     /// Compiled labels that every live machine has.
     pub(super) held: HashSet<String>,
@@ -55,9 +57,16 @@ impl Fleet {
         let (version, schema) = record_index.schema().ok_or_else(unready)?;
         let generation = record_index.active_system().ok_or_else(unready)?.generation;
         let place = restriction.and_then(|restriction| restriction.place().ok());
+        let mut misplaced = Vec::new();
+        if let Some(place) = &place {
+            for (_, machine) in record_index.trusted().filter(|(id, machine)| machine.is_in(id, Some(place))) {
+                let active = machine.issued.iter().filter(|(issued_in, _)| *issued_in == generation);
+                misplaced.extend(active.map(|(_, set)| set).filter(|set| place.allowed.is_satisfied_by(set)).cloned());
+            }
+        }
         let unmoved = place.map(|place| unmoved_sets(record_index, generation, Some(&place)));
         let sets = live_sets(record_index, generation);
-        Ok(Self { unmoved, ..Self::new((version, schema.clone()), sets, restriction.cloned()) })
+        Ok(Self { unmoved, misplaced, ..Self::new((version, schema.clone()), sets, restriction.cloned()) })
     }
 
     /// All machines of an inventory, as if each were running and had been issued the attributes listed there.
@@ -87,7 +96,7 @@ impl Fleet {
             let labels = set.labels().collect::<HashSet<String>>();
             held.retain(|label| labels.contains(label));
         }
-        Self { schema, regions: regions(&sets), sets, unmoved: None, held, restriction }
+        Self { schema, regions: regions(&sets), sets, unmoved: None, misplaced: Vec::new(), held, restriction }
     }
 
     /// Compiles a text with the labels that every machine has.
@@ -132,6 +141,7 @@ impl Fleet {
         let preview = self.preview(&effective.policy, inventory, measured);
         let own_count = if effective.narrowed.is_none() { preview.holders.count } else { self.count(&compiled.policy) };
         let restriction = self.restriction.as_ref().map(|restriction| restriction.canonical.clone());
+        let is_open_to_moved = self.misplaced.iter().any(|set| effective.policy.is_satisfied_by(set));
         let (is_open_to_revoked, waiver) = (false, Waiver::None);
         Ok(Decision {
             id: effective.id,
@@ -140,6 +150,7 @@ impl Fleet {
             preview,
             is_open_to_revoked,
             waiver,
+            is_open_to_moved,
             restriction,
             own_count,
         })
