@@ -102,8 +102,9 @@ impl Follower {
                 point = None;
             }
             // A removed voter still answers reads, from a copy that becomes older and older; an empty one has no store
-            // id.
-            if matches!(error, FollowError::Tail(_) | FollowError::Silent | FollowError::Unverified(_)) {
+            // id. A node that has purged the next entry is ahead, and the best one to read again.
+            let is_ahead = matches!(&error, FollowError::Tail(status) if status.code() == tonic::Code::OutOfRange);
+            if !is_ahead && matches!(error, FollowError::Tail(_) | FollowError::Silent | FollowError::Unverified(_)) {
                 self.client.leave_current();
             }
             tracing::warn!(%error, "reconnecting to the store");
