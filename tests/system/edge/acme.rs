@@ -1,5 +1,5 @@
-//! Pebble, the test CA of Let's Encrypt, validates a name at every terminator. The authority stores the certificate. When a
-//! machine is lost, it renews the certificate and revokes the old one.
+//! Pebble, the test CA of Let's Encrypt, validates a name at every terminator. The authority stores the certificate.
+//! When a machine is lost, it renews the certificate and revokes the old one.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
