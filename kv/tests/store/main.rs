@@ -38,5 +38,6 @@ mod sessions;
 mod simulation;
 mod slow;
 mod snapshots;
+mod sockets;
 mod streams;
 mod wiped;
