@@ -152,13 +152,17 @@ impl<'a> System<'a> {
         file::make_directory(dir.parent().unwrap_or(&dir), file::PASSABLE).map_err(failed)?;
         let mut subjects = Vec::new();
         for host in plan.hosts() {
-            subjects.extend(roles(host).into_iter().map(|(_, role)| (role, host.name().clone())));
+            subjects.extend(roles(host).into_iter().map(|(_, role)| (role, host.name().clone(), Some(host.address()))));
         }
         for name in plan.operators() {
-            subjects.push((Role::Operator, name.clone()));
+            subjects.push((Role::Operator, name.clone(), None));
         }
-        let spec =
-            |(role, name)| CertificateSpec { role, name, dns: Vec::new(), ip: Vec::new(), days: CERTIFICATE_DAYS };
+        // Stock TLS clients compare the address that they dial with the certificate.
+        let spec = |(role, name, address): (Role, NodeName, Option<&str>)| {
+            let ip = address.and_then(|address| address.parse::<std::net::IpAddr>().ok());
+            let dns = Vec::from_iter(address.filter(|_| ip.is_none()).map(str::to_owned));
+            CertificateSpec { role, name, dns, ip: Vec::from_iter(ip), days: CERTIFICATE_DAYS }
+        };
         let creation = Creation {
             cluster: plan.cluster.clone(),
             dir,

@@ -1,15 +1,21 @@
 //! Configuration of a voter and of a replica: one TOML file each, every key documented here, unknown keys refused.
 
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use cinnabar_kv_api::StoreId;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
+use cinnabar_runtime::local::{SlotLimits, SlotMetrics, Slots};
 use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOG_KEEP_BYTES_DEFAULT, UPSTREAMS_MAX};
+use crate::limits::{
+    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOCAL_CONNECTIONS_DEFAULT, LOCAL_CONNECTIONS_PER_USER_DEFAULT,
+    LOG_KEEP_BYTES_DEFAULT, UPSTREAMS_MAX,
+};
+use crate::metrics::Metrics;
 
 macro_rules! node_config {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
@@ -29,12 +35,15 @@ macro_rules! node_config {
             pub advertise: Option<String>,
             /// Directory for log, state and snapshots. Created if missing, accessible to this process's user only.
             pub data_dir: PathBuf,
-            /// Unix socket for local readers, gRPC.
+            /// Unix socket for local readers, gRPC and HTTP.
             #[serde(default)]
             pub socket: Option<PathBuf>,
             /// Unix socket for local readers, RESP.
             #[serde(default)]
             pub resp_socket: Option<PathBuf>,
+            /// Permissions and limits of both sockets.
+            #[serde(default)]
+            pub sockets: SocketsConfig,
             /// Loopback address of `/livez`, `/readyz` and `/metrics`.
             #[serde(default)]
             pub admin_listen: Option<SocketAddr>,
@@ -76,6 +85,7 @@ macro_rules! node_config {
                     data_dir: self.data_dir.clone(),
                     socket: self.socket.clone(),
                     resp_socket: self.resp_socket.clone(),
+                    sockets: self.sockets.clone(),
                     admin_listen: self.admin_listen,
                     metrics_listen: self.metrics_listen,
                     terminator_admin: self.terminator_admin,
@@ -126,6 +136,7 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     pub socket: Option<PathBuf>,
     pub resp_socket: Option<PathBuf>,
+    pub sockets: SocketsConfig,
     pub admin_listen: Option<SocketAddr>,
     pub metrics_listen: Option<SocketAddr>,
     pub terminator_admin: Option<SocketAddr>,
@@ -135,6 +146,58 @@ pub struct NodeConfig {
     pub cache_bytes: u64,
     pub engine_cache_bytes: u64,
     pub log_keep_bytes: u64,
+}
+
+/// Permissions and limits of the local sockets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SocketsConfig {
+    /// Mode of the files, octal. By default everybody may connect: a reader sees only the namespaces that list it.
+    pub mode: String,
+    /// Group of the files, a name or a number. Default: the group of this process.
+    pub group: Option<String>,
+    /// Connections of all users, except root and the user of this process.
+    pub connections_max: NonZeroUsize,
+    /// Connections of one user.
+    pub connections_per_user_max: NonZeroUsize,
+}
+
+impl Default for SocketsConfig {
+    fn default() -> Self {
+        let limit = |count| NonZeroUsize::new(count).expect("no default is 0");
+        Self {
+            mode: "0666".to_owned(),
+            group: None,
+            connections_max: limit(LOCAL_CONNECTIONS_DEFAULT),
+            connections_per_user_max: limit(LOCAL_CONNECTIONS_PER_USER_DEFAULT),
+        }
+    }
+}
+
+impl SocketsConfig {
+    /// The mode as a number.
+    ///
+    /// # Errors
+    /// If it is not an octal number up to 0777.
+    pub fn mode_bits(&self) -> Result<u32, Invalid> {
+        let bits = u32::from_str_radix(&self.mode, 8).ok().filter(|bits| *bits <= 0o777);
+        bits.ok_or_else(|| Invalid::new("sockets.mode", "must be an octal number up to 0777, such as \"0660\""))
+    }
+
+    /// Most connections at once: root and the user of this process are outside the total.
+    pub fn descriptors(&self) -> usize {
+        self.connections_per_user_max.get().saturating_mul(2).saturating_add(self.connections_max.get())
+    }
+
+    /// Creates the admission that the sockets of a node share.
+    pub fn slots(&self, metrics: &Metrics) -> Slots {
+        let (total_max, per_user_max) = (self.connections_max.get(), self.connections_per_user_max.get());
+        let (evicted, refused) = (metrics.local_evicted.clone(), metrics.local_refused.clone());
+        Slots::new(
+            SlotLimits { total_max, per_user_max },
+            SlotMetrics { open: metrics.local_open.clone(), evicted, refused },
+        )
+    }
 }
 
 /// Format and filter of the log: as in `telemetry`, but with another default filter.

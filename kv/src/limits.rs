@@ -80,10 +80,14 @@ pub const FLUSH_INTERVAL_MS: u64 = 1_000;
 
 /// Bytes of changes kept for watches.
 pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Simultaneous connections to the local socket.
-pub const LOCAL_CONNECTIONS_MAX: usize = 1024;
-/// Simultaneous connections to it by one user of this machine.
-pub const LOCAL_CONNECTIONS_PER_USER_MAX: usize = 512;
+/// Simultaneous connections to the local sockets.
+pub const LOCAL_CONNECTIONS_DEFAULT: usize = 4096;
+/// Simultaneous connections to them by one user of this machine.
+pub const LOCAL_CONNECTIONS_PER_USER_DEFAULT: usize = 1024;
+/// Requests in progress on the local socket, including watches.
+pub const LOCAL_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core_max: 1, per_caller_max: 4096 };
+/// Bytes of a gRPC request on the local socket, or to a standard service. None of them has a value.
+pub const READ_REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Simultaneous watches on one node's port, and as many on its local socket.
 pub const WATCHES: MemberLimits = MemberLimits { others_max: 4096, core_max: 512, per_caller_max: 512 };
 /// Interval between two progress messages of a watch, and longest interval between two frames or heartbeats of a feed,

@@ -4,13 +4,13 @@
 //! hand over leadership, accept nothing new, finish what is in flight, write the state to disk.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::health::{self, Health};
-use cinnabar_runtime::local::{self, LocalListener, bind_unix};
+use cinnabar_runtime::local::{self, LocalListener, Slots, bind_shared, bind_unix};
 use cinnabar_runtime::process::{config, failed};
 use cinnabar_runtime::shutdown::Drained;
 use cinnabar_runtime::threads::{blocking, exit};
@@ -20,11 +20,11 @@ use cinnabar_runtime::{
 };
 use tokio::net::UnixListener;
 
-use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, VoterConfig};
+use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig};
 use crate::directory;
 use crate::files::unless_missing;
 use crate::formats::Build;
-use crate::limits::{FLUSH_INTERVAL_MS, LOCAL_CONNECTIONS_MAX, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
+use crate::limits::{FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
 use crate::local::{CheckpointFile, Local};
 use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
@@ -47,6 +47,7 @@ struct Started {
     tcp: BoxListener,
     unix: Option<LocalListener>,
     resp: Option<UnixListener>,
+    slots: Slots,
     hangup: Hangup,
     health: Health,
 }
@@ -81,7 +82,7 @@ async fn start(
     more_checks: impl FnOnce(&Health),
 ) -> Result<Started, ProcessError> {
     telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
-    descriptors::raise(AcceptorLimits::default().descriptors() + LOCAL_CONNECTIONS_MAX);
+    descriptors::raise(AcceptorLimits::default().descriptors().saturating_add(conf.sockets.descriptors()));
     let hangup = Hangup::new().map_err(failed)?;
     let asked = Shutdown::from_signals().map_err(failed)?;
     let shutdown = Shutdown::new();
@@ -107,12 +108,10 @@ async fn start(
     if !in_memory {
         directory::claim(&conf.data_dir, tls.identity()).map_err(config)?;
     }
-    let listen = |what, error: std::io::Error, at: &dyn std::fmt::Display| config(format!("{what}: {at}: {error}"));
-    let tcp = env.net.listen(conf.listen).map_err(|error| listen("listen", error, &conf.listen))?;
-    let bound = |path: &PathBuf| local::bind(path, None).map_err(|error| listen("socket", error, &path.display()));
-    let unix = conf.socket.as_ref().map(bound).transpose()?;
-    let bound = |path: &PathBuf| bind_unix(path).map_err(|error| listen("resp_socket", error, &path.display()));
-    let resp = conf.resp_socket.as_ref().map(bound).transpose()?;
+    let tcp = env.net.listen(conf.listen).map_err(|error| config(format!("listen: {}: {error}", conf.listen)))?;
+    let unix = bind_socket("socket", conf.socket.as_deref(), &conf.sockets, |path| local::bind(path, None))?;
+    let resp = bind_socket("resp_socket", conf.resp_socket.as_deref(), &conf.sockets, bind_unix)?;
+    let slots = conf.sockets.slots(&node.metrics);
     let health = Health::new(asked.clone());
     // Before the first request: without a check, the process counts as ready.
     check_health(&node, &health);
@@ -133,7 +132,20 @@ async fn start(
         shutdown.spawn(tls.clone().keep_renewed(conf.renew_from.clone(), env, shutdown.clone()));
     }
     shutdown.spawn(tls.watch(shutdown.clone()));
-    Ok(Started { asked, node, tcp, unix, resp, hangup, health })
+    Ok(Started { asked, node, tcp, unix, resp, slots, hangup, health })
+}
+
+/// Listens on the socket of the configuration key `key`, if it is set.
+fn bind_socket<L>(
+    key: &str,
+    path: Option<&Path>,
+    sockets: &SocketsConfig,
+    bind: impl FnOnce(&Path) -> std::io::Result<L>,
+) -> Result<Option<L>, ProcessError> {
+    let mode = sockets.mode_bits().map_err(config)?;
+    let Some(path) = path else { return Ok(None) };
+    let bound = bind_shared(path, mode, sockets.group.as_deref(), bind);
+    bound.map(Some).map_err(|error| config(format!("{key}: {}: {error}", path.display())))
 }
 
 fn check_health(node: &Arc<Node>, health: &Health) {
@@ -161,24 +173,24 @@ fn check_health(node: &Arc<Node>, health: &Health) {
 }
 
 fn serve(started: Started) -> (Arc<Node>, Shutdown) {
-    let Started { node, tcp, unix, resp, mut hangup, health, .. } = started;
+    let Started { node, tcp, unix, resp, slots, mut hangup, health, .. } = started;
     let shutdown = node.shutdown.clone();
-    let (served, stop) = (node.clone(), shutdown.clone());
+    let (served, ready, stop) = (node.clone(), health.clone(), shutdown.clone());
     shutdown.spawn(async move {
-        if let Err(error) = server::serve_tcp(served, tcp, stop).await {
+        if let Err(error) = server::serve_tcp(served, tcp, ready, stop).await {
             tracing::error!(%error, "the TCP server ended");
         }
     });
     if let Some(listener) = unix {
-        let (served, stop) = (node.clone(), shutdown.clone());
+        let (served, slots, ready, stop) = (node.clone(), slots.clone(), health.clone(), shutdown.clone());
         shutdown.spawn(async move {
-            if let Err(error) = server::serve_unix(served, listener, stop).await {
+            if let Err(error) = server::serve_unix(served, listener, slots, ready, stop).await {
                 tracing::error!(%error, "the Unix socket's server ended");
             }
         });
     }
     if let Some(listener) = resp {
-        shutdown.spawn(server::serve_resp(node.clone(), listener, shutdown.clone()));
+        shutdown.spawn(server::serve_resp(node.clone(), listener, slots, shutdown.clone()));
     }
     systemd::serving(health);
     let tls = node.tls.clone();

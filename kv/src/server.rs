@@ -2,7 +2,10 @@
 //! which call.
 
 pub mod access;
+mod authority_filter;
 mod cluster;
+mod dispatch;
+pub mod http;
 mod kv;
 mod leader;
 mod quota;
@@ -11,6 +14,8 @@ mod replication;
 pub mod resp;
 mod restore;
 mod revoke;
+mod socket;
+mod standard;
 mod writes;
 
 use std::sync::Arc;
@@ -23,12 +28,12 @@ use cinnabar_kv_api::proto::replication_server::ReplicationServer;
 use cinnabar_kv_api::proto::writes_server::WritesServer;
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::grpc::{self, AccessLayer};
-use cinnabar_runtime::local::{self, LocalListener};
-use cinnabar_runtime::{Acceptor, AcceptorLimits, Admission, Shutdown};
+use cinnabar_runtime::local::{LocalListener, Slots};
+use cinnabar_runtime::{Acceptor, AcceptorLimits, Health, Shutdown};
 use tokio::net::UnixListener;
 use tonic::Status;
 
-use crate::limits::{LOCAL_CONNECTIONS_MAX, LOCAL_CONNECTIONS_PER_USER_MAX, RAFT_MESSAGE_BYTES_MAX};
+use crate::limits::{RAFT_MESSAGE_BYTES_MAX, READ_REQUEST_BYTES_MAX};
 use crate::local::ReadError;
 use crate::metrics::Metrics;
 use crate::node::Node;
@@ -36,6 +41,7 @@ use crate::raft::RaftProblem;
 use crate::raft::proto::raft_server::RaftServer;
 use crate::revocations;
 use access::ACCESS;
+use dispatch::DispatchLayer;
 pub use kv::behind_ms;
 use replication::ReplicationService;
 
@@ -53,21 +59,24 @@ macro_rules! bounded {
     };
 }
 
-/// Serves everything over mutual TLS, until shutdown.
+/// Serves all of gRPC and HTTP over mutual TLS, until shutdown.
 ///
 /// # Errors
 /// Errors of the transport.
 pub async fn serve_tcp(
     node: Arc<Node>,
     listener: BoxListener,
+    health: Health,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
     let mut seen = None;
     revocations::look(&node, &mut seen).await;
     shutdown.spawn(revocations::follow(node.clone(), seen));
-    let incoming = Acceptor::new(listener, node.tls.clone(), AcceptorLimits::default());
+    let incoming = Acceptor::with_http1(listener, node.tls.clone(), AcceptorLimits::default());
     let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()
+        .accept_http1(true)
+        .layer(DispatchLayer::new(http::router(kv.clone()), standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
@@ -78,33 +87,41 @@ pub async fn serve_tcp(
         .await
 }
 
-/// Serves local readers on a Unix socket, until shutdown. The file's permissions decide who may connect.
+/// Serves reads over gRPC and HTTP on a Unix socket, until shutdown.
 ///
 /// # Errors
 /// Errors of the transport.
 pub async fn serve_unix(
     node: Arc<Node>,
     listener: LocalListener,
+    slots: Slots,
+    health: Health,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
-    let open = Admission::new(LOCAL_CONNECTIONS_MAX, LOCAL_CONNECTIONS_PER_USER_MAX);
-    let incoming = local::connections(listener, move |user| open.try_admit(user));
+    let incoming = socket::connections(listener, slots);
+    let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()
+        .accept_http1(true)
+        .layer(DispatchLayer::new(http::router(kv.clone()), standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
-        .add_service(bounded!(KvServer::new(kv::KvService::new(node)), MESSAGE_BYTES_MAX))
+        .add_service(
+            KvServer::from_arc(kv)
+                .max_decoding_message_size(READ_REQUEST_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        )
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await
 }
 
 /// Serves RESP on a Unix socket, until shutdown.
-pub async fn serve_resp(node: Arc<Node>, listener: UnixListener, shutdown: Shutdown) {
+pub async fn serve_resp(node: Arc<Node>, listener: UnixListener, slots: Slots, shutdown: Shutdown) {
     let Some(core) = wait_for_core(&node, &shutdown).await else { return };
     let behind_ms = {
         let (node, local) = (node.clone(), core.local.clone());
         Arc::new(move || behind_ms(&node, &local))
     };
     let source = resp::LocalSource { local: core.local.clone(), clock: node.env.clock.clone(), behind_ms };
-    resp::serve(listener, source, node.metrics.clone(), shutdown).await;
+    resp::serve(listener, slots, source, node.metrics.clone(), shutdown).await;
 }
 
 /// Waits for the node's core: a voter without an id has nothing to serve yet.

@@ -112,6 +112,20 @@ impl<K: Clone + Eq + Hash> Admission<K> {
         Ok(self.issue(&mut open, source))
     }
 
+    /// As [`Admission::try_admit`], but a source gets no permit while it has as many as are free. So each greedy source
+    /// leaves at least half of the room that it found.
+    ///
+    /// # Errors
+    /// [`Full`] names the bound that was reached.
+    pub fn try_admit_fairly(&self, source: K) -> Result<Permit<K>, Full> {
+        let mut open = self.0.open.lock();
+        let (held, free) = (open.of(&source), self.0.total_max.saturating_sub(open.permits.len()));
+        if held >= free.min(self.0.per_source_max) {
+            return Err(if held == 0 { Full::Total } else { Full::Source });
+        }
+        Ok(self.issue(&mut open, source))
+    }
+
     /// A permit in any case. Without room, the source's own oldest permit is revoked, or else the oldest of all.
     #[must_use]
     pub fn admit(&self, source: K) -> Permit<K> {

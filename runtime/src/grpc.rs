@@ -127,7 +127,11 @@ where
             return Box::pin(self.inner.call(request));
         }
         let role = caller.flatten().map_or("none", Role::as_str);
-        tracing::warn!(path, role, "a call was refused");
+        // Every user of this machine could fill the log.
+        match caller {
+            Some(_) => tracing::warn!(path, role, "a call was refused"),
+            None => tracing::debug!(path, role, "a call was refused"),
+        }
         let status = (self.layer.refuse)(role, format!("role {role} may not call {path}"));
         Box::pin(async move { Ok(status.into_http()) })
     }

@@ -1,7 +1,10 @@
 //! Connections to a Unix socket, bounded for each user of this machine and in total.
 //!
 //! Invariant: no user can take the slots of another. Every user who can reach the socket's directory may connect; the
-//! kernel reports the user; above a bound the newest connection is closed.
+//! kernel reports the user; above a bound the newest connection is closed. A socket that all users are meant to read
+//! has [`Slots`] instead, where idle connections make way.
+
+mod slots;
 
 use std::future::poll_fn;
 use std::io;
@@ -17,16 +20,35 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tonic::transport::server::Connected;
 
+pub use self::slots::{Busy, Slot, SlotLimits, SlotMetrics, Slots};
 use crate::accept::next_connection;
 use crate::admission::{Full, Permit};
 use crate::env::BoxIo;
-use crate::simulation;
+use crate::{file, simulation, users};
 
 /// The user at the other end of a Unix socket, as the kernel reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalPeer {
     /// The user id.
     pub user: u32,
+    /// The id of the process's primary group.
+    pub group: u32,
+}
+
+impl LocalPeer {
+    /// The other end of a connection.
+    ///
+    /// # Errors
+    /// The operating system's error.
+    pub fn of(stream: &UnixStream) -> io::Result<Self> {
+        stream.peer_cred().map(|peer| Self { user: peer.uid(), group: peer.gid() })
+    }
+
+    /// This process.
+    #[must_use]
+    pub fn own() -> Self {
+        Self { user: rustix::process::geteuid().as_raw(), group: rustix::process::getegid().as_raw() }
+    }
 }
 
 /// A Unix socket that listens. In a simulation all callers are this process's user.
@@ -52,20 +74,16 @@ impl LocalListener {
         match &self.0 {
             Kind::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
-                let user = stream.peer_cred()?.uid();
-                Ok((Box::new(stream), LocalPeer { user }))
+                let peer = LocalPeer::of(&stream)?;
+                Ok((Box::new(stream), peer))
             }
             Kind::Simulated(calls) => {
                 let next = |cx: &mut Context<'_>| calls.lock().poll_recv(cx);
                 let stream = poll_fn(next).await.ok_or(io::ErrorKind::NotConnected)?;
-                Ok((Box::new(stream), LocalPeer { user: own_user() }))
+                Ok((Box::new(stream), LocalPeer::own()))
             }
         }
     }
-}
-
-fn own_user() -> u32 {
-    rustix::process::geteuid().as_raw()
 }
 
 /// Listens on a Unix socket in place of one that an earlier process left. `mode` determines who may connect; without
@@ -102,17 +120,43 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
+/// Listens with `bind`, then gives the socket this mode and group, whatever the umask. Creates a missing directory.
+///
+/// # Errors
+/// As [`bind`]; and for a group that is unknown, or of which this process is no member.
+pub fn bind_shared<L>(
+    path: &Path,
+    mode: u32,
+    group: Option<&str>,
+    bind: impl FnOnce(&Path) -> io::Result<L>,
+) -> io::Result<L> {
+    if simulation::is_on() {
+        return bind(path);
+    }
+    file::make_directory(file::directory(path), file::PASSABLE)?;
+    let listener = bind(path)?;
+    if let Some(group) = group {
+        let unknown = || io::Error::other(format!("this machine has no group `{group}`; create it, or write a number"));
+        let id = users::group_number(group).ok_or_else(unknown)?;
+        std::os::unix::fs::lchown(path, None, Some(id)).map_err(|error| {
+            io::Error::other(format!("cannot set the group `{group}`: {error}; add this process's user to the group"))
+        })?;
+    }
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    Ok(listener)
+}
+
 /// Connects to a Unix socket; also returns the user that listens there.
 ///
 /// # Errors
 /// The operating system's error.
 pub async fn dial(path: &Path) -> io::Result<(BoxIo, LocalPeer)> {
     if let Some(stream) = simulation::machine().map(|machine| simulation::dial(&*machine, path)) {
-        return Ok((Box::new(stream?), LocalPeer { user: own_user() }));
+        return Ok((Box::new(stream?), LocalPeer::own()));
     }
     let stream = UnixStream::connect(path).await?;
-    let user = stream.peer_cred()?.uid();
-    Ok((Box::new(stream), LocalPeer { user }))
+    let peer = LocalPeer::of(&stream)?;
+    Ok((Box::new(stream), peer))
 }
 
 /// The connections that `admit` has room for, each with its permit; it is asked with the number of the user. Never ends

@@ -1,8 +1,8 @@
 //! Admission of known callers: a share for each, and slots reserved for voters, the authority and operators.
 //!
 //! Flow: a server names the [`Caller`] of a request or connection and takes a permit for each resource: a connection, a
-//! scan, a watch, a stream. Invariant: replicas, edge nodes and local services can never use the core's slots; and no
-//! caller, of the core or not, has more than its share.
+//! scan, a watch, a stream. Invariant: replicas, edge nodes and local services can never use the core's slots; no
+//! caller, of the core or not, has more than its share; and unprivileged local users take slots only from each other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::admission::{Admission, Full, Permit};
 use crate::id::{Identity, Role};
 use crate::local::LocalPeer;
+use crate::users::is_privileged;
 
 /// Identity and address of the peer. Cheap to clone; found in `request.extensions()` of every request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,7 +51,7 @@ impl Caller {
 /// Bounds of [`Members`]; all at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberLimits {
-    /// Held at once by all that are not of the core.
+    /// Held at once by all that are not of the core; unprivileged local users have as many again.
     pub others_max: usize,
     /// Held at once by the core, in addition to those.
     pub core_max: usize,
@@ -63,6 +64,7 @@ pub struct MemberLimits {
 pub struct Members {
     core: Admission<Caller>,
     others: Admission<Caller>,
+    users: Admission<Caller>,
 }
 
 impl Members {
@@ -72,6 +74,7 @@ impl Members {
         Self {
             core: Admission::new(limits.core_max, limits.per_caller_max),
             others: Admission::new(limits.others_max, limits.per_caller_max),
+            users: Admission::new(limits.others_max, limits.per_caller_max),
         }
     }
 
@@ -80,13 +83,17 @@ impl Members {
     /// # Errors
     /// [`Full`] names the bound that was reached.
     pub fn try_admit(&self, caller: Caller) -> Result<Permit<Caller>, Full> {
-        if caller.is_core() { self.core.try_admit(caller) } else { self.others.try_admit(caller) }
+        match caller {
+            Caller::Local(user) if !is_privileged(user) => self.users.try_admit_fairly(caller),
+            _ if caller.is_core() => self.core.try_admit(caller),
+            _ => self.others.try_admit(caller),
+        }
     }
 
     /// Permits in use.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.core.len() + self.others.len()
+        self.core.len() + self.others.len() + self.users.len()
     }
 
     /// Is no permit in use?
@@ -105,10 +112,24 @@ mod tests {
     }
 
     #[test]
+    fn greedy_local_users_leave_room_for_other_users_and_take_none_of_root_or_members() {
+        let members = Members::new(MemberLimits { others_max: 64, core_max: 1, per_caller_max: 16 });
+        let mut held = Vec::new();
+        let mut take_all = |caller: Caller| {
+            let before = held.len();
+            held.extend(std::iter::from_fn(|| members.try_admit(caller.clone()).ok()));
+            held.len() - before
+        };
+        let taken: Vec<_> = (3_000_000..3_000_009).map(|user| take_all(Caller::Local(user))).collect();
+        assert_eq!(taken, [16, 16, 16, 8, 4, 2, 1, 1, 0]);
+        assert_eq!((take_all(Caller::Local(0)), take_all(member(Role::Edge, "e1"))), (16, 16));
+    }
+
+    #[test]
     fn edges_and_local_services_never_take_the_slots_of_the_core() {
         let members = Members::new(MemberLimits { others_max: 4, core_max: 2, per_caller_max: 2 });
         let mut held = Vec::new();
-        for caller in [member(Role::Edge, "e1"), Caller::Local(1000)] {
+        for caller in [member(Role::Edge, "e1"), Caller::Local(0)] {
             held.extend([members.try_admit(caller.clone()).unwrap(), members.try_admit(caller.clone()).unwrap()]);
             assert_eq!(members.try_admit(caller).unwrap_err(), Full::Source);
         }

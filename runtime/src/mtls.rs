@@ -74,8 +74,8 @@ pub const AUTHORITIES_MAX: usize = 8;
 
 /// The protocol that members speak: HTTP/2 and nothing else.
 const ALPN: &[u8] = b"h2";
-/// The protocol that scrapers speak: every collector knows it.
-const SCRAPERS_ALPN: &[u8] = b"http/1.1";
+/// The protocol of scrapers, and of some callers of the store's HTTP API.
+const HTTP1_ALPN: &[u8] = b"http/1.1";
 
 /// Roles whose certificates the authority's port accepts.
 const AUTHORITYS_CALLERS: [Role; 7] =
@@ -531,7 +531,7 @@ fn server_config(
     let (roles, protocol): (&[Role], _) = match port {
         Port::Members => (&Role::MEMBERS, ALPN),
         Port::Authority => (&AUTHORITYS_CALLERS, ALPN),
-        Port::Scrapers => (&[Role::Scraper], SCRAPERS_ALPN),
+        Port::Scrapers => (&[Role::Scraper], HTTP1_ALPN),
     };
     let (roots, revocations) = (roots.clone(), revocations.clone());
     let returning = (port == Port::Authority).then(|| returning.clone());
@@ -541,6 +541,8 @@ fn server_config(
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(certified))));
     config.alpn_protocols = vec![protocol.to_vec()];
+    // The acceptor decides whether it is served.
+    config.alpn_protocols.extend((port == Port::Members).then(|| HTTP1_ALPN.to_vec()));
     // A resumed session would skip the certificate: an expired one, or one of a withdrawn authority, would live on.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

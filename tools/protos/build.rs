@@ -14,6 +14,9 @@ const DIRECTORIES: [(&str, bool); 5] = [
     ("kv/proto", true),
 ];
 
+/// The directory whose descriptors gRPC reflection serves.
+const REFLECTED: &str = "kv/api/proto";
+
 /// Messages whose derived `Debug` would print a secret.
 const SECRET: [&str; 4] = [
     "cinnabar.authority.v1.MachineKey",
@@ -31,6 +34,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         schemas.retain(|path| path.extension().is_some_and(|ending| ending == "proto"));
         schemas.sort();
         fs::create_dir_all(&to)?;
+        if directory == REFLECTED {
+            let mut compiler = protox::Compiler::new([&from])?;
+            compiler.include_imports(true).include_source_info(false).open_files(&schemas)?;
+            fs::write(to.join("descriptors.binpb"), compiler.encode_file_descriptor_set())?;
+        }
         let builder = tonic_prost_build::configure().out_dir(to).skip_debug(SECRET);
         if has_bytes { builder.bytes(".") } else { builder }.compile_fds(protox::compile(schemas, [from])?)?;
     }

@@ -187,7 +187,7 @@ impl Server {
     /// Accepts callers until it is dropped.
     pub async fn serve(self: Arc<Self>, listener: LocalListener) {
         loop {
-            let (stream, LocalPeer { user }) = next_connection("issuer", || listener.accept()).await;
+            let (stream, LocalPeer { user, .. }) = next_connection("issuer", || listener.accept()).await;
             if !self.users.contains(&user) {
                 tracing::warn!(user, "call from an unauthorised user");
                 metrics::denied().increment(1);

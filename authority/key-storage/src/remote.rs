@@ -263,7 +263,7 @@ impl Remote {
     }
 
     async fn exchange(&self, call: &Call) -> io::Result<Answer> {
-        let (mut stream, LocalPeer { user }) = dial(&self.socket).await?;
+        let (mut stream, LocalPeer { user, .. }) = dial(&self.socket).await?;
         if user != self.user {
             let problem = format!("it runs as user {user}, not {}", self.user);
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));

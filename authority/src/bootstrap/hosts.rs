@@ -114,12 +114,14 @@ impl HostDirectory<'_> {
         let upstreams = if port == Port::Replica { format!("upstreams = {voters}\n") } else { String::new() };
         format!(
             "cluster = {}\nlisten = {}\nadvertise = {}\nadmin_listen = \"127.0.0.1:{}\"\ndata_dir = {}\n{upstreams}\
-             renew_from = {}\n",
+             socket = {}\nresp_socket = {}\nrenew_from = {}\n",
             quoted(&plan.cluster),
             quoted(plan.listen(host, port)),
             quoted(plan.at(host, port)),
             plan.port(host, admin),
             quoted(self.path(Directory::State, &format!("{process}/data")).display()),
+            quoted(self.path(Directory::Run, &format!("cinnabar-{process}/kv.sock")).display()),
+            quoted(self.path(Directory::Run, &format!("cinnabar-{process}/redis.sock")).display()),
             list(std::iter::once(plan.at(plan.authority_host(), Port::Authority))),
         )
     }
@@ -183,16 +185,16 @@ impl HostDirectory<'_> {
     /// The file and the fault.
     pub fn finish(&self, roles: &[HostRole]) -> Result<(), String> {
         let all: Vec<&Unit> = roles.iter().flat_map(|role| units(*role)).collect();
-        let mut owners = String::new();
+        let (mut owners, mut entries) = (String::new(), String::new());
         for (process, text) in &all {
             put(&self.directory.join(format!("cinnabar-{process}.service")), self.adapted(process, text), PUBLIC)?;
             let directory = self.path(Directory::State, state(process));
             owners += &format!("chown -R {}: '{}'\n", self.plan.user(process), directory.display());
+            if let Some(run) = self.custom_run(process).filter(|_| text.contains("RuntimeDirectory=")) {
+                entries += &format!(" 'd {} 0755 {}'", run.display(), self.plan.user(process));
+            }
         }
-        let run = self.custom_run().filter(|_| roles.contains(&HostRole::Authority));
-        let run = run.map_or_else(String::new, |run| {
-            format!("entry='d {} 0755 {}'\n{ADD_TMPFILES}", run.display(), self.plan.user("issuer"))
-        });
+        let run = if entries.is_empty() { entries } else { ADD_TMPFILES.replace(" ENTRIES", &entries) };
         put(&self.directory.join("cinnabar.conf"), USERS, PUBLIC)?;
         let services: Vec<String> = all.iter().map(|(process, _)| format!("cinnabar-{process}")).collect();
         let credential = self.path(Directory::Config, "authority.cred");
@@ -210,10 +212,10 @@ impl HostDirectory<'_> {
         put(&self.directory.join("install"), text, PASSABLE)
     }
 
-    /// The directory of the issuer's socket, if it is not in the usual place.
-    fn custom_run(&self) -> Option<PathBuf> {
+    /// The directory of a process's sockets, if it is not in the usual place.
+    fn custom_run(&self, process: &str) -> Option<PathBuf> {
         let run = self.plan.path(self.host, Directory::Run);
-        (run != Path::new(Directory::Run.usual())).then(|| run.join("cinnabar-issuer"))
+        (run != Path::new(Directory::Run.usual())).then(|| run.join(format!("cinnabar-{process}")))
     }
 
     /// A unit with the plan's directories and user.
@@ -230,8 +232,9 @@ impl HostDirectory<'_> {
                 &format!("ReadWritePaths={}", own.display()),
             );
         }
-        if let Some(own) = self.custom_run() {
-            text = text.replace("RuntimeDirectory=cinnabar-issuer", &format!("ReadWritePaths={}", own.display()));
+        if let Some(own) = self.custom_run(process) {
+            text = text
+                .replace(&format!("RuntimeDirectory=cinnabar-{process}"), &format!("ReadWritePaths={}", own.display()));
         }
         text
     }
@@ -249,7 +252,7 @@ const ADD_USERS: &str = "cmp -s cinnabar.conf /usr/lib/sysusers.d/cinnabar.conf 
 const ADD_UNITS: &str = "for unit in cinnabar-*.service; do
     [ ! -e /etc/systemd/system/$unit ] && cmp -s $unit /usr/lib/systemd/system/$unit ||
         install -m 0644 $unit /etc/systemd/system/\ndone\nsystemctl daemon-reload\n";
-const ADD_TMPFILES: &str = "mkdir -p /etc/tmpfiles.d\necho \"$entry\" >/etc/tmpfiles.d/cinnabar.conf
+const ADD_TMPFILES: &str = "mkdir -p /etc/tmpfiles.d\nprintf '%s\\n' ENTRIES >/etc/tmpfiles.d/cinnabar.conf
 systemd-tmpfiles --create /etc/tmpfiles.d/cinnabar.conf\n";
 const PASSPHRASE: &str = "[ -e 'CREDENTIAL' ] || systemd-ask-password 'Passphrase of the authority:' |
     systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\n";

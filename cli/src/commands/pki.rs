@@ -1,6 +1,6 @@
 //! The cluster's certificate authority on files: made once, kept off the cluster's machines.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use cinnabar_authority_api::DataCenterId;
@@ -53,7 +53,8 @@ pub enum Command {
         /// The subject's name in the cluster.
         #[arg(long)]
         name: NodeName,
-        /// A host name for the certificate; may be repeated. Identities are checked, host names are not.
+        /// A host name for the certificate; may be repeated. Nodes check identities, other TLS clients check host names.
+        /// Without --dns and --ip, a voter or replica gets its name, localhost, 127.0.0.1 and ::1.
         #[arg(long)]
         dns: Vec<String>,
         /// An address for the certificate; may be repeated.
@@ -102,7 +103,11 @@ pub fn run(command: Command, format: Format) -> Result<(), CliError> {
             let report = json!({ "cluster": cluster.to_string(), "certificate": certificate.display().to_string(), "key": key.display().to_string(), "days": days });
             print(format, &report, None)
         }
-        Command::Issue { ca, role, name, mut dns, ip, data_center, days, hours, out, force } => {
+        Command::Issue { ca, role, name, mut dns, mut ip, data_center, days, hours, out, force } => {
+            if matches!(role, Role::Voter | Role::Replica) && dns.is_empty() && ip.is_empty() {
+                dns = vec![name.to_string(), "localhost".to_owned()];
+                ip = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+            }
             dns.extend(data_center.iter().map(|name| data_center_name(name.as_str())));
             let authority = CertificateAuthority::load(&ca.join("ca.pem"), &ca.join("ca.key")).map_err(failed)?;
             let identity = Identity { cluster: authority.cluster().clone(), role, name };

@@ -42,4 +42,7 @@ struct Readme;
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
     include!("../proto/cinnabar.kv.v1.rs");
+
+    /// The schemas as an encoded `FileDescriptorSet`, for gRPC reflection.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../proto/descriptors.binpb");
 }

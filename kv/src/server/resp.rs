@@ -36,6 +36,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
 use cinnabar_runtime::accept::next_connection;
+use cinnabar_runtime::local::{LocalPeer, Slots};
 use cinnabar_runtime::{Clock, Shutdown};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
@@ -45,7 +46,6 @@ use tokio::time::Instant;
 use self::connection::Connection;
 use self::cursors::Cursors;
 pub use self::info::Info;
-use self::limits::CONNECTIONS_MAX;
 pub use self::parser::{Args, Parser, ProtocolError};
 use self::session::Session;
 use crate::local::{Local, ReadError};
@@ -200,11 +200,11 @@ impl<S: Source> Endpoint<S> {
     }
 }
 
-/// Serves clients until shutdown, at most [`CONNECTIONS_MAX`] at once; idle ones may stay.
+/// Serves clients until shutdown, as many at once as `slots` admits; idle ones may stay until their slot is needed.
 ///
 /// At shutdown, every connection ends where it waits for its client: an answer is either sent or not, and the client's
 /// library asks another node.
-pub async fn serve<S: Source>(listener: UnixListener, source: S, metrics: Metrics, shutdown: Shutdown) {
+pub async fn serve<S: Source>(listener: UnixListener, slots: Slots, source: S, metrics: Metrics, shutdown: Shutdown) {
     let endpoint = Arc::new(Endpoint::new(source, metrics));
     let mut connections = JoinSet::new();
     let mut id = 0;
@@ -218,14 +218,19 @@ pub async fn serve<S: Source>(listener: UnixListener, source: S, metrics: Metric
             }
             accepted = next_connection("redis", || listener.accept()) => accepted,
         };
-        if connections.len() >= CONNECTIONS_MAX {
+        let Ok(peer) = LocalPeer::of(&stream) else { continue };
+        let Ok(slot) = slots.admit(peer.user) else {
             refuse(stream);
             continue;
-        }
+        };
         id += 1;
         let connection = Connection::new(stream, Session::new(endpoint.clone(), id));
         connections.spawn(async move {
-            if let Err(error) = connection.run().await {
+            let ended = tokio::select! {
+                ended = connection.run() => ended,
+                () = slot.evicted() => Ok(()),
+            };
+            if let Err(error) = ended {
                 tracing::debug!(%error, client = id, "a Redis client's connection ended");
             }
         });

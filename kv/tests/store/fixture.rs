@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_kv::config::RaftConfig;
+use cinnabar_kv::config::{RaftConfig, SocketsConfig};
 use cinnabar_kv::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};
@@ -30,7 +30,7 @@ use cinnabar_kv_api::{
 };
 use cinnabar_runtime::config::DurationMs;
 use cinnabar_runtime::pki::{CertificateAuthority, Validity};
-use cinnabar_runtime::{Env, Identity, Role, Shutdown, Tls, TlsFiles, local};
+use cinnabar_runtime::{Env, Health, Identity, Role, Shutdown, Tls, TlsFiles, local};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -237,11 +237,13 @@ impl TestNode {
             timing: TIMING,
         })
         .unwrap();
-        let (served, stop) = (node.clone(), node.shutdown.clone());
-        node.shutdown.spawn(async move { server::serve_tcp(served, listener, stop).await.unwrap() });
+        let health = Health::new(node.shutdown.clone());
+        let (served, ready, stop) = (node.clone(), health.clone(), node.shutdown.clone());
+        node.shutdown.spawn(async move { server::serve_tcp(served, listener, ready, stop).await.unwrap() });
         let unix = local::bind(&socket, None).unwrap();
         let (served, stop) = (node.clone(), node.shutdown.clone());
-        node.shutdown.spawn(async move { server::serve_unix(served, unix, stop).await.unwrap() });
+        let slots = SocketsConfig::default().slots(&node.metrics);
+        node.shutdown.spawn(async move { server::serve_unix(served, unix, slots, health, stop).await.unwrap() });
         Self { node, address, socket, dir, tls }
     }
 

@@ -23,6 +23,7 @@ mod hostile;
 mod integrity;
 mod joining;
 mod limits;
+mod listeners;
 mod memory;
 mod outsider;
 mod relays;

@@ -14,6 +14,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -89,6 +90,15 @@ pub async fn server_certificate(address: &str, presents: &Credentials) -> Vec<u8
     let name = ServerName::try_from("any.invalid").unwrap();
     let stream = TlsConnector::from(config(Some(presents))).connect(name, socket).await.unwrap();
     stream.get_ref().1.peer_certificates().expect("a server shows one")[0].to_vec()
+}
+
+/// Opens one TLS connection that offers these protocols.
+pub async fn connect(address: &str, presents: &Credentials, alpn: &[&str]) -> TlsStream<TcpStream> {
+    let mut config = ClientConfig::clone(&config(Some(presents)));
+    config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    let socket = TcpStream::connect(address).await.unwrap();
+    let name = ServerName::try_from("any.invalid").unwrap();
+    TlsConnector::from(Arc::new(config)).connect(name, socket).await.unwrap()
 }
 
 /// A channel with its own connection.

@@ -2,7 +2,7 @@
 //!
 //! Flow: one task accepts. Each connection's handshake runs in its own task, under an evictable permit, and computes
 //! only in its turn. While half of all handshakes wait for a turn, no more are accepted, and the kernel's backlog holds
-//! the rest: they wait for this process, not for a peer. A peer that proved an identity and began to speak HTTP/2 takes
+//! the rest: they wait for this process, not for a peer. A peer that proved an identity and began to speak HTTP takes
 //! one of its identity's slots, then queues until the [`Acceptor`] is polled (by tonic's
 //! `serve_with_incoming_shutdown`). Invariant: silence costs only the silent peers. Of too many silent connections, the
 //! oldest of the same source is closed, or else the oldest of all; nothing that others need is held while waiting for a
@@ -16,6 +16,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::Stream;
 use metrics::counter;
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::io::{OpenConnection, RevocableIo, TlsIo};
 use super::rejection;
 use super::verify::{VerifyError, peer_of};
-use super::{HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
+use super::{ALPN, HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
 use crate::accept::{ACCEPT_PAUSE, is_of_the_peer};
 use crate::admission::{Admission, Permit, Source};
 use crate::env::{BoxIo, BoxListener};
@@ -74,7 +75,7 @@ const fn queued_max(handshakes_max: usize) -> usize {
 /// Bounds of an [`Acceptor`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AcceptorLimits {
-    /// Longest time from the accepted connection to the first bytes of HTTP/2, the TLS handshake between them.
+    /// Longest time from the accepted connection to the first bytes of HTTP, the TLS handshake between them.
     pub handshake_timeout: Duration,
     /// Connections in this phase at once, at least 1; one more closes the oldest.
     pub handshakes_max: usize,
@@ -121,28 +122,36 @@ impl Acceptor {
     /// Starts to accept members of the cluster on `listener`; call it inside a tokio runtime. They speak HTTP/2.
     #[must_use]
     pub fn new(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
-        Self::start(listener, tls, Port::Members, limits)
+        Self::start(listener, tls, Port::Members, false, limits)
+    }
+
+    /// The same for a server that also speaks HTTP/1.1, with callers that did not negotiate `h2`. The server bounds the
+    /// wait for the rest of their requests.
+    #[must_use]
+    pub fn with_http1(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
+        Self::start(listener, tls, Port::Members, true, limits)
     }
 
     /// The same for the authority, which provisioners call, too. It also yields connections of revoked machines: see
     /// [`TlsIo::is_revoked_machine`].
     #[must_use]
     pub fn for_authority(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
-        Self::start(listener, tls, Port::Authority, limits)
+        Self::start(listener, tls, Port::Authority, false, limits)
     }
 
     /// Starts to accept scrapers on `listener`, and no other role. They speak HTTP/1.1; its server bounds the wait for
     /// their first bytes.
     pub(crate) fn for_scrapers(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
-        Self::start(listener, tls, Port::Scrapers, limits)
+        Self::start(listener, tls, Port::Scrapers, true, limits)
     }
 
-    fn start(listener: BoxListener, tls: Arc<Tls>, port: Port, limits: AcceptorLimits) -> Self {
+    fn start(listener: BoxListener, tls: Arc<Tls>, port: Port, http1: bool, limits: AcceptorLimits) -> Self {
         let (queue, ready) = mpsc::channel(READY_MAX);
         let address = listener.local_addr().ok();
         let handshaker = Arc::new(Handshaker {
             tls,
             port,
+            http1,
             timeout: limits.handshake_timeout,
             waiting: Admission::new(limits.handshakes_max, limits.handshakes_per_source_max),
             queued: watch::Sender::new(0),
@@ -174,6 +183,8 @@ impl Stream for Acceptor {
 struct Handshaker {
     tls: Arc<Tls>,
     port: Port,
+    /// Is HTTP/1.1 served?
+    http1: bool,
     timeout: Duration,
     /// Connections without a complete handshake and first bytes.
     waiting: Admission<Source>,
@@ -251,7 +262,7 @@ impl Handshaker {
         };
         drop(permit);
         let stream = done.map_err(|_| ("timeout", "handshake timed out".to_owned()))?;
-        let stream = stream.map_err(|error| (handshake_result(&error), reason(&error)))?;
+        let (stream, unread) = stream.map_err(|error| (handshake_result(&error), reason(&error)))?;
         let peer = peer_of(stream.get_ref().1).map_err(|error| (error.reason(), error.to_string()))?;
         let (identity, certificate) = (peer.0, Arc::from(peer.1));
         let is_revoked_machine = self.port == Port::Authority && self.tls.revocations.is_revoked_machine(&identity);
@@ -265,7 +276,6 @@ impl Handshaker {
         let place = slots.try_admit(Caller::Member(identity.clone()));
         let place = place.map_err(|full| ("full", format!("{identity}: {full}")))?;
         let info = PeerInfo { identity: Some(identity), peer_addr: Some(peer_addr), certificate: Some(certificate) };
-        let unread: &[u8] = if self.port == Port::Scrapers { &[] } else { PREFACE };
         let stream = RevocableIo::new(stream, opened, None);
         Ok(TlsIo { stream, info, is_revoked_machine, unread, _open: OpenConnection::new(place) })
     }
@@ -294,16 +304,24 @@ impl Handshaker {
         }
     }
 
-    async fn handshake(&self, socket: BoxIo) -> io::Result<TlsStream<BoxIo>> {
+    /// The stream and its first bytes: the whole HTTP/2 preface, or enough to tell that they are something else.
+    async fn handshake(&self, socket: BoxIo) -> io::Result<(TlsStream<BoxIo>, Bytes)> {
         let mut stream = tokio_rustls::TlsAcceptor::from(self.tls.server_config(self.port)).accept(socket).await?;
-        if self.port != Port::Scrapers {
-            let mut first = [0; PREFACE.len()];
-            stream.read_exact(&mut first).await?;
-            if first != *PREFACE {
-                return Err(io::Error::other(rustls::Error::General("no HTTP/2 preface".to_owned())));
+        if self.port == Port::Scrapers {
+            return Ok((stream, Bytes::new()));
+        }
+        let (mut first, mut count) = ([0; PREFACE.len()], 0);
+        while count < first.len() && PREFACE.starts_with(&first[..count]) {
+            match stream.read(&mut first[count..]).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => count += read,
             }
         }
-        Ok(stream)
+        let needs_http2 = !self.http1 || stream.get_ref().1.alpn_protocol() == Some(ALPN);
+        if needs_http2 && first != *PREFACE {
+            return Err(io::Error::other(rustls::Error::General("no HTTP/2 preface".to_owned())));
+        }
+        Ok((stream, Bytes::copy_from_slice(&first[..count])))
     }
 
     fn log(&self, peer_addr: SocketAddr, result: &'static str, error: &str) {

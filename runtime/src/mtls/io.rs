@@ -8,6 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -40,8 +41,8 @@ pub struct TlsIo {
     pub(super) stream: RevocableIo<TlsStream<BoxIo>>,
     pub(super) info: PeerInfo,
     pub(super) is_revoked_machine: bool,
-    /// Bytes that the acceptor read and its user has not read yet: the rest of the HTTP/2 preface.
-    pub(super) unread: &'static [u8],
+    /// Bytes that the acceptor read and its user has not read yet: the HTTP/2 preface, or the start of a request.
+    pub(super) unread: Bytes,
     pub(super) _open: OpenConnection,
 }
 
@@ -116,9 +117,8 @@ impl AsyncRead for TlsIo {
         if self.unread.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
-        let (now, later) = self.unread.split_at(self.unread.len().min(buf.remaining()));
-        buf.put_slice(now);
-        self.unread = later;
+        let count = self.unread.len().min(buf.remaining());
+        buf.put_slice(&self.unread.split_to(count));
         Poll::Ready(Ok(()))
     }
 }

@@ -114,7 +114,10 @@ impl NewMachine {
             Some(address) => drop(keys.add("signer.advertise", address)),
             None => self.advertise(&mut keys, "signer.advertise", &listen),
         }
-        keys.add("local.socket", super::SOCKET);
+        let socket = PathBuf::from(keys.add("local.socket", super::SOCKET));
+        for (key, name) in [("replica.socket", "kv.sock"), ("replica.resp_socket", "redis.sock")] {
+            keys.add(key, socket.with_file_name(name).display().to_string());
+        }
         if let Some(user) = users::number(TERMINATOR_USER) {
             keys.add("local.allow_uids", user.to_string());
         }
@@ -271,6 +274,7 @@ mod tests {
             (loaded.authority.address.as_str(), loaded.address().as_str()),
             ("keys.example:7555", "10.0.0.7:7601")
         );
+        assert_eq!(loaded.replica.resp_socket, Some(directory.path().join("run/redis.sock")));
         assert_eq!(loaded.replica.cache_bytes.0, 64 << 20);
         assert!(directory.path().join("data").is_dir() && directory.path().join("key").is_dir());
         let terminator: TerminatorConfig = config::load_with(Some(&terminator), ENV_PREFIX, [], &[]).unwrap();

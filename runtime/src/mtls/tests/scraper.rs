@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 use crate::env::Net;
 use crate::id::Role;
 use crate::mtls::channel::SERVER_NAME;
-use crate::mtls::{ClientIo, SCRAPERS_ALPN, Tls};
+use crate::mtls::{ClientIo, HTTP1_ALPN, Tls};
 
 impl Tls {
     /// A connection as a scraper makes it: it speaks HTTP/1.1.
@@ -20,7 +20,7 @@ impl Tls {
         net: &dyn Net,
     ) -> io::Result<ClientIo> {
         let mut config = (*self.client_config(accept_roles, None).map_err(io::Error::other)?).clone();
-        config.alpn_protocols = vec![SCRAPERS_ALPN.to_vec()];
+        config.alpn_protocols = vec![HTTP1_ALPN.to_vec()];
         let server = ServerName::try_from(SERVER_NAME).expect("the constant is a DNS name");
         let connected = TlsConnector::from(Arc::new(config)).connect(server, net.dial(address).await?).await?;
         self.revocable(address, connected, &self.current.load())

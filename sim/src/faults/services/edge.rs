@@ -83,6 +83,7 @@ impl Edge {
             data_dir,
             socket: None,
             resp_socket: None,
+            sockets: Default::default(),
             admin_listen: None,
             metrics_listen: None,
             terminator_admin: None,

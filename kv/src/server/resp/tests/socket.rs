@@ -10,9 +10,13 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinHandle;
 
 use super::{MapSource, encode};
+use crate::config::SocketsConfig;
 use crate::metrics::Metrics;
-use crate::server::resp::limits::{CONNECTIONS_MAX, OUTPUT_BYTES_MAX};
+use crate::server::resp::limits::OUTPUT_BYTES_MAX;
 use crate::server::resp::{Source, serve};
+
+/// Connections of one user.
+const CONNECTIONS_MAX: usize = 64;
 
 /// A served endpoint in its own directory.
 pub(super) struct Served {
@@ -26,7 +30,9 @@ impl Served {
         let dir = TempDir::new().unwrap();
         let listener = UnixListener::bind(dir.path().join("resp.sock")).unwrap();
         let shutdown = Shutdown::new();
-        let task = shutdown.spawn(serve(listener, source, Metrics::new(), shutdown.clone()));
+        let connections_per_user_max = CONNECTIONS_MAX.try_into().unwrap();
+        let slots = SocketsConfig { connections_per_user_max, ..SocketsConfig::default() }.slots(&Metrics::new());
+        let task = shutdown.spawn(serve(listener, slots, source, Metrics::new(), shutdown.clone()));
         Self { dir, shutdown, task }
     }
 
@@ -157,30 +163,20 @@ async fn a_scan_goes_on_over_another_connection_and_ends() {
 }
 
 #[tokio::test]
-async fn a_client_over_the_limit_gets_an_error_and_slots_are_reused() {
+async fn the_longest_idle_client_makes_way_for_a_new_one() {
     let served = Served::new(MapSource::default());
+    let ping = async |client: &mut UnixStream| {
+        client.write_all(b"PING\r\n").await.unwrap();
+        expect(client, b"+PONG\r\n").await;
+    };
     let mut clients = Vec::new();
-    for _ in 0..CONNECTIONS_MAX {
+    for n in 0..CONNECTIONS_MAX {
         clients.push(served.connect().await);
+        ping(&mut clients[n]).await;
     }
-    // The last client's answer shows that all of them were accepted.
-    clients.last_mut().unwrap().write_all(b"PING\r\n").await.unwrap();
-    expect(clients.last_mut().unwrap(), b"+PONG\r\n").await;
-    let mut extra = served.connect().await;
-    let mut answer = String::new();
-    extra.read_to_string(&mut answer).await.unwrap();
-    assert_eq!(answer, "-ERR max number of clients reached\r\n");
-    drop(clients.split_off(CONNECTIONS_MAX / 2));
-    for tries in 0.. {
-        let mut again = served.connect().await;
-        let mut answer = [0; 7];
-        let _ = again.write_all(b"PING\r\n").await;
-        if again.read_exact(&mut answer).await.is_ok() && answer == *b"+PONG\r\n" {
-            break;
-        }
-        assert!(tries < 250, "no room after half of the clients left");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    ping(&mut served.connect().await).await;
+    assert_eq!(clients[0].read(&mut [0; 8]).await.unwrap(), 0);
+    ping(&mut clients[1]).await;
     served.end().await;
 }
 
