@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use cinnabar_kv_api::{COMMAND_FORMAT, Entry};
+use cinnabar_kv_api::{COMMAND_FORMAT, COMMAND_FORMAT_OLDEST, Entry};
 
 use crate::log::LogEntry;
 use crate::store::StoreError;
@@ -40,7 +40,7 @@ impl Default for Formats {
 impl Formats {
     /// Formats of a build that reads up to `newest`. The previous version reads at least the format before it.
     pub fn new(newest: u8) -> Self {
-        Self { newest, written: newest.saturating_sub(1).max(1).into() }
+        Self { newest, written: newest.saturating_sub(1).max(COMMAND_FORMAT_OLDEST).into() }
     }
 
     /// The newest format that this node reads.

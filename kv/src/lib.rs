@@ -4,7 +4,8 @@
 //! it on the disks of a quorum -> `raft/state_machine.rs` applies it with [`state`] -> `feed.rs` sends it in a signed
 //! frame -> `replica.rs` verifies the frame, applies it, and passes it on. [`replica::Reader`] answers reads from
 //! memory.
-//! Invariant: kv preserves order and durability, and proves what it sends; it never interprets a value.
+//! Invariant: kv preserves order and durability, and proves what it sends; it interprets a value only for a
+//! namespace's JSON Schema.
 #![forbid(unsafe_code)]
 
 pub mod budget;
@@ -20,6 +21,7 @@ pub mod local;
 pub mod log;
 pub mod metrics;
 pub mod milestones;
+pub mod namespaces;
 pub mod node;
 pub mod process;
 pub mod raft;
@@ -34,3 +36,4 @@ pub mod store;
 #[cfg(test)]
 mod test_clock;
 pub mod upgrade;
+pub mod watch;

@@ -1,6 +1,8 @@
 //! Every limit of this crate that is not part of the contract; units last. Relations are asserted at the end.
 
-use cinnabar_kv_api::limits::{FRAME_BYTES_MAX, FRAME_BYTES_TARGET, PAYLOAD_BYTES_MAX, RECORD_BYTES_MAX, VOTERS_MAX};
+use cinnabar_kv_api::limits::{
+    FRAME_BYTES_MAX, FRAME_BYTES_TARGET, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, RECORD_BYTES_MAX, VOTERS_MAX,
+};
 use cinnabar_runtime::MemberLimits;
 
 /// Size after which a log segment is closed and the next one begins.
@@ -33,6 +35,8 @@ pub const PURGE_INTERVAL_MS: u64 = 1_000;
 
 /// Entries applied as one range, with one state hash and one batch in the store.
 pub const RANGE_ENTRIES_MAX: usize = 256;
+/// Bytes of a stored key: the internal keys of a namespace contain a client's key.
+pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 32;
 /// Largest value that the engine stores next to its key, in bytes. Longer ones are in value files.
 pub const INLINE_BYTES_MAX: usize = 127;
 /// Smallest size at which a value file is closed and the next one begins, in bytes.
@@ -90,6 +94,8 @@ pub const LOCAL_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core
 pub const READ_REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Simultaneous watches on one node's port, and as many on its local socket.
 pub const WATCHES: MemberLimits = MemberLimits { others_max: 4096, core_max: 512, per_caller_max: 512 };
+/// Watches that read the history of a namespace at the same time; the others wait for their turn.
+pub const REPLAYS_MAX: usize = 2;
 /// Interval between two progress messages of a watch, and longest interval between two frames or heartbeats of a feed,
 /// in milliseconds.
 pub const TICK_MS: u64 = 1_000;

@@ -11,18 +11,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cinnabar_kv_api::limits::KEY_BYTES_MAX;
-use cinnabar_kv_api::{SignedCheckpoint, StateHash};
+use cinnabar_kv_api::limits::{KEY_BYTES_MAX, SERVICE_PREFIX};
+use cinnabar_kv_api::namespace::Machine;
+use cinnabar_kv_api::{SignedCheckpoint, StateHash, proto};
 use cinnabar_runtime::mtls::certificate_validity_s;
 use cinnabar_runtime::{Tls, VerifyError, fs};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::changes::ChangeRing;
 use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::formats::Formats;
-use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES};
+use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES, REPLAYS_MAX};
 use crate::log::LogEntry;
+use crate::namespaces::{At, Found, View, ViewError, Viewer};
 use crate::snapshot::{self, Dump, Header, SnapshotError};
 use crate::state::{Outcome, Point, Read, State, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
@@ -84,6 +86,8 @@ pub struct Local {
     current: ArcSwap<State>,
     writer: Mutex<StateWriter>,
     changes: ChangeRing,
+    viewer: ArcSwap<Viewer>,
+    replays: Arc<Semaphore>,
     applied: watch::Sender<u64>,
     serving: AtomicBool,
     wrong: AtomicBool,
@@ -214,6 +218,8 @@ impl Local {
             current: ArcSwap::new(state),
             writer: Mutex::new(writer),
             changes: ChangeRing::new(applied),
+            viewer: ArcSwap::from_pointee(Machine::default().into()),
+            replays: Arc::new(Semaphore::new(REPLAYS_MAX)),
             applied: watch::Sender::new(applied),
             serving: AtomicBool::new(applied > 0 && !wrong),
             wrong: AtomicBool::new(wrong),
@@ -253,7 +259,28 @@ impl Local {
         &self.changes
     }
 
-    /// Reads a key.
+    /// The namespaces, as this node serves them.
+    pub fn view(&self) -> View {
+        View { state: self.state(), viewer: self.viewer.load_full() }
+    }
+
+    /// Sets the name and attributes that decide this node's stage in a rollout.
+    pub fn set_machine(&self, machine: Machine) {
+        self.viewer.store(Arc::new(machine.into()));
+    }
+
+    /// The origin of the indexes that are read from a view.
+    pub fn origin(view: &View) -> proto::Origin {
+        let store_id = view.state.point().store_id().map(|id| id.to_bytes()).unwrap_or_default();
+        proto::Origin { store_id, view: view.viewer.view }
+    }
+
+    /// Waits until a watch may read a part of a namespace's history.
+    pub(crate) async fn replay_turn(&self) -> Option<OwnedSemaphorePermit> {
+        self.replays.clone().acquire_owned().await.ok()
+    }
+
+    /// Reads a key, as this node serves it.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -262,7 +289,14 @@ impl Local {
             return Err(ReadError::Key(key.len()));
         }
         self.check_serving()?;
-        Ok(self.current.load().get(key)?)
+        if !key.starts_with(SERVICE_PREFIX) {
+            return Ok(self.current.load().get(key)?);
+        }
+        match self.view().get(key, At::Tip) {
+            Ok(Found { record, index, .. }) => Ok(Read { record, applied_index: index }),
+            Err(ViewError::Store(error)) => Err(error.into()),
+            Err(error) => Err(StoreError::Damaged { what: "record", problem: error.to_string() }.into()),
+        }
     }
 
     /// Is there a state to serve?

@@ -8,7 +8,6 @@ mod dispatch;
 pub mod http;
 mod kv;
 mod leader;
-mod quota;
 mod raft;
 mod replication;
 pub mod resp;
@@ -36,6 +35,7 @@ use tonic::Status;
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, READ_REQUEST_BYTES_MAX};
 use crate::local::ReadError;
 use crate::metrics::Metrics;
+use crate::namespaces::{Denied, ViewError};
 use crate::node::Node;
 use crate::raft::RaftProblem;
 use crate::raft::proto::raft_server::RaftServer;
@@ -149,6 +149,22 @@ impl From<ReadError> for Status {
             ReadError::Behind { .. } => Self::deadline_exceeded(message),
             ReadError::Store(_) => Self::data_loss(message),
         }
+    }
+}
+
+impl From<ViewError> for Status {
+    fn from(error: ViewError) -> Self {
+        match error {
+            ViewError::Gone { .. } | ViewError::Behind { .. } => Self::out_of_range(error.to_string()),
+            ViewError::Scan(error) => error.into(),
+            ViewError::Store(error) => ReadError::from(error).into(),
+        }
+    }
+}
+
+impl From<Denied> for Status {
+    fn from(denied: Denied) -> Self {
+        Self::permission_denied(denied.to_string())
     }
 }
 

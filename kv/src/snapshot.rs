@@ -11,20 +11,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_kv_api::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
+use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::fs::{self, File, sync_dir};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX};
+use crate::limits::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX, STORED_KEY_BYTES_MAX};
 use crate::log::LogPoint;
 use crate::state::scan::ScanError;
 use crate::state::{ImportError, Importer, Point, Record, State, StateWriter};
 use crate::store::{Engine, StoreError};
 
 const MAGIC: &[u8; 8] = b"CINNASNP";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const HEADER_FORMAT: u8 = 1;
 const END: u8 = 0xff;
 /// Bytes before the key of a record.
@@ -299,6 +299,9 @@ impl Source {
         }
         match start[8] {
             0 => return Err(self.damaged("format 0")),
+            format if format < FORMAT => {
+                return Err(StoreError::Older { what: format!("snapshot {}", self.path.display()), format }.into());
+            }
             format if format > FORMAT => {
                 let problem = format!("format {format}, this version reads up to {FORMAT}");
                 let what = format!("snapshot {}", self.path.display());
@@ -331,7 +334,7 @@ impl Source {
         let key_length = usize::from(u16::from_le_bytes([head[0], head[1]]));
         let mod_index = u64::from_le_bytes(head[2..10].try_into().expect("eight bytes"));
         let length = u32::from_le_bytes(head[10..].try_into().expect("four bytes")) as usize;
-        if !(1..=KEY_BYTES_MAX).contains(&key_length) || key_length + length > RECORD_BYTES_MAX {
+        if !(1..=STORED_KEY_BYTES_MAX).contains(&key_length) || key_length + length > RECORD_BYTES_MAX {
             return Err(self.damaged(format!("a record of {key_length} and {length} bytes")));
         }
         let mut bytes = vec![0; key_length + length];

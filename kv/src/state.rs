@@ -14,6 +14,7 @@ mod flusher;
 pub mod hash;
 mod import;
 mod meta;
+pub mod namespace;
 mod record;
 mod record_writer;
 pub mod scan;
@@ -27,6 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::{StateHash, StoreId};
@@ -41,6 +43,7 @@ use flusher::Flusher;
 use hash::Space;
 pub use import::{ImportError, Importer};
 pub use meta::Meta;
+use namespace::Namespaces;
 pub use record::Record;
 use record::{Head, Records};
 use record_writer::RecordWriter;
@@ -192,6 +195,7 @@ pub struct State {
     pending: Arc<RwLock<Pending>>,
     scans: Mutex<scan::Scans>,
     point: RwLock<Arc<Point>>,
+    namespaces: ArcSwap<Namespaces>,
     applied: AtomicU64,
     /// Index of the range that is being made readable, then of the last one that was: equal to `applied` when all of it
     /// is readable.
@@ -230,6 +234,7 @@ impl State {
             commits: Mutex::default(),
             flusher,
             point: RwLock::new(point),
+            namespaces: ArcSwap::new(tip.namespaces.clone()),
             reads: AtomicU64::new(0),
             records,
         });
@@ -277,7 +282,25 @@ impl State {
         Ok(Read { record: self.look_up(key)?, applied_index })
     }
 
-    fn look_up(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
+    /// The namespaces after the applied entry, or a later one.
+    pub fn namespaces(&self) -> Arc<Namespaces> {
+        self.namespaces.load_full()
+    }
+
+    /// Calls `read` so that all its reads see the state after one entry, whose index and namespaces it gets. If a commit
+    /// comes between them, it is called again, and commits wait. Calls must not be nested.
+    pub(crate) fn at_tip<T>(&self, read: impl Fn(u64, &Namespaces) -> T) -> T {
+        let applied_index = self.applied_index();
+        let found = read(applied_index, &self.namespaces.load());
+        if self.publishing.load(Ordering::Acquire) == applied_index {
+            return found;
+        }
+        let _no_commit = self.commits.lock();
+        read(self.applied_index(), &self.namespaces.load())
+    }
+
+    /// Reads a stored record, as it is at some moment of the call.
+    pub(crate) fn look_up(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         let slot = match self.cache.get(key) {
             Some(slot) => slot,
             None => self.fill(key)?,

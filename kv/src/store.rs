@@ -40,6 +40,14 @@ pub enum StoreError {
         /// The part that this version cannot read.
         problem: String,
     },
+    /// The data is intact, but a version from before the first release wrote it. Nothing was changed.
+    #[error("{what} has format {format} of an older version of cinnabar, which this one does not read: start empty")]
+    Older {
+        /// The snapshot, or the state.
+        what: String,
+        /// Its format.
+        format: u8,
+    },
     /// A stored record does not follow its format or its checksum.
     #[error("stored {what} is damaged: {problem}")]
     Damaged {

@@ -1034,7 +1034,7 @@ pub mod cluster_server {
     }
 }
 /// Part of every answer to a read.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stamp {
     /// Log index that this node had applied when it answered.
     #[prost(uint64, tag = "1")]
@@ -1045,6 +1045,19 @@ pub struct Stamp {
     /// The node serves an old verified state while it builds a newer one.
     #[prost(bool, tag = "3")]
     pub stale: bool,
+    /// The history that the indexes of this answer belong to.
+    #[prost(message, optional, tag = "4")]
+    pub origin: ::core::option::Option<Origin>,
+}
+/// Says what an index means. A watch that starts after an index needs the origin that came with it, unchanged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    /// The store, 16 bytes. A restore creates another one, whose indexes repeat those of the old one.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub store_id: ::prost::bytes::Bytes,
+    /// Digest of the node's name and attributes, which decide what it serves during a rollout.
+    #[prost(fixed64, tag = "2")]
+    pub view: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
@@ -1060,6 +1073,10 @@ pub struct GetRequest {
     /// Asks the leader for a read that sees every write answered before it began.
     #[prost(bool, tag = "4")]
     pub linearizable: bool,
+    /// Reads a key of a namespace as it was committed after this index, whatever rollouts this node served then.
+    /// OUT_OF_RANGE: older than the namespace's history.
+    #[prost(uint64, tag = "5")]
+    pub at_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetResponse {
@@ -1067,12 +1084,15 @@ pub struct GetResponse {
     pub stamp: ::core::option::Option<Stamp>,
     #[prost(bool, tag = "2")]
     pub found: bool,
-    /// Under 64 KiB with its key.
+    /// At most 1 MiB in a namespace; elsewhere under 64 KiB with its key.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
     /// Log index of the entry that wrote the value.
     #[prost(uint64, tag = "4")]
     pub mod_index: u64,
+    /// Time after which the record is deleted, in milliseconds since 1970; 0 is never.
+    #[prost(uint64, tag = "5")]
+    pub expires_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
@@ -1090,6 +1110,9 @@ pub struct ScanRequest {
     pub at_least: u64,
     #[prost(uint32, tag = "6")]
     pub wait_ms: u32,
+    /// As in GetRequest; the prefix must be inside one namespace.
+    #[prost(uint64, tag = "7")]
+    pub at_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -1185,8 +1208,12 @@ pub struct WriteRequest {
     pub answered_below: u64,
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// Keys of conditions and operations are all in one namespace, or in none.
     #[prost(message, repeated, tag = "5")]
     pub ops: ::prost::alloc::vec::Vec<Op>,
+    /// In a namespace: the records that this write puts are deleted after this time, in milliseconds; 0 is never.
+    #[prost(uint64, tag = "6")]
+    pub ttl_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResponse {
@@ -1221,12 +1248,15 @@ pub struct WriteAnswer {
 pub struct WatchRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// Events after this index.
+    /// Events after this index. Unless it is 0, it needs its origin; without that, the answer is Resync.
     #[prost(uint64, tag = "2")]
     pub after_index: u64,
     /// Ignores after_index and starts after what is applied now.
     #[prost(bool, tag = "3")]
     pub from_now: bool,
+    /// From the stamp or the watch's message that had after_index.
+    #[prost(message, optional, tag = "4")]
+    pub origin: ::core::option::Option<Origin>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
@@ -1244,6 +1274,9 @@ pub struct Changes {
     pub index: u64,
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<Event>,
+    /// The next message has more events of this entry, which switches a table. Do not resume after this index yet.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
 }
 /// No event at or below applied_index is still to come.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1253,7 +1286,7 @@ pub struct Progress {
     #[prost(uint64, tag = "2")]
     pub behind_ms: u64,
 }
-/// The changes after the requested index are no longer stored: scan, then watch from the scan's index. The stream ends
+/// The changes after the requested index are not known here: scan, then watch from the scan's index. The stream ends
 /// here.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resync {
@@ -1265,6 +1298,8 @@ pub struct Resync {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
+    #[prost(message, optional, tag = "4")]
+    pub origin: ::core::option::Option<Origin>,
     #[prost(oneof = "watch_response::Message", tags = "1, 2, 3")]
     pub message: ::core::option::Option<watch_response::Message>,
 }
@@ -2229,6 +2264,1065 @@ pub mod writes_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "cinnabar.kv.v1.Writes";
     impl<T> tonic::server::NamedService for WritesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Names {
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// An absent field keeps its value, or gets its default.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamespaceSettings {
+    /// Bytes of keys and values.
+    #[prost(uint64, optional, tag = "1")]
+    pub quota_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "2")]
+    pub quota_records: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub records_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub bytes_per_second: ::core::option::Option<u64>,
+    /// Services that write and read. Default: the one with the namespace's name. Operators always do.
+    #[prost(message, optional, tag = "5")]
+    pub writers: ::core::option::Option<Names>,
+    /// Local users and groups that read, by name or number; `*` is everybody.
+    #[prost(message, optional, tag = "6")]
+    pub read_users: ::core::option::Option<Names>,
+    #[prost(message, optional, tag = "7")]
+    pub read_groups: ::core::option::Option<Names>,
+    #[prost(uint64, optional, tag = "8")]
+    pub max_value_bytes: ::core::option::Option<u64>,
+    /// JSON Schema that every new value must match; empty for none.
+    #[prost(string, optional, tag = "9")]
+    pub schema: ::core::option::Option<::prost::alloc::string::String>,
+    /// Greatest share of the records that one publish may change or delete.
+    #[prost(uint32, optional, tag = "10")]
+    pub max_change_percent: ::core::option::Option<u32>,
+    /// History is kept for this time, unless it needs more than these bytes.
+    #[prost(uint64, optional, tag = "11")]
+    pub history_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "12")]
+    pub history_bytes: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetNamespaceRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<NamespaceSettings>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNamespaceRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNamespaceResponse {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNamespacesRequest {
+    /// Only this one, or NOT_FOUND; empty for all.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Waits until this index is applied.
+    #[prost(uint64, tag = "2")]
+    pub at_least: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListNamespacesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub namespaces: ::prost::alloc::vec::Vec<Namespace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Namespace {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<NamespaceSettings>,
+    /// Committed records, and the bytes of their keys and values.
+    #[prost(uint64, tag = "3")]
+    pub records: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub history_bytes: u64,
+    /// Oldest index that can be read, compared or restored.
+    #[prost(uint64, tag = "6")]
+    pub history_from: u64,
+    /// Index of its newest change, of records or settings.
+    #[prost(uint64, tag = "7")]
+    pub changed_index: u64,
+    /// The open publish, or else the last one.
+    #[prost(message, optional, tag = "8")]
+    pub publication: ::core::option::Option<Publication>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TableRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PublishRequest {
+    /// The first five fields count in the first message.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Only records under this prefix are replaced; empty for all.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Rollout plan, in TOML (docs/rollouts.md); empty to switch all nodes at once.
+    #[prost(string, tag = "3")]
+    pub plan: ::prost::alloc::string::String,
+    /// Only counts the difference and checks the guards.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+    /// Ignores max_change_percent. Operators only.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
+    /// In any order, each key once.
+    #[prost(message, repeated, tag = "6")]
+    pub records: ::prost::alloc::vec::Vec<TableRecord>,
+    /// The table is complete.
+    #[prost(bool, tag = "7")]
+    pub end: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollbackRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub to_index: u64,
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+/// A publish or a rollback.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Publication {
+    /// Index of the entry that began it; 0 for a dry run or an empty difference.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// loading, rolling-out, paused, committed, aborted, unchanged, dry-run.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// ROLE/NAME.
+    #[prost(string, tag = "3")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub added: u64,
+    #[prost(uint64, tag = "5")]
+    pub changed: u64,
+    #[prost(uint64, tag = "6")]
+    pub deleted: u64,
+    /// Index of the entry that brought it into this state. Read with at_least to see its effect.
+    #[prost(uint64, tag = "7")]
+    pub index: u64,
+    #[prost(uint64, tag = "8")]
+    pub began_ms: u64,
+    /// The reason of an abort.
+    #[prost(string, tag = "9")]
+    pub reason: ::prost::alloc::string::String,
+    /// Index that a rollback restores.
+    #[prost(uint64, tag = "10")]
+    pub rollback_to: u64,
+    /// Stages of its plan, and how many of them have begun.
+    #[prost(uint32, tag = "11")]
+    pub stages: u32,
+    #[prost(uint32, tag = "12")]
+    pub stages_begun: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryOfRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// Most items; 0 means 100, capped at 1,000. An answer also ends at 1 MiB.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// Only items with a lower index; 0 for the newest.
+    #[prost(uint64, tag = "4")]
+    pub before_index: u64,
+    #[prost(uint64, tag = "5")]
+    pub at_least: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryItem {
+    /// Index from which it was committed; for an aborted publish, that of its end.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Time and author are 0 and empty if they are older than the history.
+    #[prost(uint64, tag = "2")]
+    pub unix_ms: u64,
+    #[prost(string, tag = "3")]
+    pub author: ::prost::alloc::string::String,
+    /// Of a key: put, delete. Of a namespace: write, expiry, publish, rollback, aborted.
+    #[prost(string, tag = "4")]
+    pub kind: ::prost::alloc::string::String,
+    /// Of a key.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "6")]
+    pub expires_ms: u64,
+    /// Of a namespace: number of changed keys, and the reason of an abort.
+    #[prost(uint64, tag = "7")]
+    pub keys: u64,
+    #[prost(string, tag = "8")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryOfResponse {
+    /// The newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<HistoryItem>,
+    #[prost(uint64, tag = "2")]
+    pub history_from: u64,
+    /// There are older items.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiffRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub from_index: u64,
+    /// 0 means the applied index; later pages repeat the first answer's.
+    #[prost(uint64, tag = "3")]
+    pub to_index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Difference {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub before: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiffResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub differences: ::prost::alloc::vec::Vec<Difference>,
+    #[prost(uint64, tag = "2")]
+    pub to_index: u64,
+    /// Empty on the last page. Another page may have no differences.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub next_token: ::prost::bytes::Bytes,
+}
+/// Generated client implementations.
+pub mod namespaces_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct NamespacesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> NamespacesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> NamespacesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            NamespacesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Operators, at a voter.
+        pub async fn create(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNamespaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Namespace>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Create",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Create"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the settings that are present. Operators, at a voter.
+        pub async fn set(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNamespaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Namespace>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Set",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Set"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a namespace with its records and history. Operators, at a voter.
+        pub async fn remove(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNamespaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveNamespaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Remove",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Remove"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The namespaces that the caller may read, from this node's copy.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNamespacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespacesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Replaces the records under a prefix by those of the stream, atomically. Only the difference enters the log. Nothing
+        /// changes unless the last message has `end`. Writers, at a voter.
+        pub async fn publish(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::PublishRequest>,
+        ) -> std::result::Result<tonic::Response<super::Publication>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Publish",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Publish"));
+            self.inner.client_streaming(req, path, codec).await
+        }
+        /// Publishes the content that a namespace had after an index. Writers, at a voter.
+        pub async fn rollback(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollbackRequest>,
+        ) -> std::result::Result<tonic::Response<super::Publication>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Rollback",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Rollback"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Versions of a key or, without one, the changes of the namespace; from this node's copy.
+        pub async fn history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HistoryOfRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HistoryOfResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/History",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "History"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// One page of the keys whose committed values differ between two indexes, in no order; from this node's copy.
+        pub async fn diff(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiffRequest>,
+        ) -> std::result::Result<tonic::Response<super::DiffResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Namespaces/Diff",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Namespaces", "Diff"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod namespaces_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with NamespacesServer.
+    #[async_trait]
+    pub trait Namespaces: std::marker::Send + std::marker::Sync + 'static {
+        /// Operators, at a voter.
+        async fn create(
+            &self,
+            request: tonic::Request<super::SetNamespaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Namespace>, tonic::Status>;
+        /// Changes the settings that are present. Operators, at a voter.
+        async fn set(
+            &self,
+            request: tonic::Request<super::SetNamespaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Namespace>, tonic::Status>;
+        /// Removes a namespace with its records and history. Operators, at a voter.
+        async fn remove(
+            &self,
+            request: tonic::Request<super::RemoveNamespaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveNamespaceResponse>,
+            tonic::Status,
+        >;
+        /// The namespaces that the caller may read, from this node's copy.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListNamespacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespacesResponse>,
+            tonic::Status,
+        >;
+        /// Replaces the records under a prefix by those of the stream, atomically. Only the difference enters the log. Nothing
+        /// changes unless the last message has `end`. Writers, at a voter.
+        async fn publish(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::PublishRequest>>,
+        ) -> std::result::Result<tonic::Response<super::Publication>, tonic::Status>;
+        /// Publishes the content that a namespace had after an index. Writers, at a voter.
+        async fn rollback(
+            &self,
+            request: tonic::Request<super::RollbackRequest>,
+        ) -> std::result::Result<tonic::Response<super::Publication>, tonic::Status>;
+        /// Versions of a key or, without one, the changes of the namespace; from this node's copy.
+        async fn history(
+            &self,
+            request: tonic::Request<super::HistoryOfRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HistoryOfResponse>,
+            tonic::Status,
+        >;
+        /// One page of the keys whose committed values differ between two indexes, in no order; from this node's copy.
+        async fn diff(
+            &self,
+            request: tonic::Request<super::DiffRequest>,
+        ) -> std::result::Result<tonic::Response<super::DiffResponse>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct NamespacesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> NamespacesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for NamespacesServer<T>
+    where
+        T: Namespaces,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/cinnabar.kv.v1.Namespaces/Create" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::SetNamespaceRequest>
+                    for CreateSvc<T> {
+                        type Response = super::Namespace;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetNamespaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::create(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/Set" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::SetNamespaceRequest>
+                    for SetSvc<T> {
+                        type Response = super::Namespace;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetNamespaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::set(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/Remove" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::RemoveNamespaceRequest>
+                    for RemoveSvc<T> {
+                        type Response = super::RemoveNamespaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveNamespaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::remove(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::ListNamespacesRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListNamespacesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListNamespacesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/Publish" => {
+                    #[allow(non_camel_case_types)]
+                    struct PublishSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::ClientStreamingService<super::PublishRequest>
+                    for PublishSvc<T> {
+                        type Response = super::Publication;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::PublishRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::publish(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PublishSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/Rollback" => {
+                    #[allow(non_camel_case_types)]
+                    struct RollbackSvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::RollbackRequest>
+                    for RollbackSvc<T> {
+                        type Response = super::Publication;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RollbackRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::rollback(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RollbackSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/History" => {
+                    #[allow(non_camel_case_types)]
+                    struct HistorySvc<T: Namespaces>(pub Arc<T>);
+                    impl<
+                        T: Namespaces,
+                    > tonic::server::UnaryService<super::HistoryOfRequest>
+                    for HistorySvc<T> {
+                        type Response = super::HistoryOfResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HistoryOfRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Namespaces/Diff" => {
+                    #[allow(non_camel_case_types)]
+                    struct DiffSvc<T: Namespaces>(pub Arc<T>);
+                    impl<T: Namespaces> tonic::server::UnaryService<super::DiffRequest>
+                    for DiffSvc<T> {
+                        type Response = super::DiffResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DiffRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Namespaces>::diff(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DiffSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for NamespacesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "cinnabar.kv.v1.Namespaces";
+    impl<T> tonic::server::NamedService for NamespacesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

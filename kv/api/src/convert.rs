@@ -67,6 +67,7 @@ impl From<Write> for proto::WriteRequest {
             answered_below: write.answered_below,
             conditions: write.conditions.into_iter().map(condition).collect(),
             ops: write.ops.into_iter().map(proto::Op::from).collect(),
+            ttl_ms: 0,
         }
     }
 }

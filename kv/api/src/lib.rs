@@ -2,6 +2,7 @@
 //!
 //! - [`limits`]: every bound of the contract, by name.
 //! - [`Key`], [`Op`], [`Condition`], [`Write`], [`Command`]: the content of one log entry.
+//! - [`namespace`]: settings and commands of namespaces.
 //! - [`Entry`], [`Frame`], [`Checkpoint`]: entries on their way between nodes, chained and signed.
 //! - [`codec`]: the encoding of all of these; the layouts are in `docs/formats.md`.
 //! - [`Client`]: writes and reads over gRPC, following the leader.
@@ -20,6 +21,7 @@ mod error;
 mod frame;
 pub mod history;
 pub mod limits;
+pub mod namespace;
 mod op;
 pub mod revocations;
 
@@ -31,7 +33,7 @@ pub use client::{COPY_ROLES, Client, ClientConfig, ClientError, Target, VOTER_RO
 pub use error::Error;
 pub use frame::{Checkpoint, Entry, Frame, SignedCheckpoint};
 pub use history::{History, HistoryError, SignedHistory};
-pub use op::{COMMAND_FORMAT, ClientId, Command, Condition, Key, NodeId, Op, Write};
+pub use op::{COMMAND_FORMAT, COMMAND_FORMAT_OLDEST, ClientId, Command, Condition, Key, NodeId, Op, Write};
 
 /// The README, so that its example is compiled.
 #[cfg(doctest)]

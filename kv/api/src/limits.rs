@@ -2,9 +2,11 @@
 
 /// Bytes of a key.
 pub const KEY_BYTES_MAX: usize = 512;
-/// Bytes of a key and its value together.
+/// Bytes of a value in a namespace.
+pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of a key and its value together, outside of namespaces.
 pub const RECORD_BYTES_MAX: usize = 64 * 1024 - 1;
-/// Bytes of all keys and values of one write.
+/// Bytes of all keys and values of a write with several operations.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Operations of one write.
 pub const BATCH_OPS_MAX: usize = 1024;
@@ -44,17 +46,22 @@ pub const SESSION_ANSWERS_MAX: usize = 256;
 pub const OPERATOR_PREFIX: &[u8] = b"operator/";
 /// Prefix of the store's own records, which only calls of its service `Cluster` write.
 pub const CLUSTER_PREFIX: &[u8] = b"cluster/";
-/// Prefix of the services' records: the service `NAME` reads and writes under `service/NAME/`.
+/// Prefix of the namespaces: the namespace `NAME` has the keys under `service/NAME/`.
 pub const SERVICE_PREFIX: &[u8] = b"service/";
-/// Bytes of one service's records above which it can only delete.
-pub const SERVICE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes that each of these records counts in addition to its key and value.
-pub const SERVICE_RECORD_OVERHEAD_BYTES: usize = 256;
-/// Bytes of one service's writes that a voter accepts in a second; the last write may end above it.
-pub const SERVICE_BYTES_PER_SECOND: usize = 1024 * 1024;
-/// Bytes that each of these writes counts in addition to its own. So one service needs more than half a minute to
-/// replace all [`SESSIONS_MAX`] sessions, which is longer than a client's usual deadline.
-pub const SERVICE_WRITE_OVERHEAD_BYTES: usize = 16 * 1024;
+/// Namespaces of a store.
+pub const NAMESPACES_MAX: usize = 1024;
+/// Writers of a namespace; likewise its users and its groups.
+pub const NAMESPACE_NAMES_MAX: usize = 64;
+/// Bytes of a namespace's JSON Schema.
+pub const SCHEMA_BYTES_MAX: usize = 32 * 1024;
+/// Shortest history of a namespace, in milliseconds: scans and watches read from it.
+pub const HISTORY_MS_MIN: usize = 10_000;
+/// Stages of a rollout's plan.
+pub const PLAN_STAGES_MAX: usize = 32;
+/// Bytes of an encoded plan.
+pub const PLAN_BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the reason why a publish was aborted.
+pub const REASON_BYTES_MAX: usize = 1024;
 /// Identities with revoked certificates.
 pub const REVOCATIONS_MAX: usize = 1000;
 /// Bytes of the value of a revocation's record.
@@ -70,7 +77,7 @@ pub const ADDRESS_BYTES_MAX: usize = 256;
 
 const _: () = assert!(KEY_BYTES_MAX < RECORD_BYTES_MAX && RECORD_BYTES_MAX < BATCH_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX > BATCH_BYTES_MAX + BATCH_CONDITIONS_MAX * (KEY_BYTES_MAX + 16));
-const _: () = assert!(30 * VOTERS_MAX * (SERVICE_BYTES_PER_SECOND / SERVICE_WRITE_OVERHEAD_BYTES) < SESSIONS_MAX);
+const _: () = assert!(VALUE_BYTES_MAX <= BATCH_BYTES_MAX);
 const _: () = assert!(FRAME_BYTES_MAX < MESSAGE_BYTES_MAX);
 const _: () =
-    assert!(SNAPSHOT_CHUNK_BYTES < MESSAGE_BYTES_MAX && SCAN_BYTES_MAX + RECORD_BYTES_MAX < MESSAGE_BYTES_MAX);
+    assert!(SNAPSHOT_CHUNK_BYTES < MESSAGE_BYTES_MAX && SCAN_BYTES_MAX + 2 * VALUE_BYTES_MAX < MESSAGE_BYTES_MAX);

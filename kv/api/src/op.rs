@@ -8,7 +8,9 @@ use crate::Entry;
 use crate::error::{Error, bounded};
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_CONDITIONS_MAX, BATCH_OPS_MAX, COMMAND_BYTES_MAX, KEY_BYTES_MAX, RECORD_BYTES_MAX,
+    SERVICE_PREFIX, VALUE_BYTES_MAX,
 };
+use crate::namespace::NamespaceCommand;
 use crate::{StoreId, codec};
 
 /// Id of a voter or learner: the index of the log entry that allocated it (1 to 5 for the first voters). Never reused.
@@ -22,7 +24,9 @@ const OP_OVERHEAD_BYTES: usize = 20;
 ///
 /// A format fixes everything that an entry may contain, its bounds included. Anything that the previous version would
 /// read differently, or refuse, needs the next number; a version raises it by one at most (docs/adr/0009).
-pub const COMMAND_FORMAT: u8 = 1;
+pub const COMMAND_FORMAT: u8 = 2;
+/// Oldest format of a command that this version reads. In format 1, services had no namespaces.
+pub const COMMAND_FORMAT_OLDEST: u8 = 2;
 
 /// A key: 1 to [`KEY_BYTES_MAX`] bytes, any bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
@@ -67,7 +71,7 @@ pub enum Op {
     Put {
         /// The key.
         key: Key,
-        /// The value; with its key at most [`RECORD_BYTES_MAX`].
+        /// The value; at most [`VALUE_BYTES_MAX`] in a namespace, else with its key at most [`RECORD_BYTES_MAX`].
         value: Bytes,
     },
     /// Removes a key; no error when it is absent.
@@ -128,10 +132,21 @@ impl Write {
         let mut total = 0;
         for op in &self.ops {
             let record = op.bytes();
-            bounded("key and value bytes", 1, RECORD_BYTES_MAX, record)?;
+            match op.key().as_bytes() {
+                key if key.starts_with(SERVICE_PREFIX) => {
+                    bounded("value bytes", 0, VALUE_BYTES_MAX, record - key.len())
+                }
+                _ => bounded("key and value bytes", 1, RECORD_BYTES_MAX, record),
+            }?;
             total += record;
         }
-        bounded("bytes of a write", 1, BATCH_BYTES_MAX, total)
+        if self.ops.len() == 1 { Ok(()) } else { bounded("bytes of a write", 1, BATCH_BYTES_MAX, total) }
+    }
+
+    /// Is one of its keys under `service/`? The log then carries it as a [`NamespaceCommand`].
+    pub fn is_of_namespace(&self) -> bool {
+        let mut keys = self.ops.iter().map(Op::key).chain(self.conditions.iter().map(|condition| &condition.key));
+        keys.any(|key| key.as_bytes().starts_with(SERVICE_PREFIX))
     }
 }
 
@@ -150,6 +165,8 @@ pub enum Command {
     },
     /// Allocates a node id: the index of this very entry.
     AllocateNode,
+    /// A change of one namespace.
+    Namespace(Box<NamespaceCommand>),
 }
 
 impl Command {
@@ -157,7 +174,7 @@ impl Command {
     pub fn write(&self) -> Option<&Write> {
         match self {
             Self::Write(write) => Some(write),
-            Self::Genesis { .. } | Self::AllocateNode => None,
+            Self::Genesis { .. } | Self::AllocateNode | Self::Namespace(_) => None,
         }
     }
 
@@ -195,9 +212,14 @@ impl Command {
     /// # Errors
     /// As [`Command::decode`].
     pub fn decode_up_to(newest: u8, bytes: &[u8]) -> Result<Self, Error> {
-        let format = bytes.first().copied().filter(|format| (1..=newest).contains(format)).unwrap_or(newest);
+        let format =
+            bytes.first().copied().filter(|format| (COMMAND_FORMAT_OLDEST..=newest).contains(format)).unwrap_or(newest);
         let command = codec::decode::<Self, COMMAND_BYTES_MAX>("command", format, bytes)?;
-        command.write().map_or(Ok(()), Write::check)?;
+        match &command {
+            Self::Write(write) => write.check()?,
+            Self::Namespace(command) => command.check()?,
+            Self::Genesis { .. } | Self::AllocateNode => {}
+        }
         Ok(command)
     }
 }

@@ -8,32 +8,31 @@ use bytes::Bytes;
 use cinnabar_kv_api::limits::{
     AT_LEAST_WAIT_MS_DEFAULT, AT_LEAST_WAIT_MS_MAX, KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX,
 };
+use cinnabar_kv_api::namespace::{self, NamespaceCommand};
 use cinnabar_kv_api::proto::kv_server::Kv;
 use cinnabar_kv_api::proto::watch_response::Message;
 use cinnabar_kv_api::proto::{self, Stamp};
-use cinnabar_kv_api::{StoreId, Write, codec};
+use cinnabar_kv_api::{Write, codec};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Caller, Identity, Members, Permit, Role};
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
-use super::access::{caller, check_keys, check_read};
-use super::leader::{forward_get, write_as};
-use super::quota::Quotas;
+use super::access::{access_of, caller, check_keys};
+use super::leader::{command_as, forward_get, write_as};
 use super::unassigned;
-use crate::changes::After;
-use crate::limits::{TICK_MS, WATCHES};
+use crate::limits::WATCHES;
 use crate::local::Local;
+use crate::namespaces::{Access, At, Found, PageRequest, View, ViewError};
 use crate::node::{Core, Node};
 use crate::raft::{RaftProblem, Voter};
 use crate::state::scan::ScanError;
-use crate::state::{Outcome, Rejection};
+use crate::state::{Outcome, Record, Rejection};
+use crate::watch::Watch;
 
-const TOKEN_FORMAT: u8 = 1;
-const TOKEN_BYTES_MAX: usize = 64 + KEY_BYTES_MAX;
-/// Entries whose changes are read at once for a watch.
-const WATCH_ENTRIES: usize = 64;
+const TOKEN_FORMAT: u8 = 2;
+const TOKEN_BYTES_MAX: usize = 128 + KEY_BYTES_MAX;
 
 /// Position of the next page of a scan.
 #[derive(Serialize, Deserialize)]
@@ -41,6 +40,9 @@ struct Token {
     scan: u64,
     /// Distinguishes one process's scans from another's.
     node_started: u64,
+    /// Digest of the origin of `index`, at which the scan shows the store.
+    origin: [u8; 32],
+    index: u64,
     after: Bytes,
 }
 
@@ -49,23 +51,40 @@ pub struct KvService {
     pub(super) node: Arc<Node>,
     started: u64,
     watches: Members,
-    quotas: Quotas,
 }
 
 impl KvService {
     /// Creates the service for this node.
     pub fn new(node: Arc<Node>) -> Self {
         let started = node.env.clock.unix_ms();
-        Self { node, started, watches: Members::new(WATCHES), quotas: Quotas::default() }
+        Self { node, started, watches: Members::new(WATCHES) }
     }
 
     fn core(&self) -> Result<&Arc<Core>, Status> {
         self.node.core().ok_or_else(unassigned)
     }
 
-    fn stamp(&self, local: &Local, applied_index: u64) -> Stamp {
+    fn stamp(&self, local: &Local, view: &View, applied_index: u64) -> Stamp {
         let behind_ms = behind_ms(&self.node, local);
-        Stamp { applied_index, behind_ms, stale: local.is_stale() }
+        Stamp { applied_index, behind_ms, stale: local.is_stale(), origin: Some(Local::origin(view)) }
+    }
+
+    /// The position of a scan: that of a token, or the start of a new scan. Only records outside of namespaces need an
+    /// open scan.
+    fn position(&self, view: &View, caller: Caller, is_open: bool, token: &[u8]) -> Result<Token, Status> {
+        let (state, node_started) = (&view.state, self.started);
+        let origin = blake3::hash(&prost::Message::encode_to_vec(&Local::origin(view))).into();
+        if token.is_empty() {
+            let scan = if is_open { state.open_scan_for(caller, self.node.env.clock.unix_ms())? } else { 0 };
+            let index = state.index_of_scan(scan).unwrap_or_else(|| state.applied_index());
+            return Ok(Token { scan, node_started, origin, index, after: Bytes::new() });
+        }
+        let token = codec::decode::<Token, TOKEN_BYTES_MAX>("token", TOKEN_FORMAT, token)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // Scan numbers can be guessed, so only the caller that opened a scan may continue or end it.
+        let is_ours = token.node_started == node_started && state.is_scan_of(token.scan, &caller);
+        let continues = token.origin == origin && if is_open { is_ours } else { token.scan == 0 };
+        if continues { Ok(token) } else { Err(ScanError::Lost.into()) }
     }
 
     /// Checks and commits a caller's write.
@@ -78,12 +97,18 @@ impl KvService {
         let core = self.core()?;
         let no_voter = || Status::failed_precondition("writes need a voter, this is a replica");
         let voter = core.voter.as_ref().ok_or_else(no_voter)?;
-        let write = Write::try_from(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        check_keys(caller, &write)?;
-        if caller.role == Role::Service {
-            self.quotas.admit(caller, &write, &core.local, &self.node.env.clock).await?;
-        }
-        let result = write_as(&self.node, voter, caller, write).await;
+        let invalid = |error: cinnabar_kv_api::Error| Status::invalid_argument(error.to_string());
+        let (ttl_ms, write) = (request.ttl_ms, Write::try_from(request).map_err(invalid)?);
+        let result = if write.is_of_namespace() && caller.role != Role::Authority {
+            let command = NamespaceCommand::from_write(write, ttl_ms, caller.clone(), self.node.env.clock.unix_ms());
+            command_as(&self.node, voter, command.map_err(invalid)?).await
+        } else {
+            check_keys(caller, &write)?;
+            if ttl_ms != 0 || write.is_of_namespace() {
+                return Err(Status::invalid_argument("ttl_ms and conditions under service/ need keys of a namespace"));
+            }
+            write_as(&self.node, voter, caller, write).await
+        };
         let metrics = &self.node.metrics;
         metrics.write_seconds.record(self.node.env.clock.now().duration_since(started).as_secs_f64());
         match &result {
@@ -104,6 +129,15 @@ impl KvService {
         }
         let wait = if wait_ms == 0 { AT_LEAST_WAIT_MS_DEFAULT } else { wait_ms.min(AT_LEAST_WAIT_MS_MAX) };
         Ok(local.wait_for(at_least, Duration::from_millis(wait.into())).await?)
+    }
+}
+
+/// The state that a request with this `at_index` reads.
+fn at(at_index: u64, key: &[u8]) -> Result<At, Status> {
+    match namespace::split(key) {
+        _ if at_index == 0 => Ok(At::Tip),
+        Some(_) => Ok(At::Committed(at_index)),
+        None => Err(Status::invalid_argument("at_index: only namespaces have a history; use service/NAMESPACE/...")),
     }
 }
 
@@ -140,7 +174,9 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
                 Status::already_exists("this sequence is older than the remembered answers of its client")
             }
             Rejection::NoGenesis => Status::unavailable("the store has no id yet: `cinnabar cluster init`"),
-            Rejection::Malformed | Rejection::SecondGenesis => Status::internal("a checked write was refused at apply"),
+            Rejection::Malformed | Rejection::SecondGenesis | Rejection::Namespace(_) => {
+                Status::internal("a checked write was refused at apply")
+            }
         }),
     }
 }
@@ -149,9 +185,14 @@ fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
 impl Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let started = self.node.env.clock.now();
-        check_read(&request, &request.get_ref().key)?;
         let core = self.core()?;
-        let request = request.into_inner();
+        let (access, request) = (access_of(&request), request.into_inner());
+        if access != Access::All {
+            // The namespace may be newer than this node's copy.
+            self.wait(&core.local, request.at_least, request.wait_ms).await?;
+            core.local.check_serving()?;
+            access.check(&core.local.state().namespaces(), &request.key)?;
+        }
         if request.linearizable {
             let no_voter = || Status::failed_precondition("linearizable reads need a voter, this is a replica");
             let voter = core.voter.as_ref().ok_or_else(no_voter)?;
@@ -163,11 +204,20 @@ impl Kv for KvService {
                 Err(problem) => return Err(problem.into()),
             }
         }
-        self.wait(&core.local, request.at_least, request.wait_ms).await?;
-        let read = core.local.get(&request.key)?;
-        let stamp = Some(self.stamp(&core.local, read.applied_index));
-        let answer = match read.record {
-            Some(record) => proto::GetResponse { stamp, found: true, value: record.value, mod_index: record.mod_index },
+        self.wait(&core.local, request.at_least.max(request.at_index), request.wait_ms).await?;
+        let (view, at) = (core.local.view(), at(request.at_index, &request.key)?);
+        let found = if namespace::split(&request.key).is_some() && request.key.len() <= KEY_BYTES_MAX {
+            core.local.check_serving()?;
+            view.get(&request.key, at)?
+        } else {
+            let read = core.local.get(&request.key)?;
+            Found { record: read.record, expires_ms: 0, index: read.applied_index }
+        };
+        let (stamp, expires_ms) = (Some(self.stamp(&core.local, &view, found.index)), found.expires_ms);
+        let answer = match found.record {
+            Some(Record { mod_index, value }) => {
+                proto::GetResponse { stamp, found: true, value, mod_index, expires_ms }
+            }
             None => proto::GetResponse { stamp, ..Default::default() },
         };
         self.node.metrics.reads_grpc.increment(1);
@@ -176,52 +226,54 @@ impl Kv for KvService {
     }
 
     async fn scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<proto::ScanResponse>, Status> {
-        check_read(&request, &request.get_ref().prefix)?;
         let core = self.core()?;
-        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
         check_prefix(&request.prefix)?;
-        self.wait(&core.local, request.at_least, request.wait_ms).await?;
+        self.wait(&core.local, request.at_least.max(request.at_index), request.wait_ms).await?;
         core.local.check_serving()?;
-        let state = core.local.state();
-        let now = self.node.env.clock.unix_ms();
-        let (scan, after) = if request.token.is_empty() {
-            (state.open_scan_for(caller.clone(), now)?, Bytes::new())
-        } else {
-            let token = codec::decode::<Token, TOKEN_BYTES_MAX>("token", TOKEN_FORMAT, &request.token)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            // Scan numbers can be guessed, so only the caller that opened a scan may continue or end it.
-            let ours = token.node_started == self.started && state.is_scan_of(token.scan, &caller);
-            if !ours || !token.after.starts_with(&request.prefix) {
-                return Err(ScanError::Lost.into());
-            }
-            (token.scan, token.after)
-        };
+        let view = core.local.view();
+        access.check_prefix(&view.namespaces(), &request.prefix)?;
         let limit = if request.limit == 0 { SCAN_RECORDS_MAX } else { request.limit.min(SCAN_RECORDS_MAX) };
-        let (prefix, keys_only, started) = (request.prefix, request.keys_only, self.started);
+        let mut wanted = PageRequest {
+            at: at(request.at_index, &request.prefix)?,
+            prefix: request.prefix,
+            after: Bytes::new(),
+            keys_only: request.keys_only,
+            records_max: limit as usize,
+            bytes_max: SCAN_BYTES_MAX,
+        };
+        let token = self.position(&view, caller, wanted.includes_core(&access), &request.token)?;
+        if !token.after.is_empty() && !token.after.starts_with(&wanted.prefix) {
+            return Err(ScanError::Lost.into());
+        }
+        let at_index = if request.at_index == 0 { token.index } else { request.at_index };
+        wanted.at = if wanted.at == At::Tip { At::Served(at_index) } else { wanted.at };
+        wanted.after = token.after.clone();
+        let (read, scan, now) = (view.clone(), token.scan, self.node.env.clock.unix_ms());
         let page = blocking(move || {
+            let PageRequest { prefix, after, records_max, bytes_max, .. } = &wanted;
             // Records before this page are not requested again, even if the answer is lost.
-            state.scan_passed(scan, &after);
-            let page = state.scan_page(scan, now, &prefix, &after, limit as usize, SCAN_BYTES_MAX);
-            if !matches!(&page, Ok(page) if !page.done) {
-                state.close_scan(scan);
+            read.state.scan_passed(scan, after);
+            let core = || read.state.scan_page(scan, now, prefix, after, *records_max, *bytes_max);
+            let page = read.page(&access, &wanted, core);
+            if !matches!(&page, Ok(page) if page.next.is_some()) {
+                read.state.close_scan(scan);
             }
             page
         });
-        let page = page.await.map_err(|error| Status::internal(error.to_string()))??;
-        let next_token = match page.records.last() {
-            Some((key, _)) if !page.done => {
-                codec::encode(TOKEN_FORMAT, &Token { scan, node_started: started, after: key.clone() }).into()
-            }
-            _ => Bytes::new(),
+        let page = match page.await.map_err(|error| Status::internal(error.to_string()))? {
+            Err(ViewError::Gone { .. }) if request.at_index == 0 => return Err(ScanError::Lost.into()),
+            page => page?,
         };
-        let record = |(key, record): (Bytes, crate::state::Record)| proto::Record {
+        let next_token = page.next.map(|after| codec::encode(TOKEN_FORMAT, &Token { after, ..token }).into());
+        let record = |(key, record): (Bytes, Record)| proto::Record {
             key,
-            value: if keys_only { Bytes::new() } else { record.value },
+            value: if request.keys_only { Bytes::new() } else { record.value },
             mod_index: record.mod_index,
         };
-        let stamp = Some(self.stamp(&core.local, core.local.applied_index()));
+        let stamp = Some(self.stamp(&core.local, &view, view.state.applied_index()));
         let records = page.records.into_iter().map(record).collect();
-        Ok(Response::new(proto::ScanResponse { stamp, at_index: page.at_index, records, next_token }))
+        Ok(Response::new(proto::ScanResponse { stamp, at_index, records, next_token: next_token.unwrap_or_default() }))
     }
 
     async fn write(&self, request: Request<proto::WriteRequest>) -> Result<Response<proto::WriteResponse>, Status> {
@@ -232,31 +284,19 @@ impl Kv for KvService {
     type WatchStream = BoxStream<'static, Result<proto::WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        check_read(&request, &request.get_ref().prefix)?;
         let core = self.core()?;
-        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
         check_prefix(&request.prefix)?;
         core.local.check_serving()?;
+        access.check_prefix(&core.local.state().namespaces(), &request.prefix)?;
         let busy = |full| Status::resource_exhausted(format!("watches: {full}"));
         let permit = self.watches.try_admit(caller).map_err(busy)?;
         self.node.metrics.watchers.increment(1.0);
-        let position = if request.from_now { core.local.applied_index() } else { request.after_index };
-        let applied = core.local.changes().watch();
-        let state = Watching {
-            node: self.node.clone(),
-            core: core.clone(),
-            prefix: request.prefix,
-            store: core.local.point().store_id(),
-            position,
-            applied,
-            ready: Vec::new(),
-            ended: false,
-            first: true,
-            _permit: permit,
-        };
+        let watch = Watch::open(core.local.clone(), access, request);
+        let (node, local) = (self.node.clone(), core.local.clone());
+        let state = Watching { node, local, watch, has_begun: false, _permit: permit };
         Ok(Response::new(Box::pin(futures::stream::unfold(state, |mut state| async move {
-            let message = state.next().await?;
-            Some((Ok(proto::WatchResponse { message: Some(message) }), state))
+            Some((Ok(state.next().await?), state))
         }))))
     }
 
@@ -275,18 +315,12 @@ impl From<ScanError> for Status {
     }
 }
 
-/// One open watch. It stores only a position: nothing waits for a slow reader, which gets an answer that the changes
-/// are no longer kept.
+/// One open watch, and its place among the watches of this node.
 struct Watching {
     node: Arc<Node>,
-    core: Arc<Core>,
-    prefix: Bytes,
-    store: Option<StoreId>,
-    position: u64,
-    applied: tokio::sync::watch::Receiver<u64>,
-    ready: Vec<Message>,
-    ended: bool,
-    first: bool,
+    local: Arc<Local>,
+    watch: Watch,
+    has_begun: bool,
     _permit: Permit<Caller>,
 }
 
@@ -297,70 +331,17 @@ impl Drop for Watching {
 }
 
 impl Watching {
-    async fn next(&mut self) -> Option<Message> {
-        let tick = Duration::from_millis(TICK_MS);
-        loop {
-            if let Some(message) = self.ready.pop() {
-                return Some(message);
-            }
-            if self.ended || self.node.shutdown.is_triggered() {
-                return None;
-            }
-            self.applied.borrow_and_update();
-            let before = self.position;
-            self.fill();
-            if !self.ready.is_empty() || self.position > before {
-                continue;
-            }
-            tokio::select! {
-                changed = self.applied.changed() => if changed.is_err() { return None },
-                () = self.node.shutdown.wait() => return None,
-                () = tokio::time::sleep(tick) => {
-                    let behind_ms = behind_ms(&self.node, &self.core.local);
-                    return Some(Message::Progress(proto::Progress { applied_index: self.position, behind_ms }));
-                }
-            }
+    async fn next(&mut self) -> Option<proto::WatchResponse> {
+        let mut response = self.node.shutdown.run_or_stop(self.watch.next()).await??;
+        match &mut response.message {
+            Some(Message::Progress(progress)) => progress.behind_ms = behind_ms(&self.node, &self.local),
+            Some(Message::Resync(_)) if self.has_begun => self.node.metrics.resyncs_slow.increment(1),
+            Some(Message::Resync(_)) => self.node.metrics.resyncs_gone.increment(1),
+            _ => {}
         }
+        self.has_begun = true;
+        Some(response)
     }
-
-    fn fill(&mut self) {
-        let after = self.core.local.changes().after(self.position, WATCH_ENTRIES);
-        // Entries of another store may have the log indexes that this watch waits for. Check this after the changes: a
-        // copy gets its new state first.
-        let is_replaced = self.store.is_some() && self.core.local.point().store_id() != self.store;
-        let after = match after {
-            After::Changes { .. } if is_replaced => After::Gone { oldest: self.core.local.applied_index() },
-            after => after,
-        };
-        match after {
-            After::Gone { oldest } => {
-                let (reason, counter) = if self.first {
-                    ("the changes after this index were purged", &self.node.metrics.resyncs_gone)
-                } else {
-                    ("the watch was too slow, or a snapshot replaced the log", &self.node.metrics.resyncs_slow)
-                };
-                counter.increment(1);
-                self.ended = true;
-                self.ready.push(Message::Resync(proto::Resync { reason: reason.to_owned(), oldest_index: oldest }));
-            }
-            After::Changes { changes, applied } => {
-                for entry in changes.iter().rev() {
-                    let under = entry.changes.iter().filter(|change| change.key.starts_with(&self.prefix));
-                    let events: Vec<_> = under.map(event).collect();
-                    if !events.is_empty() {
-                        self.ready.push(Message::Changes(proto::Changes { index: entry.index, events }));
-                    }
-                }
-                self.position = self.position.max(applied);
-                self.first = false;
-            }
-        }
-    }
-}
-
-fn event(change: &crate::state::Change) -> proto::Event {
-    let kind = if change.value.is_some() { proto::op::Kind::Put } else { proto::op::Kind::Delete };
-    proto::Event { kind: kind.into(), key: change.key.clone(), value: change.value.clone().unwrap_or_default() }
 }
 
 /// Describes a node.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
+use cinnabar_kv_api::namespace::NamespaceCommand;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{Command, NodeId, Write, proto};
 use cinnabar_runtime::Identity;
@@ -20,7 +21,7 @@ use crate::node::Node;
 use crate::raft::proto::Body;
 use crate::raft::proto::raft_client::RaftClient;
 use crate::raft::{self, RaftProblem, Voter, addressed, decode_request};
-use crate::state::{Outcome, session_of};
+use crate::state::{Outcome, Rejection, session_of};
 
 /// Metadata with the caller whose command a voter forwards: the caller's share counts at the leader, too.
 pub const CALLER_METADATA: &str = "cinnabar-caller";
@@ -63,7 +64,31 @@ pub async fn write_as(
     write: Write,
 ) -> Result<Outcome, Status> {
     let write = Write { client: session_of(caller, &write.client), ..write };
-    let command = Command::Write(write).to_payload_in(node.formats.written());
+    commit(node, voter, caller, &Command::Write(write)).await
+}
+
+/// As [`write_as`], for a namespace's command, whose author this node has authenticated.
+///
+/// # Errors
+/// As [`write_as`]; `INVALID_ARGUMENT` for a command that exceeds a bound; the status of the namespace's rejection.
+pub async fn command_as(
+    node: &Arc<Node>,
+    voter: &Arc<Voter>,
+    mut command: NamespaceCommand,
+) -> Result<Outcome, Status> {
+    command.check().map_err(|error| Status::invalid_argument(error.to_string()))?;
+    if let Some(session) = &mut command.session {
+        session.client = session_of(&command.author, &session.client);
+    }
+    let (name, author) = (command.name.clone(), command.author.clone());
+    match commit(node, voter, &author, &Command::Namespace(command.into())).await? {
+        Outcome::Refused { rejection: Rejection::Namespace(rejection), .. } => Err(rejection.status(&name)),
+        outcome => Ok(outcome),
+    }
+}
+
+async fn commit(node: &Arc<Node>, voter: &Arc<Voter>, caller: &Identity, command: &Command) -> Result<Outcome, Status> {
+    let command = command.to_payload_in(node.formats.written());
     let (proposer, voter, author) = (node.clone(), voter.clone(), caller.clone());
     let bytes = command.len();
     admit(node, caller, bytes, async move { propose(&proposer, &voter, &author, command).await }).await

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use cinnabar_kv_api::namespace::NamespaceCommand;
 use cinnabar_kv_api::{ClientId, Command, Entry, Op, StoreId, Write};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::flusher::{Range, Stored};
 use super::hash::{self, Digest, Space, Sum};
 use super::meta::{MEMBERSHIP_BYTES_MAX, Meta};
+use super::namespace::{self, Namespaces, Stop};
 use super::record::{Head, Record, Records};
 use super::sessions::{Session, Sessions};
 use super::{Change, Changes, Outcome, Point, State, Waiting, scan};
@@ -32,6 +34,8 @@ pub enum Rejection {
     NoGenesis,
     /// The store already has its name.
     SecondGenesis,
+    /// Its namespace refuses it.
+    Namespace(cinnabar_kv_api::namespace::Rejection),
 }
 
 /// The writer's data about the state at its tip.
@@ -44,6 +48,7 @@ pub(super) struct Tip {
     store: Option<(ClusterId, StoreId)>,
     membership: Option<(LogPoint, Bytes)>,
     sessions: Sessions,
+    pub(super) namespaces: Arc<Namespaces>,
 }
 
 impl Tip {
@@ -58,6 +63,7 @@ impl Tip {
             store: meta.store,
             membership: meta.membership,
             sessions: Sessions::default(),
+            namespaces: Namespaces::load(records)?.into(),
         };
         each_with_prefix(&*records.engine, &[Space::Session as u8], |key, stored| {
             let client = ClientId(key[1..].try_into().map_err(|_| damaged("a session's key".to_owned()))?);
@@ -91,6 +97,36 @@ struct KeyChange {
     old: Option<Head>,
     new: Option<Option<Record>>,
     digest: Digest,
+}
+
+/// The records of a range while entry `index` changes a namespace. Watches read such changes from its history.
+struct Touched<'a> {
+    state: &'a State,
+    touched: &'a mut BTreeMap<Bytes, KeyChange>,
+    index: u64,
+}
+
+impl namespace::Stored for Touched<'_> {
+    fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
+        if let Some(new) = self.touched.get(key).and_then(|touched| touched.new.as_ref()) {
+            return Ok(new.as_ref().map(|record| record.value.clone()));
+        }
+        let slot = self.state.cache.peek(&key[..]).map_or_else(|| self.state.load(key), Ok)?;
+        let old = slot.as_ref().map(|cached| Head::of(&cached.record, cached.digest));
+        self.touched.insert(key.clone(), KeyChange { old, ..KeyChange::default() });
+        Ok(slot.map(|cached| cached.record.value))
+    }
+
+    fn set(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), StoreError> {
+        let old = if self.touched.contains_key(&key) { None } else { self.state.head(&key)? };
+        let touched = self.touched.entry(key).or_insert(KeyChange { old, ..KeyChange::default() });
+        touched.new = Some(value.map(|value| Record { mod_index: self.index, value }));
+        Ok(())
+    }
+
+    fn create(&mut self, key: Bytes, value: Bytes) {
+        self.touched.entry(key).or_default().new = Some(Some(Record { mod_index: self.index, value }));
+    }
 }
 
 /// A range of entries whose result is computed and not yet readable.
@@ -220,8 +256,40 @@ impl StateWriter {
             }
             _ if self.tip.store.is_none() => refused(Rejection::NoGenesis),
             Command::AllocateNode => Ok(Outcome::Done { index }),
+            Command::Write(write) if write.is_of_namespace() => refused(Rejection::Malformed),
             Command::Write(write) => self.apply_write(index, write, touched, changes),
+            Command::Namespace(command) => self.apply_to_namespace(index, *command, touched),
         }
+    }
+
+    /// The answer to a retry; none for a new command.
+    fn repeated(&self, index: u64, client: &ClientId, sequence: u64) -> Option<Outcome> {
+        let session = self.tip.sessions.get(client)?;
+        let forgotten = Outcome::Refused { index, rejection: Rejection::AnsweredBefore };
+        session.answers.get(&sequence).cloned().or((sequence < session.answered_below).then_some(forgotten))
+    }
+
+    fn apply_to_namespace(
+        &mut self,
+        index: u64,
+        command: NamespaceCommand,
+        touched: &mut BTreeMap<Bytes, KeyChange>,
+    ) -> Result<Outcome, StoreError> {
+        let session = command.session;
+        if let Some(outcome) = session.and_then(|session| self.repeated(index, &session.client, session.sequence)) {
+            return Ok(outcome);
+        }
+        let mut stored = Touched { state: &self.state, touched, index };
+        let outcome = match namespace::apply(&mut self.tip.namespaces, &mut stored, index, command) {
+            Ok(()) => Outcome::Written { index },
+            Err(Stop::Unmet { condition, actual }) => Outcome::Unmet { index, condition, actual },
+            Err(Stop::Refused(rejection)) => Outcome::Refused { index, rejection: Rejection::Namespace(rejection) },
+            Err(Stop::Store(error)) => return Err(error),
+        };
+        if let Some(session) = session {
+            self.tip.sessions.answer(session.client, index, session.sequence, session.answered_below, outcome.clone());
+        }
+        Ok(outcome)
     }
 
     fn apply_write(
@@ -231,13 +299,8 @@ impl StateWriter {
         touched: &mut BTreeMap<Bytes, KeyChange>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome, StoreError> {
-        if let Some(session) = self.tip.sessions.get(&write.client) {
-            if let Some(outcome) = session.answers.get(&write.sequence) {
-                return Ok(outcome.clone());
-            }
-            if write.sequence < session.answered_below {
-                return Ok(Outcome::Refused { index, rejection: Rejection::AnsweredBefore });
-            }
+        if let Some(outcome) = self.repeated(index, &write.client, write.sequence) {
+            return Ok(outcome);
         }
         let mut outcome = Outcome::Written { index };
         for (condition, expected) in (0..).zip(&write.conditions) {
@@ -324,6 +387,7 @@ impl StateWriter {
         for (key, slot) in cached {
             state.refresh(key, slot);
         }
+        state.namespaces.store(self.tip.namespaces.clone());
         *state.point.write() = Arc::new(staged.point);
         state.applied.store(index, Ordering::Release);
         drop(commits);

@@ -20,7 +20,7 @@ use crate::store::{Engine, StoreError};
 pub const META_KEY: &[u8] = b"m";
 /// Format of this record and of everything else in the engine and its directory. It is read first, so that an older
 /// version does not read the rest.
-const META_FORMAT: u8 = 1;
+const META_FORMAT: u8 = 2;
 const META_BYTES_MAX: usize = 4 * 1024 + MEMBERSHIP_BYTES_MAX + 12 * VALUE_FILES_MAX;
 /// Largest membership, in bytes: five voters and as many learners need a tenth.
 pub const MEMBERSHIP_BYTES_MAX: usize = 16 * 1024;
@@ -86,8 +86,11 @@ fn stored(engine: &dyn Engine) -> Result<Option<Bytes>, StoreError> {
         };
     };
     let body = without_checksum(&bytes).ok_or_else(|| damaged("checksum mismatch".to_owned()))?;
-    if let Some(format) = body.first().filter(|format| **format > META_FORMAT) {
+    if let Some(format) = body.first().filter(|format| **format != META_FORMAT) {
         let what = engine.dir().map_or("the state".to_owned(), |dir| dir.display().to_string());
+        if *format < META_FORMAT {
+            return Err(StoreError::Older { what, format: *format });
+        }
         let problem = format!("format {format}, this version reads up to {META_FORMAT}");
         return Err(StoreError::Newer { what, problem });
     }

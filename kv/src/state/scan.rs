@@ -4,16 +4,20 @@
 //! the keys that the scan has not passed yet. The size of these saved records is limited. Above the limit, the oldest
 //! scan of a caller is ended (it must start again), and those of the core last. For a snapshot that is being made,
 //! writes are slowed down for a moment instead; above its own limit it is ended, too.
+//! Only a snapshot's scan includes the stored records of namespaces; clients read those through `namespaces.rs`.
 //! Invariant: one caller's scans never prevent another caller from starting one; all of them together never prevent the
 //! core or a snapshot from doing so.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
+use cinnabar_kv_api::limits::SERVICE_PREFIX;
 use cinnabar_runtime::admission::Full;
 use cinnabar_runtime::{Caller, Members, Permit, threads};
 
 use super::hash::Space;
+use super::namespace::AFTER_SERVICES;
 use super::record::{self, Record};
 use super::{Pending, State};
 use crate::limits::{SCAN_IDLE_MS_MAX, SCAN_UNDO_BYTES_MAX, SCANS};
@@ -73,6 +77,11 @@ impl Open {
     fn is_dump(&self) -> bool {
         self.reader == Reader::Dump
     }
+
+    /// Will it still read this key?
+    fn needs(&self, key: &Bytes) -> bool {
+        *key > self.passed && (self.is_dump() || !key.starts_with(SERVICE_PREFIX))
+    }
 }
 
 /// Open scans, and the records that were overwritten since the oldest began.
@@ -107,7 +116,13 @@ impl Scans {
         if self.open.is_empty() {
             return Ok(());
         }
-        for key in keys.filter(|key| self.open.values().any(|open| **key > open.passed)).collect::<Vec<_>>() {
+        for key in keys.filter(|key| self.open.values().any(|open| open.needs(key))).collect::<Vec<_>>() {
+            // One entry can delete a gibibyte of a namespace's values.
+            if self.undo_bytes > 2 * DUMP_UNDO_BYTES_MAX {
+                self.open.clear();
+                self.prune();
+                break;
+            }
             let old = state.load(key)?.map(|cached| cached.record);
             self.undo_bytes += undo_size(key, &old);
             self.undo.entry(key.clone()).or_default().push((index, old));
@@ -148,7 +163,7 @@ impl Scans {
         let bytes = &mut self.undo_bytes;
         self.undo.retain(|key, olds| {
             olds.retain(|(replaced, old)| {
-                let needed = open.values().any(|open| open.at < *replaced && *key > open.passed);
+                let needed = open.values().any(|open| open.at < *replaced && open.needs(key));
                 if !needed {
                     *bytes -= undo_size(key, old);
                 }
@@ -210,6 +225,11 @@ impl State {
         scans.begin(self.applied_index(), now_ms, caller, reader)
     }
 
+    /// The index at which an open scan shows the store.
+    pub fn index_of_scan(&self, id: ScanId) -> Option<u64> {
+        self.scans.lock().open.get(&id).map(|open| open.at)
+    }
+
     /// Is this an open scan of that caller?
     pub fn is_scan_of(&self, id: ScanId, caller: &Caller) -> bool {
         let scans = self.scans.lock();
@@ -264,7 +284,8 @@ impl State {
             }
             open.used_ms = now_ms;
             page.at_index = open.at;
-            let (records, last) = self.part(&scans, page.at_index, prefix, &after)?;
+            let is_dump = open.is_dump();
+            let (records, last) = self.part(&scans, page.at_index, prefix, &after, is_dump)?;
             page.done = last.is_none();
             for (key, record) in records {
                 let size = key.len() + record.value.len();
@@ -297,11 +318,20 @@ impl State {
     }
 
     /// One part of a page, and the last key examined unless the end was reached.
-    fn part(&self, scans: &Scans, at: u64, prefix: &[u8], after: &Bytes) -> Result<PageChunk, ScanError> {
+    fn part(
+        &self,
+        scans: &Scans,
+        at: u64,
+        prefix: &[u8],
+        after: &Bytes,
+        is_dump: bool,
+    ) -> Result<PageChunk, ScanError> {
         // Locked so that no record moves to the engine after its position there was searched.
         let pending = self.pending.read();
         let next = if after.is_empty() { Vec::new() } else { [after, &[0][..]].concat() };
+        let is_hidden = |key: &[u8]| !is_dump && key.starts_with(SERVICE_PREFIX);
         let from = Bytes::from(next.max(prefix.to_vec()));
+        let from = if is_hidden(&from) { Bytes::from_static(AFTER_SERVICES) } else { from };
         let space = record::head_key(Space::Record, prefix);
         let stored = self.records.engine.range(&space, &record::head_key(Space::Record, &from), PAGE_KEYS)?;
         let heads: BTreeMap<Bytes, Bytes> = stored.into_iter().map(|(key, head)| (key.slice(1..), head)).collect();
@@ -318,6 +348,7 @@ impl State {
         let mut keys: BTreeSet<Bytes> = heads.keys().cloned().collect();
         keys.extend(waiting);
         keys.extend(undone);
+        keys.retain(|key| !is_hidden(key));
         let mut records = Vec::with_capacity(keys.len());
         for key in keys.into_iter().take_while(|key| last.as_ref().is_none_or(|last| key <= last)) {
             if let Some(record) = self.at(scans, &pending, at, &key, heads.get(&key))? {
@@ -325,6 +356,50 @@ impl State {
             }
         }
         Ok((records, last))
+    }
+
+    /// At most `limit` stored keys with a prefix, from `from` on. Call it inside [`State::at_tip`].
+    pub(crate) fn keys_from(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<Bytes>, StoreError> {
+        Ok(self.heads_from(prefix, from, limit)?.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// As [`State::keys_from`], with their values; these do not enter the cache.
+    pub(crate) fn records_from(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut records = Vec::new();
+        for (key, head) in self.heads_from(prefix, from, limit)? {
+            let record = match head {
+                Some(head) => self.records.complete(Space::Record, &key, Some(head))?.map(|(_, record)| record),
+                None => self.load(&key)?.map(|cached| cached.record),
+            };
+            records.extend(record.map(|record| (key, record.value)));
+        }
+        Ok(records)
+    }
+
+    /// Keys and their bytes in the engine; none for a pending record.
+    fn heads_from(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+        let pending = self.pending.read();
+        let waiting = pending.records.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
+        let waiting = waiting.take_while(|(key, _)| key.starts_with(prefix)).filter(|(_, it)| it.slot.is_some());
+        let mut heads: Vec<_> = waiting.take(limit).map(|(key, _)| (key.clone(), None)).collect();
+        let (space, enough) = (record::head_key(Space::Record, prefix), heads.len() + limit);
+        let (mut from, mut page_keys) = (record::head_key(Space::Record, from), limit);
+        while heads.len() < enough {
+            let page = self.records.engine.range(&space, &from, page_keys)?;
+            let next = page.last().filter(|_| page.len() == page_keys).map(|(key, _)| [&key[..], &[0]].concat());
+            let page = page.into_iter().map(|(key, head)| (key.slice(1..), Some(head)));
+            heads.extend(page.filter(|(key, _)| !pending.records.contains_key(key)));
+            let Some(next) = next else { break };
+            (from, page_keys) = (next, PAGE_KEYS);
+        }
+        heads.sort_unstable();
+        heads.truncate(limit);
+        Ok(heads)
     }
 
     /// The record of a key at a log index.

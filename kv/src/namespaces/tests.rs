@@ -1,0 +1,1 @@
+//! Namespaces against a model.
