@@ -23,9 +23,9 @@ const NAMES_AGE_MAX: Duration = Duration::from_secs(5);
 const NAMES_KEPT_MAX: usize = 1024;
 
 /// The names of a local process: decimal ids, and the names that this machine has for them.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Names {
-    /// Its user.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalUser {
+    /// Its user: the name, if there is one, then the id.
     pub users: Vec<String>,
     /// Its primary group, and the groups of its user.
     pub groups: Vec<String>,
@@ -40,8 +40,8 @@ pub fn is_privileged(user: u32) -> bool {
 
 /// The names of a process with this user id and primary group, at most 5 seconds old.
 #[must_use]
-pub fn names(user: u32, group: u32) -> Arc<Names> {
-    type Cache = BTreeMap<(u32, u32), (Instant, Arc<Names>)>;
+pub fn names(user: u32, group: u32) -> Arc<LocalUser> {
+    type Cache = BTreeMap<(u32, u32), (Instant, Arc<LocalUser>)>;
     static CACHE: Mutex<Cache> = Mutex::new(BTreeMap::new());
     let now = Instant::now();
     let cached = CACHE.lock().get(&(user, group)).cloned();
@@ -57,7 +57,7 @@ pub fn names(user: u32, group: u32) -> Arc<Names> {
     names
 }
 
-fn names_in(user: u32, group: u32, accounts: &str, groups: &str) -> Names {
+fn names_in(user: u32, group: u32, accounts: &str, groups: &str) -> LocalUser {
     let accounts: Vec<_> = entries(accounts).filter(|(_, id, _)| *id == user).collect();
     let is_own = |name: &str| accounts.iter().any(|(own, _, _)| *own == name);
     let mut ids = vec![group];
@@ -68,8 +68,8 @@ fn names_in(user: u32, group: u32, accounts: &str, groups: &str) -> Names {
     // A name of digits would pass for another's id.
     let named = |(name, _, _): (&str, u32, &str)| name.parse::<u32>().is_err().then(|| name.to_owned());
     let group_names = entries(groups).filter(|(_, id, _)| ids.contains(id)).filter_map(named);
-    Names {
-        users: std::iter::once(user.to_string()).chain(accounts.iter().copied().filter_map(named)).collect(),
+    LocalUser {
+        users: accounts.iter().copied().filter_map(named).chain([user.to_string()]).collect(),
         groups: ids.iter().map(u32::to_string).chain(group_names).collect(),
     }
 }
@@ -169,7 +169,7 @@ mod tests {
         let accounts = "www:x:33:34::/:\n0:x:33:34::/:\nww:x:35:35::/:\n";
         let groups = "web:x:34:\ncache:x:40:ww,www\nadm:x:4:ww,www2\nunit:x:50:\n";
         let names = names_in(33, 50, accounts, groups);
-        assert_eq!(names.users, ["33", "www"]);
+        assert_eq!(names.users, ["www", "33"]);
         assert_eq!(names.groups, ["34", "40", "50", "web", "cache", "unit"]);
         let unknown = names_in(7, 8, accounts, groups);
         assert_eq!((unknown.users, unknown.groups), (vec!["7".to_owned()], vec!["8".to_owned()]));

@@ -9,6 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use serde_json::Value;
 
 use cinnabar_harness::authority::{COMMAND_MAX, PASSPHRASE, READY_MAX};
@@ -167,6 +171,9 @@ fn one_plan_makes_a_system_that_serves_a_site() {
     assert_eq!(processes.len(), 6);
     let web = fs::metadata(directory.join("core-1/state/authority/serve/tls/web.pem")).unwrap();
     assert_eq!(web.permissions().mode() & 0o777, 0o600, "it may contain the key");
+    let pem = CertificateDer::from_pem_file(directory.join("core-3/state/replica/tls/replica.pem")).unwrap();
+    let host = ServerName::try_from("127.0.0.1").unwrap();
+    verify_server_name(&ParsedCertificate::try_from(&pem).unwrap(), &host).expect("stock clients compare the address");
 
     let operator = Operator { home: directory.join("hosts/operators/alice") };
     let init = steps.lines().find_map(|line| line.trim().strip_prefix("cinnabar ")).unwrap();
@@ -177,6 +184,8 @@ fn one_plan_makes_a_system_that_serves_a_site() {
         let nodes = status["nodes"].as_array()?;
         (nodes.len() == 4 && nodes.iter().all(|node| node["health"] == "ok")).then_some(())
     });
+    let socket = fs::metadata(directory.join("core-3/run/cinnabar-replica/redis.sock")).unwrap();
+    assert_eq!(socket.permissions().mode() & 0o777, 0o666);
     let keys = directory.join("core-1/state/authority").display().to_string();
     eventually(READY_MAX, "the authority serves", || operator.run(&["dc", "list"]).ok());
     program("cinnabar-issuer", &["unseal", "--dir", &keys]);

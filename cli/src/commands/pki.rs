@@ -53,7 +53,7 @@ pub enum Command {
         /// The subject's name in the cluster.
         #[arg(long)]
         name: NodeName,
-        /// A host name for the certificate; may be repeated. Nodes check identities, other TLS clients check host names.
+        /// A host name for the certificate; may be repeated. Nodes check identities, other clients host names.
         /// Without --dns and --ip, a voter or replica gets its name, localhost, 127.0.0.1 and ::1.
         #[arg(long)]
         dns: Vec<String>,

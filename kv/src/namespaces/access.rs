@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cinnabar_kv_api::limits::{KEY_BYTES_MAX, SERVICE_PREFIX};
+pub use cinnabar_runtime::users::LocalUser;
 use cinnabar_runtime::{Identity, NodeName, Role};
 
 use crate::state::namespace::{Namespace, Namespaces};
@@ -18,15 +19,6 @@ pub enum Access {
     Service(NodeName),
     /// The namespaces that list this local user, or one of its groups.
     User(Arc<LocalUser>),
-}
-
-/// A user of this machine.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct LocalUser {
-    /// Its name, if it has one, and its decimal id.
-    pub users: Vec<String>,
-    /// Names and decimal ids of its groups.
-    pub groups: Vec<String>,
 }
 
 /// A read that is not allowed; the message has the fix.

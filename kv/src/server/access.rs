@@ -1,9 +1,11 @@
 //! Access control: one table of calls and roles. Calls that are not in it are refused.
 
 use cinnabar_kv_api::limits::{CLUSTER_PREFIX, OPERATOR_PREFIX, SERVICE_PREFIX};
+use cinnabar_kv_api::proto::StatusResponse;
 use cinnabar_kv_api::{Op, Write};
 use cinnabar_runtime::grpc::{Rule, rule};
-use cinnabar_runtime::{Identity, PeerInfo, Role};
+use cinnabar_runtime::local::LocalPeer;
+use cinnabar_runtime::{Identity, PeerInfo, Role, users};
 use tonic::Status;
 
 use crate::namespaces::Access;
@@ -64,9 +66,17 @@ pub fn check_keys(caller: &Identity, write: &Write) -> Result<(), Status> {
     Err(Status::permission_denied(format!("{key} is not for role {}: {rule}", caller.role)))
 }
 
-/// The records that the caller of a request may read.
+/// The records that the caller of a request may read. An unknown caller has the rights of a user without a name.
 pub fn access_of<T>(request: &tonic::Request<T>) -> Access {
-    caller(request).map_or(Access::All, Access::of)
+    if let Some(peer) = request.extensions().get::<LocalPeer>() {
+        return local_access(*peer);
+    }
+    caller(request).map_or_else(|_| Access::User(std::sync::Arc::default()), Access::of)
+}
+
+/// The records that a process at a Unix socket may read. The names of users are cached, so a call is cheap.
+pub fn local_access(peer: LocalPeer) -> Access {
+    if users::is_privileged(peer.user) { Access::All } else { Access::User(users::names(peer.user, peer.group)) }
 }
 
 /// The identity of the caller, for rules and limits inside a service.
@@ -77,4 +87,50 @@ pub fn access_of<T>(request: &tonic::Request<T>) -> Access {
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<&Identity, Status> {
     let identity = request.extensions().get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
     identity.ok_or_else(|| Status::permission_denied("this call needs a certificate"))
+}
+
+/// The status without what an unprivileged local user must not see: other nodes, addresses, labels, hashes and sizes.
+pub fn visible_status(access: &Access, status: StatusResponse) -> StatusResponse {
+    if !matches!(access, Access::User(_)) {
+        return status;
+    }
+    StatusResponse {
+        node: status.node,
+        role: status.role,
+        cluster: status.cluster,
+        store_id: status.store_id,
+        version: status.version,
+        health: status.health,
+        applied_index: status.applied_index,
+        committed_index: status.committed_index,
+        behind_ms: status.behind_ms,
+        ..StatusResponse::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn access(peer: Option<LocalPeer>) -> Access {
+        let mut request = tonic::Request::new(());
+        if let Some(peer) = peer {
+            request.extensions_mut().insert(peer);
+        }
+        access_of(&request)
+    }
+
+    #[test]
+    fn only_root_and_the_own_user_see_everything_at_a_socket() {
+        let status = StatusResponse { applied_index: 7, leader: "v1".to_owned(), records: 3, ..Default::default() };
+        for peer in [LocalPeer::own(), LocalPeer { user: 0, group: 9 }] {
+            assert_eq!(access(Some(peer)), Access::All);
+        }
+        assert_eq!(visible_status(&Access::All, status.clone()), status);
+        // The group of root gives no rights.
+        let other = access(Some(LocalPeer { user: 3_000_001, group: 0 }));
+        assert!(matches!(&other, Access::User(user) if user.users == ["3000001"] && user.groups == ["0", "root"]));
+        assert_eq!(visible_status(&other, status), StatusResponse { applied_index: 7, ..Default::default() });
+        assert!(!access(None).reads_core());
+    }
 }

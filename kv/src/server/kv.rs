@@ -19,7 +19,7 @@ use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
-use super::access::{access_of, caller, check_keys};
+use super::access::{access_of, caller, check_keys, visible_status};
 use super::leader::{command_as, forward_get, write_as};
 use super::unassigned;
 use crate::limits::WATCHES;
@@ -300,8 +300,8 @@ impl Kv for KvService {
         }))))
     }
 
-    async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
-        Ok(Response::new(describe(&self.node)))
+    async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
+        Ok(Response::new(visible_status(&access_of(&request), describe(&self.node))))
     }
 }
 

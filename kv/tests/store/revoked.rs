@@ -9,13 +9,14 @@ use cinnabar_kv_api::proto::{
 };
 use cinnabar_kv_api::{Client, ClientConfig, Target, VOTER_ROLES, revocations};
 use cinnabar_runtime::{Revocation, Role, Tls};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::fixture::{
     Pki, Recording, Storage, TIMEOUT, TestNode, TestReplica, cluster, soon, until, voter, write, write_many,
 };
-use crate::outsider::is_transport;
+use crate::outsider::{self, is_transport};
 
 fn connect(pki: &Pki, tls: &Arc<Tls>, node: &TestNode) -> Channel {
     tls.channel(&node.address, &[Role::Voter, Role::Replica], None, pki.env.net.clone())
@@ -81,6 +82,24 @@ async fn a_revoked_operator_is_cut_off_from_voters_and_replicas_until_its_next_c
     let late = replica.serve(&pki).await;
     assert!(is_transport(&status(&pki, &alice, &late).await.unwrap_err()));
     status(&pki, &bob, &late).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_revoked_caller_gets_no_further_response_over_http1() {
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+    let pki = Pki::new();
+    let node = voter(&pki, "v1").await;
+    let thief = pki.issue(Role::Service, "thief");
+    let mut open = outsider::connect(&node.address, &thief, &["http/1.1"]).await;
+    open.write_all(REQUEST).await.unwrap();
+    assert_eq!(open.read_u8().await.unwrap(), b'H');
+    revoke(&pki, &node, Role::Service, "thief").await.unwrap();
+    // Well before the 30 s after which every idle connection ends.
+    let end = tokio::time::timeout(TIMEOUT / 2, open.read_to_end(&mut Vec::new())).await.is_ok();
+    assert!(end, "the connection is still open");
+    let mut again = outsider::connect(&node.address, &thief, &["http/1.1"]).await;
+    let _ = again.write_all(REQUEST).await;
+    assert!(again.read_u8().await.is_err());
 }
 
 fn is_the_last_but_one(answer: Result<RevokeResponse, Status>) {
