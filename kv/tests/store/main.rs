@@ -14,6 +14,7 @@ mod access;
 #[path = "../../fuzz/bodies.rs"]
 mod bodies;
 mod child;
+mod damage;
 mod fetches;
 mod fixture;
 mod forge;
@@ -41,4 +42,5 @@ mod slow;
 mod snapshots;
 mod sockets;
 mod streams;
+mod telemetry;
 mod wiped;
