@@ -41,6 +41,29 @@ tests:
               summary: No voter knows a leader, so nothing can be written.
               action: Keys that are on the machines keep working. Run `cinnabar cluster status`, start the voters that are down.
 
+  - name: damage that stays, and damage that is repaired
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_store_damaged_records{instance="a"}', values: "0 0 1x10" }
+      - { series: 'cinnabar_store_damaged_records{instance="b"}', values: "0 0 1 0x9" }
+      - { series: 'cinnabar_store_repaired_records_total{instance="a"}', values: "0x12" }
+      - { series: 'cinnabar_store_repaired_records_total{instance="b"}', values: "0 0 0 1x9" }
+    alert_rule_test:
+      - alertname: CinnabarRecordsDamaged
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: page, instance: a }
+            exp_annotations:
+              summary: a has damaged records that it cannot repair.
+              action: Its log names the reason. See docs/troubleshooting.md, "Damaged records".
+      - alertname: CinnabarRecordsRepaired
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b }
+            exp_annotations:
+              summary: b has repaired damaged records.
+              action: No data was lost. Check its disk and its memory.
+
   - name: a rotation that stands still, and one that goes on
     interval: 1m
     input_series:

@@ -34,6 +34,21 @@ groups:
           summary: "{{ $labels.instance }} received data that no voter signed, or its copy does not match."
           action: It fetches a new copy by itself. If that does not end, look at its upstream and at the log.
 
+      - alert: CinnabarRecordsDamaged
+        expr: cinnabar_store_damaged_records > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged records that it cannot repair."
+          action: Its log names the reason. See docs/troubleshooting.md, "Damaged records".
+
+      - alert: CinnabarRecordsRepaired
+        expr: increase(cinnabar_store_repaired_records_total[1h]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged records."
+          action: No data was lost. Check its disk and its memory.
+
       - alert: CinnabarCopyOld
         expr: cinnabar_kv_behind_seconds{job=~"replica|edge"} > 60
         for: 2m

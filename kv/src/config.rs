@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{
     CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOCAL_CONNECTIONS_DEFAULT, LOCAL_CONNECTIONS_PER_USER_DEFAULT,
-    LOG_KEEP_BYTES_DEFAULT, UPSTREAMS_MAX,
+    LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX,
 };
 use crate::metrics::Metrics;
 
@@ -71,6 +71,9 @@ macro_rules! node_config {
             /// Bytes of log that are kept for nodes that fall behind. Nodes further behind take a snapshot.
             #[serde(default = "log_keep_bytes")]
             pub log_keep_bytes: Bytes,
+            /// Bytes of stored records that the background scrub checks in a second; 0 turns it off.
+            #[serde(default = "scrub_bytes_per_second")]
+            pub scrub_bytes_per_second: Bytes,
             $($(#[$field_meta])* pub $field: $type,)*
         }
 
@@ -95,6 +98,7 @@ macro_rules! node_config {
                     cache_bytes: self.cache_bytes.0,
                     engine_cache_bytes: self.engine_cache_bytes.0,
                     log_keep_bytes: self.log_keep_bytes.0,
+                    scrub_bytes_per_second: self.scrub_bytes_per_second.0,
                 }
             }
         }
@@ -146,6 +150,7 @@ pub struct NodeConfig {
     pub cache_bytes: u64,
     pub engine_cache_bytes: u64,
     pub log_keep_bytes: u64,
+    pub scrub_bytes_per_second: u64,
 }
 
 /// Permissions and limits of the local sockets.
@@ -247,6 +252,10 @@ fn engine_cache_bytes() -> Bytes {
 
 fn log_keep_bytes() -> Bytes {
     Bytes(LOG_KEEP_BYTES_DEFAULT)
+}
+
+fn scrub_bytes_per_second() -> Bytes {
+    Bytes(SCRUB_BYTES_PER_SECOND_DEFAULT)
 }
 
 impl VoterConfig {

@@ -82,6 +82,25 @@ pub const ENGINE_ITEMS_PER_ROUND: usize = 64;
 /// Time between two flushes of the state to the disk, in milliseconds.
 pub const FLUSH_INTERVAL_MS: u64 = 1_000;
 
+/// Keys of damaged records that a node keeps for repair. The scrub waits while there are this many.
+pub const DAMAGED_KEYS_MAX: usize = 4096;
+/// Those of them that are logged.
+pub const DAMAGED_KEYS_LOGGED: usize = 16;
+/// Damaged records that are requested from another node at once.
+pub const REPAIR_RECORDS: usize = 32;
+/// Longest wait for them, in milliseconds.
+pub const REPAIR_ANSWER_MS_MAX: u64 = 5_000;
+/// Longest pause between two attempts at a repair, in milliseconds.
+pub const REPAIR_PAUSE_MS_MAX: u64 = 30_000;
+/// Keys that are read from the engine at once while their values are checked.
+pub const CHECKED_KEYS: usize = 128;
+/// Bytes that the scrub checks in a second.
+pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 1024 * 1024;
+/// Factor by which the scrub is faster after damage was found.
+pub const SCRUB_HURRY_FACTOR: u64 = 16;
+/// Pause between two passes of the scrub, in milliseconds.
+pub const SCRUB_PAUSE_MS: u64 = 24 * 60 * 60 * 1000;
+
 /// Bytes of changes kept for watches.
 pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Simultaneous connections to the local sockets.

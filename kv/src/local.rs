@@ -353,6 +353,14 @@ impl Local {
         Ok(true)
     }
 
+    /// Accepts entries again after an error of [`Local::apply`] that was no failed write.
+    ///
+    /// # Errors
+    /// Errors of the store; the process must then end.
+    pub fn rewind(&self) -> Result<(), StoreError> {
+        self.writer.lock().rewind()
+    }
+
     fn publish(&self, writer: &StateWriter, changes: Vec<crate::state::Changes>) {
         let applied = writer.state().applied_index();
         self.changes.push(changes, applied);

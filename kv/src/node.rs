@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
 use crate::files::{create_dir, read_if_there};
 use crate::formats::{Build, Formats};
-use crate::limits::{CALLER_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
+use crate::limits::{CALLER_WRITE_BYTES_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, completion};
 use crate::metrics::Metrics;
@@ -130,6 +130,8 @@ pub struct Node {
     pub disk: Arc<Disk>,
     /// The disk is nearly full: writes are refused.
     pub disk_full: AtomicBool,
+    /// Bytes that the scrub checks in a second; 0 turns it off.
+    pub scrub_bytes_per_second: AtomicU64,
     /// Labels that a process with an embedded replica adds to the status; kv does not interpret them.
     pub labels: parking_lot::Mutex<BTreeMap<String, String>>,
     /// The last channel to another voter.
@@ -225,6 +227,7 @@ impl Node {
             writes: Budget::new(WRITE_BYTES_MAX, CALLER_WRITE_BYTES_MAX),
             membership: Arc::default(),
             disk_full: AtomicBool::new(false),
+            scrub_bytes_per_second: AtomicU64::new(SCRUB_BYTES_PER_SECOND_DEFAULT),
             leader_channel: parking_lot::Mutex::new(None),
             core: OnceLock::new(),
             assigned: OnceLock::new(),

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cinnabar_runtime::env::BoxListener;
@@ -105,6 +106,7 @@ async fn start(
         timing,
     })
     .map_err(failed)?;
+    node.scrub_bytes_per_second.store(conf.scrub_bytes_per_second, Ordering::Relaxed);
     if !in_memory {
         directory::claim(&conf.data_dir, tls.identity()).map_err(config)?;
     }
@@ -157,9 +159,19 @@ fn check_health(node: &Arc<Node>, health: &Health) {
     let ready = node.clone();
     health.check_ready("store", move || {
         let core = ready.core().ok_or("this voter belongs to no cluster yet")?;
-        core.local.check_serving().map_err(|error| error.to_string())?;
+        core.local.check_serving().map_err(|error| {
+            let upstreams = core.replica.iter().flat_map(|replica| replica.upstreams().describe());
+            let failed = upstreams.filter(|upstream| !upstream.problem.is_empty());
+            failed
+                .fold(error.to_string(), |text, upstream| format!("{text}; {}: {}", upstream.address, upstream.problem))
+        })?;
+        // The node stays ready: it serves all other records.
+        let damaged = match core.local.state().damage().count() {
+            0 => String::new(),
+            count => format!(", damaged records that wait for repair: {count}"),
+        };
         let stale = if core.local.is_stale() { ", stale: a newer state is being built" } else { "" };
-        Ok(format!("at entry {}{stale}", core.local.applied_index()))
+        Ok(format!("at entry {}{stale}{damaged}", core.local.applied_index()))
     });
     let tls = node.tls.clone();
     health.check_ready("certificate", move || Ok(tls.remark()));

@@ -16,6 +16,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,6 +86,9 @@ pub enum TailEnd {
     /// This node's state hash does not match the signed one.
     #[error("state hash mismatch at entry {0}")]
     WrongState(u64),
+    /// This node's state has damage that no copy of a record repairs. Its other records are still served.
+    #[error("this node's state is damaged: fetching a snapshot")]
+    Damaged,
     /// A better upstream answers again.
     #[error("returning to a preferred upstream")]
     Better,
@@ -179,6 +183,8 @@ pub struct Replica {
     connected: Mutex<Option<(String, Channel)>>,
     /// Allows one frame at a time, and none while the point of a snapshot is read.
     frames: Mutex<()>,
+    /// The state must be replaced before further entries are applied.
+    needs_snapshot: AtomicBool,
     env: Env,
     tls: Arc<Tls>,
     metrics: Metrics,
@@ -305,6 +311,7 @@ impl Replica {
             path: Mutex::default(),
             connected: Mutex::default(),
             frames: Mutex::new(()),
+            needs_snapshot: AtomicBool::new(false),
             local: params.local,
             log: params.log,
             milestones: params.milestones,
@@ -353,6 +360,28 @@ impl Replica {
     pub fn witness(&self, point: &Point) -> Option<SignedCheckpoint> {
         let latest = self.latest.0.lock();
         latest.as_ref().filter(|(index, _)| *index == point.applied.index).map(|(_, signed)| signed.clone())
+    }
+
+    /// Addresses of its upstreams and then of the other voters, with channels that connect at their first request.
+    pub(crate) fn peers(&self) -> Vec<(String, Channel)> {
+        let upstreams = self.upstreams.describe().into_iter().enumerate();
+        let mut peers: Vec<_> = upstreams.map(|(n, upstream)| (self.upstreams.voter(n), upstream.address)).collect();
+        for (name, address) in voters(&self.local.point(), &self.tls.identity().name) {
+            if peers.iter().all(|(_, known)| *known != address) {
+                peers.push((Some(name), address));
+            }
+        }
+        peers.into_iter().map(|(voter, address)| (address.clone(), self.channel(&address, voter))).collect()
+    }
+
+    fn channel(&self, address: &str, voter: Option<NodeName>) -> Channel {
+        let roles = if voter.is_some() { VOTER_ROLES } else { COPY_ROLES };
+        self.tls.channel(address, roles, voter, self.env.net.clone())
+    }
+
+    /// Replaces a damaged state by a snapshot. The old state is served until then, marked stale.
+    pub(crate) fn request_snapshot(&self) {
+        self.needs_snapshot.store(true, Ordering::Release);
     }
 
     /// Follows upstreams until shutdown.
@@ -424,9 +453,7 @@ impl Replica {
     /// Follows one upstream until an error or a better upstream ends it. `newer`: the log continues in a format that
     /// this version cannot read.
     async fn follow(&self, chosen: usize, address: &str, newer: bool) -> TailEnd {
-        let voter = self.upstreams.voter(chosen);
-        let roles = if voter.is_some() { VOTER_ROLES } else { COPY_ROLES };
-        let channel = self.tls.channel(address, roles, voter, self.env.net.clone());
+        let channel = self.channel(address, self.upstreams.voter(chosen));
         *self.connected.lock() = Some((address.to_owned(), channel.clone()));
         let mut client = client(channel);
         loop {
@@ -450,7 +477,7 @@ impl Replica {
         let foreign = state_store.is_some() && state_store != self.verifier.store_id();
         // At most one snapshot per attempt with an upstream: an upstream that offers only snapshots would keep this
         // node behind.
-        let mut fetched = self.local.is_wrong() || foreign;
+        let mut fetched = self.local.is_wrong() || foreign || self.needs_snapshot.load(Ordering::Acquire);
         if fetched && let Err(end) = self.fetch(client).await {
             return end;
         }
@@ -520,6 +547,9 @@ impl Replica {
             let settled = self.upstreams.note(chosen, now, behind);
             if settled && behind > UPSTREAM_BEHIND_MS_MAX && self.upstreams.has_other(chosen) {
                 return TailEnd::Behind(behind);
+            }
+            if self.needs_snapshot.load(Ordering::Acquire) {
+                return TailEnd::Damaged;
             }
             if self.upstreams.better_than(chosen) {
                 return TailEnd::Better;
@@ -596,6 +626,11 @@ impl Replica {
         let agrees = self.local.apply_if(&entries, &checkpoint.state_hash).map_err(|error| {
             if let StoreError::Newer { .. } = error {
                 return TailEnd::Newer(error.to_string());
+            }
+            // A record could not be read. Other nodes have applied these entries, and may no longer have that record.
+            if !self.local.state().failed() {
+                self.request_snapshot();
+                return TailEnd::Damaged;
             }
             // The next process must not start with this state again.
             if error.is_damage() {
@@ -743,6 +778,7 @@ impl Replica {
         let (local, file) = (self.local.clone(), path.to_owned());
         let installed = blocking(move || local.install(&file)).await.map_err(own)?;
         installed?;
+        self.needs_snapshot.store(false, Ordering::Release);
         let _one = self.frames.lock();
         align(&self.log, &self.milestones, header.point()).map_err(own)?;
         self.accept(&checkpoint, signed, true)?;

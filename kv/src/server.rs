@@ -39,7 +39,7 @@ use crate::namespaces::{Denied, ViewError};
 use crate::node::Node;
 use crate::raft::RaftProblem;
 use crate::raft::proto::raft_server::RaftServer;
-use crate::revocations;
+use crate::{handover, repair, revocations};
 use access::ACCESS;
 use dispatch::DispatchLayer;
 pub use kv::behind_ms;
@@ -72,6 +72,9 @@ pub async fn serve_tcp(
     let mut seen = None;
     revocations::look(&node, &mut seen).await;
     shutdown.spawn(revocations::follow(node.clone(), seen));
+    let upkeep = futures::future::join(repair::run(node.clone()), handover::run(node.clone()));
+    let stop = shutdown.clone();
+    shutdown.spawn(async move { stop.run_or_stop(upkeep).await });
     let incoming = Acceptor::with_http1(listener, node.tls.clone(), AcceptorLimits::default());
     let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()

@@ -242,6 +242,9 @@ impl SnapshotFiles {
         if applied < least {
             return Err(Status::unavailable(format!("this node has applied entry {applied}, not yet {least}")));
         }
+        if self.source.local.state().damage().count() > 0 {
+            return Err(Status::unavailable("this node makes no snapshot until it has repaired its damaged records"));
+        }
         let bytes = snapshot::expected_bytes(&self.source.local.point());
         loop {
             let room = self.source.disk.check_room(bytes);

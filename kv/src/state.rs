@@ -10,6 +10,7 @@
 //! state, and its sum, number of records and point match.
 
 mod apply;
+mod damage;
 mod flusher;
 pub mod hash;
 mod import;
@@ -17,6 +18,7 @@ mod meta;
 pub mod namespace;
 mod record;
 mod record_writer;
+mod repair;
 pub mod scan;
 mod sessions;
 mod values;
@@ -39,6 +41,7 @@ use quick_cache::{DefaultHashBuilder, OptionsBuilder};
 use serde::{Deserialize, Serialize};
 
 pub use apply::{Rejection, StateWriter};
+pub use damage::Damage;
 use flusher::Flusher;
 use hash::Space;
 pub use import::{ImportError, Importer};

@@ -34,6 +34,7 @@ use crate::admission::Admission;
 use crate::env::{BoxListener, Net};
 use crate::shutdown::Shutdown;
 use crate::threads::blocking;
+use crate::usage;
 
 /// Connections to the administrative listener at once; one more cuts the oldest.
 pub const ADMIN_CONNECTIONS_MAX: usize = 32;
@@ -198,7 +199,7 @@ impl Report {
 pub fn router(health: Health, metrics: PrometheusHandle) -> Router {
     let page = move || async move {
         // Rendering walks every metric: not on a thread that carries requests.
-        let rendered = blocking(move || metrics.render()).await;
+        let rendered = blocking(move || metrics.render() + &usage::render()).await;
         let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
         rendered
             .map_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response(), |text| (headers, text).into_response())

@@ -13,8 +13,8 @@
 //! [`members`] and [`local`] bound callers' open resources, [`descriptors`] those of the process; [`scrape`] serves
 //! metrics to another host. [`mod@fs`] stores files that must survive a crash, [`threads`] runs work that must not
 //! delay other tasks: on the machine, or on a simulated one ([`simulation`]). [`systemd`] gets a report that the
-//! process serves; [`users`] reads users' names. Invariant: this crate knows no service. It depends on none of ours and
-//! contains nothing that only one process would use.
+//! process serves; [`users`] reads users' names; [`usage`] measures the process. Invariant: this crate knows no
+//! service. It depends on none of ours and contains nothing that only one process would use.
 #![deny(unsafe_code)]
 
 pub mod accept;
@@ -50,6 +50,7 @@ pub mod table;
 pub mod telemetry;
 pub mod threads;
 pub mod timestamp;
+pub mod usage;
 pub mod users;
 
 /// The generated gRPC messages, client and server of certificate renewal.

@@ -19,24 +19,20 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 
 use crate::descriptors;
+use crate::env::Env;
 pub use crate::log_writer::{DROPPED, end_log};
 use crate::log_writer::{LOG, Writer};
 use crate::shutdown::Shutdown;
 use crate::simulation;
 use crate::threads::blocking;
+use crate::usage;
 
 /// Default level filter.
 pub const LOG_FILTER_DEFAULT: &str = "info";
 /// Upper bounds of the buckets of every metric named `*_seconds`: 50 us, doubling, 3.2768 s.
-pub const SECONDS_BUCKETS: [f64; 17] = {
-    let mut buckets = [50e-6; 17];
-    let mut at = 1;
-    while at < buckets.len() {
-        buckets[at] = buckets[at - 1] * 2.0;
-        at += 1;
-    }
-    buckets
-};
+pub const SECONDS_BUCKETS: [f64; 17] = doubling(50e-6);
+/// The same for `*_read_duration_seconds`, because most reads come from memory: 1 us, doubling, 2.1 s.
+pub const READ_SECONDS_BUCKETS: [f64; 22] = doubling(1e-6);
 /// Interval at which histograms are drained into their buckets. Otherwise they grow until `/metrics` is read.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -118,6 +114,7 @@ pub fn install_metrics(shutdown: &Shutdown) -> Result<PrometheusHandle, Telemetr
     let handle = prometheus()?.install_recorder()?;
     describe_counter!(DROPPED, Unit::Count, "Log lines dropped because the reader was too slow");
     counter!(DROPPED).increment(0);
+    usage::note_start(Env::system().clock.unix_ms());
     descriptors::describe();
     descriptors::measure();
     let (upkeep, shutdown_of_task) = (handle.clone(), shutdown.clone());
@@ -212,8 +209,21 @@ impl Drop for Counted {
     }
 }
 
+const fn doubling<const N: usize>(first: f64) -> [f64; N] {
+    let mut buckets = [first; N];
+    let mut at = 1;
+    while at < N {
+        buckets[at] = buckets[at - 1] * 2.0;
+        at += 1;
+    }
+    buckets
+}
+
 fn prometheus() -> Result<PrometheusBuilder, BuildError> {
-    PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
+    // Of two suffixes that match, the first in the alphabet applies.
+    PrometheusBuilder::new()
+        .set_buckets_for_metric(Matcher::Suffix("_read_duration_seconds".to_owned()), &READ_SECONDS_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
 }
 
 /// Parses a log filter: levels and `target=level` pairs, separated by commas.

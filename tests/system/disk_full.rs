@@ -62,9 +62,13 @@ fn full_disks_refuse_writes_with_a_clear_error_and_lose_none() {
     cluster.operate("voter1", ["kv", "put", "operator/key", "kept"]).unwrap();
     let mut run = Run::begin(cluster, MIX, &["voter1"], seed);
     let voters = run.cluster.names_of(true);
-    // After the leader's disk is full no voter accepts writes, so the other disks fill no further.
-    let leader = run.cluster.await_leader(None);
-    await_health(&run.cluster, &leader, "disk-full", FILL_MAX);
+    // A full leader hands over while a majority has room. After that no voter accepts writes.
+    let is_full = |name: &str| run.cluster.status(name).is_ok_and(|status| status["health"] == "disk-full");
+    let leader = eventually(FILL_MAX, "the leader and another voter are full", || {
+        let full: Vec<&String> = voters.iter().filter(|name| is_full(name.as_str())).collect();
+        let leader = run.cluster.await_leader(None);
+        (full.len() > 1 && full.contains(&&leader)).then_some(leader)
+    });
     assert_eq!(run.cluster.metric(&leader, "cinnabar_disk_full"), Some(1.0));
 
     for name in &voters {

@@ -20,6 +20,7 @@ use cinnabar_runtime::TlsFiles;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
 use cinnabar_runtime::descriptors;
 use cinnabar_runtime::mtls::metrics as tls;
+use cinnabar_runtime::usage;
 use cinnabar_terminator::TerminatorConfig;
 use cinnabar_terminator::config::LimitsConfig;
 use serde::Serialize;
@@ -76,6 +77,8 @@ fn metrics() -> BTreeMap<&'static str, Vec<&'static str>> {
     }
     all.insert(tls::HANDSHAKES, [&["result"], tls::RESULTS].concat());
     all.insert(tls::RELOADS, vec!["result", "loaded", "unchanged", "refused"]);
+    all.insert(usage::BUILD, vec!["version"]);
+    all.extend([usage::START, usage::MEMORY, usage::PROCESSOR].map(|name| (name, Vec::new())));
     let of_every_process = [descriptors::OPEN, descriptors::MAX, cinnabar_runtime::telemetry::DROPPED];
     let of_tls = [tls::CONNECTIONS_OPEN, tls::ACCEPT_ERRORS, tls::CERTIFICATE_END, tls::CA_END];
     for name in of_tls.into_iter().chain(of_every_process) {

@@ -16,7 +16,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cinnabar_runtime::process::{config, failed};
-use cinnabar_runtime::{Allocator, Env, LogFormat, ProcessError, Shutdown, cli, memory, telemetry};
+use cinnabar_runtime::{
+    Admin, Allocator, Env, Health, LogFormat, ProcessError, Shutdown, cli, health, memory, telemetry,
+};
 
 use crate::keys::Keys;
 use crate::server::TlsPaths;
@@ -31,6 +33,9 @@ struct Keyserver {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:2407")]
     listen: SocketAddr,
+    /// Loopback address of /livez, /readyz and /metrics.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    admin_listen: Option<SocketAddr>,
     /// PEM chain of this server, for the name or address under which it is registered.
     #[arg(long, value_name = "FILE")]
     certificate: PathBuf,
@@ -67,7 +72,8 @@ fn main() -> ExitCode {
 }
 
 async fn serve(command: Keyserver) -> Result<(), ProcessError> {
-    let Keyserver { listen, certificate, key_file, client_ca, keys, pkcs11, token_label, pin_file, log } = command;
+    let Keyserver { listen, admin_listen, certificate, key_file, client_ca, keys, pkcs11, token_label, pin_file, log } =
+        command;
     let tls = TlsPaths { certificate, key: key_file, client_ca }.load()?;
     let keys = match (keys, pkcs11, token_label, pin_file) {
         (Some(directory), ..) => Keys::of_directory(&directory)?,
@@ -77,6 +83,11 @@ async fn serve(command: Keyserver) -> Result<(), ProcessError> {
     telemetry::init_log(LogFormat::default(), &log).map_err(|error| config(format!("--log: {error}")))?;
     let shutdown = Shutdown::from_signals().map_err(failed)?;
     let listener = Env::system().net.listen(listen).map_err(|error| config(format!("--listen {listen}: {error}")))?;
+    if let Some(address) = admin_listen {
+        let pages =
+            health::router(Health::new(shutdown.clone()), telemetry::install_metrics(&shutdown).map_err(failed)?);
+        tokio::spawn(Admin::bind(address, &*Env::system().net).map_err(config)?.serve(pages));
+    }
     server::serve(listener, tls, keys, shutdown.clone()).await;
     let _ = shutdown.drain().await;
     Ok(())

@@ -3326,6 +3326,19 @@ pub mod namespaces_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRecordRequest {
+    /// The stored key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRecordResponse {
+    #[prost(uint64, tag = "1")]
+    pub mod_index: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3516,6 +3529,32 @@ pub mod replication_client {
                 .insert(GrpcMethod::new("cinnabar.kv.v1.Replication", "Snapshot"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Returns one record as it is stored, for a node whose own copy is damaged. The caller verifies it with its own
+        /// digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        pub async fn read_record(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadRecordRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadRecordResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cinnabar.kv.v1.Replication/ReadRecord",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cinnabar.kv.v1.Replication", "ReadRecord"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the signed history of the store that this node follows, also to callers that follow another one.
         pub async fn history(
             &mut self,
@@ -3582,6 +3621,15 @@ pub mod replication_server {
             &self,
             request: tonic::Request<super::SnapshotRequest>,
         ) -> std::result::Result<tonic::Response<Self::SnapshotStream>, tonic::Status>;
+        /// Returns one record as it is stored, for a node whose own copy is damaged. The caller verifies it with its own
+        /// digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        async fn read_record(
+            &self,
+            request: tonic::Request<super::ReadRecordRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadRecordResponse>,
+            tonic::Status,
+        >;
         /// Returns the signed history of the store that this node follows, also to callers that follow another one.
         async fn history(
             &self,
@@ -3752,6 +3800,51 @@ pub mod replication_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cinnabar.kv.v1.Replication/ReadRecord" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadRecordSvc<T: Replication>(pub Arc<T>);
+                    impl<
+                        T: Replication,
+                    > tonic::server::UnaryService<super::ReadRecordRequest>
+                    for ReadRecordSvc<T> {
+                        type Response = super::ReadRecordResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadRecordRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Replication>::read_record(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadRecordSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

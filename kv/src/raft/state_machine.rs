@@ -9,6 +9,7 @@ mod testing;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cinnabar_kv_api::limits::FRAME_BYTES_TARGET;
 use cinnabar_runtime::fs;
@@ -25,7 +26,11 @@ use crate::limits::RANGE_ENTRIES_MAX;
 use crate::local::Local;
 use crate::log::{Log, LogEntry, LogPoint};
 use crate::milestones::Milestones;
-use crate::state::Point;
+use crate::state::{Outcome, Point};
+use crate::store::StoreError;
+
+/// Pause before entries that need a damaged record are applied again.
+const REPAIR_PAUSE: Duration = Duration::from_secs(1);
 
 /// Data of a snapshot inside this process.
 #[derive(Debug, Clone)]
@@ -134,6 +139,30 @@ impl StateMachine {
         })
     }
 
+    /// Applies entries. If they need a damaged record, waits for its repair: an exit would not help, and this voter
+    /// still votes and stores the log. Its reads are marked stale until then.
+    async fn apply_range(&self, range: &[LogEntry]) -> Result<Vec<Outcome>, StoreError> {
+        let mut has_waited = false;
+        loop {
+            match self.local.apply(range) {
+                Err(error) if !matches!(error, StoreError::Newer { .. }) && !self.local.state().failed() => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        tracing::error!(%error, "this voter applies no entries until a record is repaired");
+                    }
+                    self.local.set_stale(true);
+                    self.local.rewind()?;
+                }
+                result => {
+                    if has_waited {
+                        self.local.set_stale(false);
+                    }
+                    return result;
+                }
+            }
+            tokio::time::sleep(REPAIR_PAUSE).await;
+        }
+    }
+
     /// Adds the chain heads to log entries: committed entries are in the log, mostly in its cache.
     fn chained(&self, entries: &[openraft::alias::EntryOf<Types>]) -> io::Result<Vec<LogEntry>> {
         #[cfg(test)]
@@ -184,7 +213,7 @@ impl RaftStateMachine<Types> for StateMachine {
             // A frame ends where a range ends, so a range must fit into a frame.
             for range in ranges_of(&chained, FRAME_BYTES_TARGET / 2) {
                 let bytes: usize = range.iter().map(|entry| entry.payload.len()).sum();
-                let outcomes = self.local.apply(range).map_err(io::Error::other)?;
+                let outcomes = self.apply_range(range).await.map_err(io::Error::other)?;
                 let point = self.local.point();
                 let hash = point.state_hash.to_bytes();
                 self.milestones.push(point.applied.index, bytes as u64, hash)?;

@@ -27,6 +27,7 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.kv.v1.Writes/Stream", WRITERS, false),
     rule("/cinnabar.kv.v1.Replication/Tail", TAILERS, false),
     rule("/cinnabar.kv.v1.Replication/Snapshot", &[Role::Voter, Role::Replica, Role::Edge, Role::Operator], false),
+    rule("/cinnabar.kv.v1.Replication/ReadRecord", &[Role::Voter, Role::Replica, Role::Edge], false),
     rule("/cinnabar.kv.v1.Replication/History", READERS, false),
     rule("/cinnabar.kv.v1.Cluster/Init", &[Role::Operator], false),
     rule("/cinnabar.kv.v1.Cluster/Assign", VOTERS, false),

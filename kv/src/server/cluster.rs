@@ -29,6 +29,9 @@ use crate::state::Outcome;
 /// Longest wait for a new leader after a transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(5);
 
+/// Seconds for which a joining voter waits for this leader's repair of damaged records.
+const REPAIR_WAIT_S: u32 = 10;
+
 /// Allowed numbers of initial voters: an even number tolerates no additional failure.
 const FIRST_VOTERS: [usize; 3] = [1, 3, 5];
 /// Highest id of the first voters. They are numbered; the ids of all others are log indexes.
@@ -91,7 +94,7 @@ impl ClusterService {
         match voter.members().into_iter().find(|(_, (node, _))| node.address == address) {
             Some((_, (_, true))) => return Err(Status::already_exists(format!("{address} is a voter already"))),
             Some((node_id, (node, false))) => {
-                voter.add_learner(node_id, node).await?;
+                self.catch_up(voter, node_id, node).await?;
                 return Ok(node_id);
             }
             None => {}
@@ -100,8 +103,29 @@ impl ClusterService {
         let node_id = self.allocate(voter).await?;
         let assignment = Assignment { cluster: self.node.cluster().clone(), store_id, node_id };
         let name = self.assign_to(address, &assignment).await?;
-        voter.add_learner(node_id, raft::Node { name, address: address.to_owned() }).await?;
+        self.catch_up(voter, node_id, raft::Node { name, address: address.to_owned() }).await?;
         Ok(node_id)
+    }
+
+    /// Adds a learner and waits until it has caught up, unless damage keeps this node from making its snapshot.
+    async fn catch_up(&self, voter: &Voter, id: NodeId, node: raft::Node) -> Result<(), Status> {
+        let local = &self.node.core().ok_or_else(unassigned)?.local;
+        let unrepaired = async {
+            let mut seconds = 0;
+            while seconds < REPAIR_WAIT_S {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                seconds = if local.state().damage().count() > 0 { seconds + 1 } else { 0 };
+            }
+        };
+        tokio::select! {
+            biased;
+            added = voter.add_learner(id, node) => added.map_err(Status::from),
+            () = unrepaired => Err(Status::failed_precondition(format!(
+                "node {id} stays a learner: the leader {} has damaged records, and makes no snapshot before their \
+                 repair; repeat this command when its health is ok, or after `cinnabar cluster transfer-leader`",
+                self.node.name()
+            ))),
+        }
     }
 
     /// Allocates an id that no node has had. The first entries of a log have the same indexes as the first voters' ids.

@@ -28,7 +28,7 @@ use crate::namespaces::{Access, At, Found, PageRequest, View, ViewError};
 use crate::node::{Core, Node};
 use crate::raft::{RaftProblem, Voter};
 use crate::state::scan::ScanError;
-use crate::state::{Outcome, Record, Rejection};
+use crate::state::{Outcome, Record, Rejection, State};
 use crate::watch::Watch;
 
 const TOKEN_FORMAT: u8 = 2;
@@ -254,7 +254,8 @@ impl Kv for KvService {
             let PageRequest { prefix, after, records_max, bytes_max, .. } = &wanted;
             // Records before this page are not requested again, even if the answer is lost.
             read.state.scan_passed(scan, after);
-            let core = || read.state.scan_page(scan, now, prefix, after, *records_max, *bytes_max);
+            let page_of = if wanted.keys_only { State::scan_keys } else { State::scan_page };
+            let core = || page_of(&read.state, scan, now, prefix, after, *records_max, *bytes_max);
             let page = read.page(&access, &wanted, core);
             if !matches!(&page, Ok(page) if page.next.is_some()) {
                 read.state.close_scan(scan);
@@ -381,7 +382,7 @@ pub fn describe(node: &Arc<Node>) -> proto::StatusResponse {
 }
 
 fn health(node: &Node, core: &Core, behind_ms: u64) -> &'static str {
-    if core.local.is_wrong() {
+    if core.local.is_wrong() || core.local.state().damage().count() > 0 {
         "damaged"
     } else if core.local.check_serving().is_err() {
         "no-state"

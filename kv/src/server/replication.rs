@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_kv_api::proto::replication_server::Replication;
 use cinnabar_kv_api::proto::{
-    HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
+    HistoryRequest, HistoryResponse, ReadRecordRequest, ReadRecordResponse, SnapshotChunk, SnapshotRequest,
+    TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{ChainHead, StoreId, history};
 use cinnabar_runtime::Caller;
@@ -15,6 +16,8 @@ use tonic::{Request, Response, Status};
 use super::access::caller;
 use super::unassigned;
 use crate::feed::{Downstream, FeedError};
+use crate::limits::STORED_KEY_BYTES_MAX;
+use crate::local::ReadError;
 use crate::node::{Core, Node};
 
 /// gRPC service for tails and snapshots.
@@ -112,6 +115,17 @@ impl Replication for ReplicationService {
             Ok(serving.next_chunk()?.map(|chunk| (chunk, serving)))
         });
         Ok(Response::new(Box::pin(chunks)))
+    }
+
+    async fn read_record(&self, request: Request<ReadRecordRequest>) -> Result<Response<ReadRecordResponse>, Status> {
+        let core = self.node.core().ok_or_else(unassigned)?;
+        let key = request.into_inner().key;
+        if key.len() > STORED_KEY_BYTES_MAX {
+            return Err(Status::invalid_argument(format!("key: {} bytes, at most {STORED_KEY_BYTES_MAX}", key.len())));
+        }
+        let read = core.local.state().get(&key).map_err(ReadError::Store)?;
+        let record = read.record.ok_or_else(|| Status::not_found("this node has no record with that key"))?;
+        Ok(Response::new(ReadRecordResponse { mod_index: record.mod_index, value: record.value }))
     }
 
     async fn history(&self, _: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {

@@ -152,7 +152,7 @@ impl Source for LocalSource {
         let page = loop {
             let now_ms = self.clock.unix_ms();
             let scan = state.open_scan(now_ms)?;
-            let page = state.scan_page(scan, now_ms, prefix, &after, keys_max, SCAN_BYTES_MAX);
+            let page = state.scan_keys(scan, now_ms, prefix, &after, keys_max, SCAN_BYTES_MAX);
             state.close_scan(scan);
             tries -= 1;
             match page {

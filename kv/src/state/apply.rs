@@ -358,7 +358,7 @@ impl StateWriter {
         let mut cached = Vec::with_capacity(staged.touched.len());
         state.wait_for_dumps();
         let mut scans = state.scans.lock();
-        scans.remember(state, index, staged.touched.keys())?;
+        scans.remember(state, index, staged.touched.keys());
         let commits = state.commits.lock();
         state.publishing.store(index, Ordering::Release);
         {
@@ -395,6 +395,17 @@ impl StateWriter {
         state.flusher.push(range, || state.has_room())?;
         self.staged = false;
         Ok(CommittedRange { outcomes: staged.outcomes, changes: staged.changes })
+    }
+
+    /// Forgets a range that could not be staged, so that it can be applied again.
+    ///
+    /// # Errors
+    /// Errors of the store; the process must then end.
+    pub fn rewind(&mut self) -> Result<(), StoreError> {
+        self.state.make_durable()?;
+        self.tip = Tip::load(&self.state.records, Meta::load(&**self.state.engine())?)?;
+        self.staged = false;
+        Ok(())
     }
 
     /// Opens a scan of everything at the tip, and returns it with the sessions there: the start of a snapshot.

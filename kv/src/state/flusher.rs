@@ -4,7 +4,8 @@
 //! the cache, and writes the point and the clients' sessions again, so few large batches cost less than many small
 //! ones. Ranges that wait are readable from memory. If a caller waits for the engine, nothing is collected.
 //!
-//! Between batches it cleans the value files: a step when nothing else waits, and more after a large batch.
+//! Between batches it repairs records, and cleans the value files: a step when nothing else waits, and more after a
+//! large batch.
 //!
 //! Invariant: a batch consists of whole ranges with the point after the last of them, so that the engine always holds
 //! one applied state. An error ends the flusher permanently: what it could not write is still in the log, and the
@@ -75,6 +76,8 @@ impl Load {
 #[derive(Debug, Default)]
 struct Queue {
     ranges: VecDeque<Range>,
+    /// Copies of damaged records; removed when they are stored or refused.
+    repairs: BTreeMap<Bytes, Record>,
     /// Size of the ranges.
     load: Load,
     /// Number of callers that wait for the engine: if there are any, nothing is collected.
@@ -141,6 +144,14 @@ impl Flusher {
             self.shared.more.notify_one();
         }
         self.wait(&mut queue, |queue| !has_room() && (queue.busy || !queue.ranges.is_empty()));
+        if self.failed() { Err(failed()) } else { Ok(()) }
+    }
+
+    /// Queues copies of damaged records, and waits until they are stored or refused.
+    pub(super) fn repair(&self, copies: BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
+        let mut queue = self.shared.queue.lock();
+        queue.repairs.extend(copies);
+        self.wait(&mut queue, |queue| !queue.repairs.is_empty());
         if self.failed() { Err(failed()) } else { Ok(()) }
     }
 
@@ -211,7 +222,7 @@ impl Queue {
 impl Shared {
     /// Waits for ranges, unless there is other work; and after the first range for some more.
     fn gather(&self, queue: &mut MutexGuard<'_, Queue>, has_work: bool) {
-        while queue.ranges.is_empty() && !queue.stop && !has_work {
+        while queue.ranges.is_empty() && queue.repairs.is_empty() && !queue.stop && !has_work {
             self.more.wait(queue);
         }
         let gather = Duration::from_millis(GATHER_MS);
@@ -245,10 +256,11 @@ impl Shared {
     /// files to clean.
     fn turn(&self, writer: &mut RecordWriter, pending: &RwLock<Pending>, may_clean: &mut bool, wait: bool) -> Turn {
         let Some(taken) = self.next(wait, *may_clean) else { return Turn::Ended };
-        if taken.is_empty() && !*may_clean {
+        let repairs = self.queue.lock().repairs.clone();
+        if taken.is_empty() && repairs.is_empty() && !*may_clean {
             return Turn::Idle;
         }
-        match self.work(writer, pending, taken) {
+        match self.repair(writer, &repairs).and_then(|()| self.work(writer, pending, taken)) {
             Ok(cleaned) => {
                 *may_clean = cleaned;
                 Turn::Done
@@ -260,6 +272,15 @@ impl Shared {
                 Turn::Ended
             }
         }
+    }
+
+    fn repair(&self, writer: &mut RecordWriter, repairs: &BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
+        if !repairs.is_empty() {
+            writer.repair(repairs)?;
+            self.queue.lock().repairs.retain(|key, _| !repairs.contains_key(key));
+            self.less.notify_all();
+        }
+        Ok(())
     }
 
     /// Returns whether there may be more to clean.

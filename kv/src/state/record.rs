@@ -3,19 +3,22 @@
 //! Head, under `space | key`: `mod index u64 | value length u32 | digest 32`, then the value itself or, for one in a
 //! value file, `file u32 | offset u32 | crc32c u32` over the engine's key and all before. The digest covers key, index
 //! and value: the state hash adds it up, and every read checks it. The checksum lets a write trust the head of the
-//! record that it replaces without reading the value.
+//! record that it replaces without reading the value. Either also finds the position of a single flipped bit in the
+//! engine, so that the head can still be used.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 
+use super::damage::Damage;
 use super::hash::{Digest, Space, digest};
 use super::values::{Item, Location, ValueFiles, item_bytes};
 use crate::limits::INLINE_BYTES_MAX;
 use crate::store::{Engine, StoreError};
 
 const HEAD_BYTES: usize = 44;
+const DIGEST_OFFSET: usize = 12;
 const LOCATION_BYTES: usize = 12;
 
 const _: () = assert!(LOCATION_BYTES <= INLINE_BYTES_MAX);
@@ -95,7 +98,7 @@ impl Head {
         let (head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("too short"))?;
         let mod_index = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
         let length = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
-        let head = Self { mod_index, length, digest: head[12..].try_into().expect("thirty-two bytes") };
+        let head = Self { mod_index, length, digest: head[DIGEST_OFFSET..].try_into().expect("thirty-two bytes") };
         if rest.len() == head.length {
             return Ok((head, Body::Inline(rest)));
         }
@@ -115,6 +118,27 @@ impl Head {
     }
 }
 
+/// The head in an engine's bytes, and the location of its value unless that is inline.
+fn checked(space: Space, key: &[u8], bytes: &[u8]) -> Result<(Head, Option<Location>), StoreError> {
+    match Head::parse(&head_key(space, key), bytes)? {
+        (head, Body::InFile(at)) => Ok((head, Some(at))),
+        (head, Body::Inline(value)) if head.matches(Item { space, key, value }) => Ok((head, None)),
+        _ => Err(damaged("digest mismatch")),
+    }
+}
+
+/// An engine's bytes before a single bit flipped, if that is the damage.
+fn unflipped(space: Space, key: &[u8], bytes: &[u8]) -> Option<Vec<u8>> {
+    if bytes.len() > HEAD_BYTES + INLINE_BYTES_MAX {
+        return None;
+    }
+    (0..bytes.len() * 8).find_map(|bit| {
+        let mut candidate = bytes.to_vec();
+        candidate[bit / 8] ^= 1 << (bit % 8);
+        checked(space, key, &candidate).is_ok().then_some(candidate)
+    })
+}
+
 /// The stored records. An engine without a directory has no value files, and stores every value itself.
 #[derive(Debug, Clone)]
 pub struct Records {
@@ -122,6 +146,8 @@ pub struct Records {
     pub engine: Arc<dyn Engine>,
     /// The value files.
     pub files: Option<Arc<ValueFiles>>,
+    /// The records that could not be read.
+    pub damage: Arc<Damage>,
 }
 
 impl Records {
@@ -131,7 +157,11 @@ impl Records {
     /// # Errors
     /// Errors of the engine or the files, or [`StoreError::Damaged`] if the stored bytes are damaged.
     pub fn read(&self, space: Space, key: &[u8]) -> Result<Option<(Head, Record)>, StoreError> {
-        self.complete(space, key, self.engine.get(&head_key(space, key))?)
+        self.complete(space, key, self.stored(space, key)?)
+    }
+
+    fn stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.engine.get(&head_key(space, key)).inspect_err(|error| self.damage.report(space, key, error))
     }
 
     /// As [`Records::read`], with the bytes that the engine had for the key a moment ago.
@@ -139,6 +169,15 @@ impl Records {
     /// # Errors
     /// As [`Records::read`].
     pub fn complete(
+        &self,
+        space: Space,
+        key: &[u8],
+        stored: Option<Bytes>,
+    ) -> Result<Option<(Head, Record)>, StoreError> {
+        self.with_value(space, key, stored).inspect_err(|error| self.damage.report(space, key, error))
+    }
+
+    fn with_value(
         &self,
         space: Space,
         key: &[u8],
@@ -178,12 +217,33 @@ impl Records {
     /// # Errors
     /// As [`Records::read`].
     pub fn head(&self, space: Space, key: &[u8]) -> Result<Option<Head>, StoreError> {
-        let head_key = head_key(space, key);
-        let Some(bytes) = self.engine.get(&head_key)? else { return Ok(None) };
-        match Head::parse(&head_key, &bytes)? {
-            (head, Body::Inline(value)) if !head.matches(Item { space, key, value }) => Err(damaged("digest mismatch")),
-            (head, _) => Ok(Some(head)),
-        }
+        let Some(bytes) = self.stored(space, key)? else { return Ok(None) };
+        Ok(Some(self.head_in(space, key, &bytes)?.0))
+    }
+
+    /// The checked head in these bytes of the engine, and the location of its value unless that is inline. A single
+    /// flipped bit is reported, and corrected in the result.
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`] for any other damage.
+    pub fn head_in(&self, space: Space, key: &[u8], bytes: &[u8]) -> Result<(Head, Option<Location>), StoreError> {
+        checked(space, key, bytes).or_else(|error| {
+            self.damage.report(space, key, &error);
+            checked(space, key, &unflipped(space, key, bytes).ok_or(error)?)
+        })
+    }
+
+    /// A damaged record as it was written, if a single bit in the engine has flipped.
+    pub fn corrected(&self, key: &[u8]) -> Option<Record> {
+        let bytes = unflipped(Space::Record, key, &self.stored(Space::Record, key).ok()??)?;
+        Some(self.with_value(Space::Record, key, Some(bytes.into())).ok()??.1)
+    }
+
+    /// Does the engine have this digest for the key? The rest of the head may be damaged.
+    pub fn has_digest(&self, key: &[u8], digest: &Digest) -> bool {
+        let Ok(Some(bytes)) = self.stored(Space::Record, key) else { return false };
+        bytes.get(DIGEST_OFFSET..HEAD_BYTES) == Some(&digest[..])
+            || self.head_in(Space::Record, key, &bytes).is_ok_and(|(head, _)| head.digest == *digest)
     }
 
     /// Returns once every committed batch is on disk; removes the value files that are no longer needed then.

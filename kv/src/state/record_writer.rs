@@ -2,19 +2,21 @@
 //! moved while its record is replaced.
 //!
 //! Cleaning: if the files waste too much, the one with the smallest live share is read in steps. Each value that its
-//! record still refers to is appended again, and the record's head gets the new location.
+//! record still refers to is appended again, and the record's head gets the new location. If damage keeps
+//! that from reaching all live values, they are found through the heads in the engine instead.
 //! Invariant: every batch contains the live bytes of each file as they are after that batch.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cinnabar_runtime::fs;
 
-use super::hash::{Digest, Space};
+use super::hash::{Digest, Space, digest};
 use super::meta::{META_KEY, Meta};
 use super::record::{Body, Head, Record, Records, head_key};
 use super::values::{Appender, Item, Location, ValueFiles, item_bytes};
-use crate::limits::{BATCH_RECORDS, CLEAN_STEP_BYTES, CLEANING_RESERVE_BYTES, INLINE_BYTES_MAX};
+use crate::limits::{BATCH_RECORDS, CHECKED_KEYS, CLEAN_STEP_BYTES, CLEANING_RESERVE_BYTES, INLINE_BYTES_MAX};
 use crate::store::{Batch, Engine, StoreError};
 
 /// A live value that was appended again, and whose head is not changed yet.
@@ -35,7 +37,9 @@ pub struct RecordWriter {
     batch: Batch,
     /// The next item of the file that is being cleaned.
     cleaning: Option<Location>,
-    /// Files that cannot be cleaned.
+    /// The damaged file whose values are being moved, and the next key of the engine to examine for it.
+    salvaging: Option<(u32, Vec<u8>)>,
+    /// Damaged files. Each is removed when its last damaged record is repaired or replaced.
     damaged: BTreeSet<u32>,
 }
 
@@ -48,8 +52,16 @@ impl RecordWriter {
         let meta = Meta::load(&*engine)?;
         let files = engine.dir().map(|dir| ValueFiles::open(dir, &meta.files).map(Arc::new)).transpose()?;
         let appender = files.clone().map(|files| Appender::new(files, meta.files.clone()));
-        let records = Records { engine, files };
-        Ok(Self { records, appender, meta, batch: Batch::new(), cleaning: None, damaged: BTreeSet::new() })
+        let records = Records { engine, files, damage: Arc::default() };
+        Ok(Self {
+            records,
+            appender,
+            meta,
+            batch: Batch::new(),
+            cleaning: None,
+            salvaging: None,
+            damaged: BTreeSet::new(),
+        })
     }
 
     /// The records, for readers.
@@ -78,7 +90,8 @@ impl RecordWriter {
         if old_length > INLINE_BYTES_MAX
             && let Some(appender) = &mut self.appender
             && let Some(old) = self.records.engine.get(&head_key)?
-            && let (head, Body::InFile(at)) = Head::parse(&head_key, &old)?
+            // Without a usable head, the old value counts as live from now on: that only wastes space.
+            && let Ok((head, Some(at))) = self.records.head_in(space, key, &old)
         {
             appender.release(at, item_bytes(key, head.length))?;
         }
@@ -109,6 +122,26 @@ impl RecordWriter {
         self.commit_keeping(u32::MAX)
     }
 
+    /// Stores those of these copies whose digest the engine has for their key, and clears their reports.
+    ///
+    /// # Errors
+    /// As [`Self::commit`].
+    pub fn repair(&mut self, copies: &BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
+        let mut repaired = Vec::new();
+        for (key, copy) in copies {
+            let of_copy = digest(Space::Record, key, copy.mod_index, &copy.value);
+            if self.records.has_digest(key, &of_copy) {
+                self.write(Space::Record, key, Some((copy, of_copy)), copy.value.len())?;
+                repaired.push(key);
+            }
+        }
+        if !repaired.is_empty() {
+            self.commit_keeping(u32::MAX)?;
+        }
+        repaired.into_iter().for_each(|key| self.records.damage.note_repaired(key));
+        Ok(())
+    }
+
     /// Commits the changes without a description, for an engine that is not used before the next [`Self::commit`].
     ///
     /// # Errors
@@ -135,16 +168,25 @@ impl RecordWriter {
         let begin =
             || Some(Location { file: appender.most_wasteful(|file| !self.damaged.contains(&file))?, offset: 0 });
         let at = self.cleaning.filter(|at| appender.usage(at.file).is_some()).or_else(begin)?;
-        let needed = u64::from(appender.usage(at.file)?.live) + CLEANING_RESERVE_BYTES;
+        self.has_room_for(at.file).then_some(at)
+    }
+
+    /// Has the disk room for the live values of this file?
+    fn has_room_for(&self, file: u32) -> bool {
+        let usage = self.appender.as_ref().and_then(|appender| appender.usage(file)).unwrap_or_default();
+        let needed = u64::from(usage.live) + CLEANING_RESERVE_BYTES;
         // An error: the state was replaced, and its directory removed.
-        fs::free_bytes(self.records.engine.dir()?).is_ok_and(|free| free >= needed).then_some(at)
+        self.records.engine.dir().is_some_and(|dir| fs::free_bytes(dir).is_ok_and(|free| free >= needed))
     }
 
     /// Cleans up to [`CLEAN_STEP_BYTES`] of one file; returns whether there was anything to do.
     ///
     /// # Errors
-    /// As [`Self::commit`]. A damaged file is no error: it stays, and reads report its damaged values.
+    /// As [`Self::commit`]. A damaged file is no error: its intact values are moved, and the others reported.
     pub fn clean(&mut self) -> Result<bool, StoreError> {
+        if let Some((file, from)) = self.salvaging.clone() {
+            return if self.has_room_for(file) { self.salvage(file, &from).map(|()| true) } else { Ok(false) };
+        }
         let Some(from) = self.to_clean() else { return Ok(false) };
         let (moved, next) = self.copy_live(from)?;
         for part in moved.chunks(BATCH_RECORDS) {
@@ -169,11 +211,30 @@ impl RecordWriter {
             Some(usage) if next != from && next.offset < usage.bytes => self.cleaning = Some(next),
             Some(_) => {
                 let path = appender.files().path(from.file);
-                tracing::error!(path = %path.display(), "a value file is damaged and cannot be cleaned");
+                tracing::error!(path = %path.display(), "a value file is damaged: moving its intact values");
+                self.salvaging = Some((from.file, Vec::new()));
                 self.damaged.insert(from.file);
             }
         }
         Ok(true)
+    }
+
+    /// Moves the values of some records, from the engine's key `from` on, out of a damaged file.
+    fn salvage(&mut self, file: u32, from: &[u8]) -> Result<(), StoreError> {
+        // The scrub reports a page of the engine that cannot be read.
+        let page = self.records.engine.range(b"", from, CHECKED_KEYS).unwrap_or_default();
+        self.salvaging = page.last().map(|(last, _)| (file, [&last[..], &[0][..]].concat()));
+        for (stored_key, stored) in &page {
+            if let Some((first, key)) = stored_key.split_first()
+                && let Some(space) = [Space::Record, Space::Session].into_iter().find(|space| *space as u8 == *first)
+                && let Ok((_, Some(at))) = self.records.head_in(space, key, stored)
+                && at.file == file
+                && let Ok(Some((head, record))) = self.records.complete(space, key, Some(stored.clone()))
+            {
+                self.write(space, key, Some((&record, head.digest)), head.length)?;
+            }
+        }
+        if self.batch.is_empty() { Ok(()) } else { self.commit_keeping(u32::MAX) }
     }
 
     /// Appends the live values of one step again; returns them, and the location after the last complete item.

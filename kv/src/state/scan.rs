@@ -106,15 +106,10 @@ fn undo_size(key: &Bytes, slot: &Option<Record>) -> usize {
 }
 
 impl Scans {
-    /// Saves the records that entry range `index` is about to overwrite.
-    pub(super) fn remember<'a>(
-        &mut self,
-        state: &State,
-        index: u64,
-        keys: impl Iterator<Item = &'a Bytes>,
-    ) -> Result<(), StoreError> {
+    /// Saves the records that entry range `index` is about to overwrite. Scans that need a damaged one are ended.
+    pub(super) fn remember<'a>(&mut self, state: &State, index: u64, keys: impl Iterator<Item = &'a Bytes>) {
         if self.open.is_empty() {
-            return Ok(());
+            return;
         }
         for key in keys.filter(|key| self.open.values().any(|open| open.needs(key))).collect::<Vec<_>>() {
             // One entry can delete a gibibyte of a namespace's values.
@@ -123,7 +118,12 @@ impl Scans {
                 self.prune();
                 break;
             }
-            let old = state.load(key)?.map(|cached| cached.record);
+            let Ok(old) = state.load(key) else {
+                self.open.retain(|_, open| !open.needs(key));
+                self.prune();
+                continue;
+            };
+            let old = old.map(|cached| cached.record);
             self.undo_bytes += undo_size(key, &old);
             self.undo.entry(key.clone()).or_default().push((index, old));
         }
@@ -134,7 +134,6 @@ impl Scans {
         {
             self.close(id);
         }
-        Ok(())
     }
 
     /// Number of saved records, and their bytes.
@@ -185,6 +184,13 @@ impl Scans {
         self.open.insert(self.next, Open { at, passed: Bytes::new(), used_ms: now_ms, reader, caller });
         Ok(self.next)
     }
+}
+
+/// The parts of the records that a page contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Keys,
+    Values,
 }
 
 /// Records of a part of a page, and the last key examined unless there are no more.
@@ -269,6 +275,34 @@ impl State {
         records_max: usize,
         bytes_max: usize,
     ) -> Result<Page, ScanError> {
+        self.page(id, now_ms, prefix, after, (records_max, bytes_max), Content::Values)
+    }
+
+    /// As [`State::scan_page`], but reads no value file: the values in the page are empty.
+    ///
+    /// # Errors
+    /// As [`State::scan_page`].
+    pub fn scan_keys(
+        &self,
+        id: ScanId,
+        now_ms: u64,
+        prefix: &[u8],
+        after: &Bytes,
+        records_max: usize,
+        bytes_max: usize,
+    ) -> Result<Page, ScanError> {
+        self.page(id, now_ms, prefix, after, (records_max, bytes_max), Content::Keys)
+    }
+
+    fn page(
+        &self,
+        id: ScanId,
+        now_ms: u64,
+        prefix: &[u8],
+        after: &Bytes,
+        (records_max, bytes_max): (usize, usize),
+        content: Content,
+    ) -> Result<Page, ScanError> {
         let mut page = Page::default();
         let mut after = after.clone();
         let mut bytes = 0;
@@ -285,7 +319,7 @@ impl State {
             open.used_ms = now_ms;
             page.at_index = open.at;
             let is_dump = open.is_dump();
-            let (records, last) = self.part(&scans, page.at_index, prefix, &after, is_dump)?;
+            let (records, last) = self.part(&scans, page.at_index, prefix, &after, is_dump, content)?;
             page.done = last.is_none();
             for (key, record) in records {
                 let size = key.len() + record.value.len();
@@ -325,6 +359,7 @@ impl State {
         prefix: &[u8],
         after: &Bytes,
         is_dump: bool,
+        content: Content,
     ) -> Result<PageChunk, ScanError> {
         // Locked so that no record moves to the engine after its position there was searched.
         let pending = self.pending.read();
@@ -351,8 +386,9 @@ impl State {
         keys.retain(|key| !is_hidden(key));
         let mut records = Vec::with_capacity(keys.len());
         for key in keys.into_iter().take_while(|key| last.as_ref().is_none_or(|last| key <= last)) {
-            if let Some(record) = self.at(scans, &pending, at, &key, heads.get(&key))? {
-                records.push((key, record));
+            if let Some(record) = self.at(scans, &pending, at, &key, heads.get(&key), content)? {
+                let value = if content == Content::Values { record.value } else { Bytes::new() };
+                records.push((key, Record { mod_index: record.mod_index, value }));
             }
         }
         Ok((records, last))
@@ -410,6 +446,7 @@ impl State {
         at: u64,
         key: &Bytes,
         head: Option<&Bytes>,
+        content: Content,
     ) -> Result<Option<Record>, StoreError> {
         let undone = scans.undo.get(key).and_then(|olds| olds.iter().find(|(replaced, _)| *replaced > at));
         if let Some((_, old)) = undone {
@@ -417,6 +454,10 @@ impl State {
         }
         if let Some(waiting) = pending.records.get(key) {
             return Ok(waiting.slot.clone());
+        }
+        if let (Content::Keys, Some(stored)) = (content, head) {
+            let (head, _) = self.records.head_in(Space::Record, key, stored)?;
+            return Ok(Some(Record { mod_index: head.mod_index, value: Bytes::new() }));
         }
         Ok(self.records.complete(Space::Record, key, head.cloned())?.map(|(_, record)| record))
     }

@@ -67,6 +67,7 @@ fn the_table_matches_the_specified_permissions() {
             ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
+            ("/cinnabar.kv.v1.Replication", "ReadRecord") => (&[Voter, Replica, Edge], false),
             ("/cinnabar.kv.v1.Replication", "History") => {
                 (&[Voter, Replica, Edge, Authority, Operator, Service], false)
             }

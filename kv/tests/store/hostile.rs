@@ -1,4 +1,4 @@
-//! An upstream with a valid replica's certificate and any answers to a tail and a snapshot.
+//! An upstream with a valid replica's certificate and any answers to a tail and a snapshot. It forges every record.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use bytes::Bytes;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_server::{Replication, ReplicationServer};
 use cinnabar_kv_api::proto::{
-    HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
+    HistoryRequest, HistoryResponse, ReadRecordRequest, ReadRecordResponse, SnapshotChunk, SnapshotRequest,
+    TailRequest, TailResponse,
 };
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Role, Shutdown, Tls};
 use futures::{Stream, StreamExt, stream};
@@ -78,6 +79,10 @@ impl Replication for Script {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         (self.snapshot)(request.into_inner()).map(Response::new)
+    }
+
+    async fn read_record(&self, _: Request<ReadRecordRequest>) -> Result<Response<ReadRecordResponse>, Status> {
+        Ok(Response::new(ReadRecordResponse { mod_index: 4, value: vec![b'x'; 2_000].into() }))
     }
 
     async fn history(&self, _: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {

@@ -13,7 +13,8 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::replication_server::{Replication, ReplicationServer};
 use cinnabar_kv_api::proto::{
-    HistoryRequest, HistoryResponse, SnapshotChunk, SnapshotRequest, TailRequest, TailResponse,
+    HistoryRequest, HistoryResponse, ReadRecordRequest, ReadRecordResponse, SnapshotChunk, SnapshotRequest,
+    TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{Entry, Frame, VOTER_ROLES};
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Env, Tls, grpc};
@@ -119,6 +120,11 @@ impl Replication for Liar {
             Ok(chunk)
         });
         Ok(Response::new(Box::pin(forged)))
+    }
+
+    async fn read_record(&self, request: Request<ReadRecordRequest>) -> Result<Response<ReadRecordResponse>, Status> {
+        let honest = self.client().read_record(request.into_inner()).await?.into_inner();
+        Ok(Response::new(ReadRecordResponse { mod_index: honest.mod_index + 1, ..honest }))
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {

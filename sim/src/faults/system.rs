@@ -184,6 +184,7 @@ impl System {
             cache_bytes: Bytes(1 << 20),
             engine_cache_bytes: Bytes(1 << 20),
             log_keep_bytes: Bytes(self.keep_bytes),
+            scrub_bytes_per_second: Bytes(1024),
             raft: RaftConfig::default(),
         }
     }
@@ -208,6 +209,7 @@ impl System {
             cache_bytes: voter.cache_bytes,
             engine_cache_bytes: voter.engine_cache_bytes,
             log_keep_bytes: voter.log_keep_bytes,
+            scrub_bytes_per_second: voter.scrub_bytes_per_second,
             upstreams: member.upstreams.clone(),
             follow_store: None,
             in_memory: false,

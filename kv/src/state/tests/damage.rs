@@ -55,14 +55,14 @@ fn answers_right(engine: &Arc<dyn Engine>, records: &BTreeMap<Bytes, Record>, po
         Err(error) => panic!("{error}"),
     }
     assert!(!right || scanned == *records);
-    // A condition and the state hash depend on the overwritten record: both are right, or the writer stops.
+    // A condition and the state hash depend on the overwritten record: both are right, also after a flipped bit, or
+    // the writer stops.
     let conditions = records.iter().map(|(name, r)| Condition { key: key(name), mod_index: r.mod_index }).collect();
     let ops = records.keys().map(|name| put(name, "new")).collect();
     let entry = tape.clone().entry(command(&Command::Write(Write { conditions, ..write_of(2, ops) })));
     let (state, mut writer) = open(engine);
     match writer.apply_range(&[entry]) {
         Ok(range) => {
-            assert!(right, "damage that a read sees went into the hash");
             assert!(matches!(range.outcomes[0], Outcome::Written { .. }));
             let (_, _, sessions) = writer.open_dump().unwrap();
             assert_eq!(state.point().state_hash, recomputed(&contents(&state), &sessions));

@@ -188,26 +188,36 @@ fn a_damaged_file_serves_no_wrong_value_and_does_not_stop_cleaning() {
         bytes[at] ^= 0x40;
         fs::write(&first, bytes).unwrap();
         scene.clean();
-        assert!(first.exists() && files(dir.path()).len() < 50, "byte {at}");
+        scene.writer.records().make_durable().unwrap();
+        assert!(first.exists() == is_lost && files(dir.path()).len() < 50, "byte {at}");
+        assert_eq!(scene.writer.records().damage.count(), usize::from(is_lost), "byte {at}");
         if is_lost {
             assert!(scene.read(0).is_err_and(|error| error.is_damage()));
-            scene.commit([(0, Some(200))]);
+            let copies = BTreeMap::from([(Bytes::from_static(&[0; 4]), scene.model[&0].clone())]);
+            scene.writer.repair(&copies).unwrap();
+            scene.writer.records().make_durable().unwrap();
+            assert!(!first.exists() && scene.writer.records().damage.count() == 0);
         }
         scene.check();
     }
 }
 
 #[test]
-fn a_flipped_byte_of_a_head_is_found_without_reading_the_value() {
+fn a_flipped_bit_of_a_head_is_corrected_and_two_are_found_without_reading_the_value() {
     let dir = tempfile::tempdir().unwrap();
     let engine = sled(dir.path());
     let mut scene = Scene::open(engine.clone());
     scene.commit([(1, Some(500))]);
     let (key, head_key) = (1u32.to_be_bytes(), record::head_key(Space::Record, &1u32.to_be_bytes()));
     let whole = engine.get(&head_key).unwrap().unwrap();
+    let head = scene.writer.records().head(Space::Record, &key).unwrap();
     for at in 0..whole.len() {
         let mut flipped = whole.to_vec();
         flipped[at] ^= 1;
+        engine.commit(vec![(head_key.clone(), Some(flipped.clone()))]).unwrap();
+        assert_eq!(scene.writer.records().head(Space::Record, &key).unwrap(), head, "byte {at}");
+        assert_eq!(scene.writer.records().corrected(&key).as_ref(), scene.model.get(&1), "byte {at}");
+        flipped[at] ^= 2;
         engine.commit(vec![(head_key.clone(), Some(flipped))]).unwrap();
         assert!(scene.writer.records().head(Space::Record, &key).is_err_and(|error| error.is_damage()), "byte {at}");
     }

@@ -93,6 +93,7 @@ impl Edge {
             cache_bytes: Bytes(1 << 20),
             engine_cache_bytes: Bytes(1 << 20),
             log_keep_bytes: Bytes(config.keep_bytes),
+            scrub_bytes_per_second: Bytes(1024),
             upstreams: upstreams(config, host),
             follow_store: None,
             in_memory: false,
