@@ -5,39 +5,41 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use cinnabar_kv::local::Local;
+use cinnabar_kv::state::scan::ScanError;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::{AddVoterRequest, ScanRequest, StatusRequest};
 use cinnabar_runtime::Role;
 
-use crate::fixture::{Pki, Storage, TestNode, TestReplica, soon, until, voter, write};
+use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, soon, until, voter, write};
+use crate::hostile::{Hostile, Script};
 use crate::joining::{led, voter_of};
 use crate::snapshots::purge;
 
 /// A value that is stored in a value file, and that no write puts into the cache.
-pub fn long(fill: u8) -> Bytes {
+fn long(fill: u8) -> Bytes {
     vec![fill; 2_000].into()
 }
 
 /// The first value file of a copy, with everything that is applied.
-pub fn value_file(local: &Local) -> PathBuf {
+fn value_file(local: &Local) -> PathBuf {
     local.make_durable().unwrap();
     local.state().engine().dir().unwrap().join("0000000001.values")
 }
 
 /// Flips one bit of the value that [`long`] made.
-pub fn flip(local: &Local, fill: u8) {
+fn flip(local: &Local, fill: u8) {
     let path = value_file(local);
     let at = std::fs::read(&path).unwrap().windows(100).position(|bytes| bytes == [fill; 100]).unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(&[fill ^ 1], at as u64 + 500).unwrap();
 }
 
-pub async fn health(pki: &Pki, node: &TestNode) -> String {
+async fn health(pki: &Pki, node: &TestNode) -> String {
     pki.kv(Role::Operator, &node.address).status(StatusRequest {}).await.unwrap().into_inner().health
 }
 
 /// Writes the records `a` and `b` at the first node, and waits until all have them.
-pub async fn fill(pki: &Pki, nodes: &[TestNode]) {
+async fn fill(pki: &Pki, nodes: &[TestNode]) {
     let client = pki.client(Role::Authority, &nodes[0].address);
     write(&client, "a", long(b'a')).await;
     let index = write(&client, "b", long(b'b')).await;
@@ -103,4 +105,84 @@ async fn a_leader_with_a_full_disk_hands_over() {
     nodes[0].node.set_disk_full(true);
     until("another voter leads", || nodes[1..].iter().any(|node| voter_of(node).leads())).await;
     write(&pki.client(Role::Authority, &nodes[1].address), "key", "value").await;
+}
+
+#[tokio::test]
+async fn leadership_stays_while_a_majority_of_the_disks_is_full() {
+    let pki = Pki::new();
+    let nodes = led(&pki).await;
+    let term = voter_of(&nodes[0]).metrics().current_term;
+    nodes[..2].iter().for_each(|node| node.node.set_disk_full(true));
+    // The leader checks once a second.
+    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    assert_eq!(voter_of(&nodes[0]).metrics().current_term, term);
+}
+
+#[tokio::test]
+async fn the_scrub_finds_a_truncated_file_and_a_lying_upstream_changes_nothing() {
+    let (counted, pki) = (Counted::here(), Pki::new());
+    let nodes = [voter(&pki, "v1").await];
+    fill(&pki, &nodes).await;
+    let liar = Hostile::start(&pki, Script::tail(|_| Err(tonic::Status::unavailable("only records"))));
+    let dir = tempfile::tempdir().unwrap();
+    let upstreams = [&liar.address[..], &nodes[0].address];
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &upstreams, None);
+    replica.run();
+    replica.reaches(&nodes[0]).await;
+    std::fs::write(value_file(&replica.local), "").unwrap();
+    let served = replica.serve(&pki).await;
+    until("both are repaired", || counted.value("cinnabar_store_repaired_records_total") == 2.0).await;
+    for key in [b"a", b"b"] {
+        assert_eq!(replica.local.get(key).unwrap().record, nodes[0].local().get(key).unwrap().record);
+    }
+    assert_eq!(health(&pki, &served).await, "ok");
+    assert!(counted.value("cinnabar_store_scrub_completed_unix_seconds") > 0.0);
+}
+
+#[tokio::test]
+async fn a_damaged_record_can_be_overwritten_under_an_open_scan_which_ends_its_report() {
+    let pki = Pki::new();
+    let nodes = [voter(&pki, "v1").await];
+    fill(&pki, &nodes).await;
+    let state = nodes[0].local().state();
+    flip(nodes[0].local(), b'a');
+    let now_ms = pki.env.clock.unix_ms();
+    let scan = state.open_scan(now_ms).unwrap();
+    write(&pki.client(Role::Authority, &nodes[0].address), "a", "new").await;
+    assert!(matches!(state.scan_page(scan, now_ms, b"", &Bytes::new(), 9, 9_000), Err(ScanError::Lost)));
+    until("the report ends", || state.damage().count() == 0).await;
+    assert_eq!(state.get(b"a").unwrap().record.unwrap().value, "new");
+}
+
+/// Replaces the head of the record `a` in the engine; returns the old one.
+fn replace_head(local: &Local, head: Vec<u8>) -> Vec<u8> {
+    local.make_durable().unwrap();
+    let engine = local.state().engine().clone();
+    let old = engine.get(b"ka").unwrap().unwrap().to_vec();
+    engine.commit(vec![(b"ka".to_vec(), Some(head))]).unwrap();
+    old
+}
+
+#[tokio::test]
+async fn an_entry_that_needs_a_lost_head_ends_neither_a_voter_nor_a_replica() {
+    let pki = Pki::new();
+    let nodes = [voter(&pki, "v1").await];
+    let node = &nodes[0];
+    fill(&pki, &nodes).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &[&node.address], None);
+    replica.run();
+    replica.reaches(node).await;
+    replace_head(&replica.local, vec![0; 56]);
+    let intact = replace_head(node.local(), vec![0; 56]);
+    let client = pki.client(Role::Authority, &node.address);
+    let restore = async {
+        until("the voter waits", || node.local().is_stale()).await;
+        replace_head(node.local(), intact);
+    };
+    tokio::join!(write(&client, "a", "new"), restore);
+    assert_eq!(voter_of(node).ended(), None);
+    replica.reaches(node).await;
+    assert_eq!(replica.value("a").unwrap(), "new");
+    replica.stop().await;
 }
