@@ -35,6 +35,7 @@ pub mod snapshot;
 pub mod snapshot_files;
 pub mod state;
 pub mod store;
+pub mod table;
 #[cfg(test)]
 mod test_clock;
 pub mod upgrade;
