@@ -30,6 +30,7 @@ mod repair;
 pub mod replica;
 pub mod restore;
 pub mod revocations;
+pub mod rollout;
 pub mod server;
 pub mod snapshot;
 pub mod snapshot_files;

@@ -60,6 +60,12 @@ pub const HISTORY_MS_MIN: usize = 10_000;
 pub const PLAN_STAGES_MAX: usize = 32;
 /// Bytes of an encoded plan.
 pub const PLAN_BYTES_MAX: usize = 16 * 1024;
+/// Time without a healthy report after which a node is silent, unless the plan sets another, in milliseconds.
+pub const SILENCE_MS_DEFAULT: u64 = 30_000;
+/// Attributes of a node.
+pub const ATTRIBUTES_MAX: usize = 64;
+/// Bytes of an attribute's label, and of its value.
+pub const ATTRIBUTE_BYTES_MAX: usize = 128;
 /// Bytes of the reason why a publish was aborted.
 pub const REASON_BYTES_MAX: usize = 1024;
 /// Identities with revoked certificates.

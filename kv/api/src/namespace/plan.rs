@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::error::{Error, bounded};
-use crate::limits::{PLAN_BYTES_MAX, PLAN_STAGES_MAX};
+use crate::limits::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, PLAN_BYTES_MAX, PLAN_STAGES_MAX, SILENCE_MS_DEFAULT};
 
 /// A node as a plan sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -20,6 +20,21 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// The value of a label; the label `node` is the name.
+    pub fn attribute(&self, label: &str) -> Option<&String> {
+        if label == "node" { Some(&self.name) } else { self.attributes.get(label) }
+    }
+
+    /// Checks the number and length of its attributes.
+    ///
+    /// # Errors
+    /// [`Error::OutOfBounds`].
+    pub fn check(&self) -> Result<(), Error> {
+        bounded("number of attributes", 0, ATTRIBUTES_MAX, self.attributes.len())?;
+        let mut texts = self.attributes.iter().flat_map(|(label, value)| [label, value]);
+        texts.try_for_each(|text| bounded("bytes of a label or value", 0, ATTRIBUTE_BYTES_MAX, text.len()))
+    }
+
     /// Digest of name and attributes: `Origin.view` in `kv.proto`.
     pub fn view(&self) -> u64 {
         number("cinnabar 2026 kv view v1", &codec::encode(1, self))
@@ -39,6 +54,14 @@ pub struct Plan {
     pub stages: Vec<Stage>,
     /// Decides whether the nodes that serve the publish are healthy.
     pub check: Check,
+    /// Time without a healthy report after which a node is silent, in milliseconds.
+    pub silence_ms: u64,
+}
+
+impl Default for Plan {
+    fn default() -> Self {
+        Self { stages: Vec::new(), check: Check::default(), silence_ms: SILENCE_MS_DEFAULT }
+    }
 }
 
 /// One stage of a [`Plan`].
@@ -52,6 +75,14 @@ pub struct Stage {
     pub percent: u8,
     /// Time for which its nodes must be healthy, in milliseconds.
     pub bake_ms: u64,
+    /// Share of its nodes that may be unhealthy or silent, 0 to 99, rounded down.
+    pub tolerate_percent: u8,
+}
+
+impl Default for Stage {
+    fn default() -> Self {
+        Self { name: String::new(), attributes: BTreeMap::new(), percent: 100, bake_ms: 0, tolerate_percent: 0 }
+    }
 }
 
 /// The health check of a [`Plan`].
@@ -59,6 +90,19 @@ pub struct Stage {
 pub enum Check {
     /// Each node requests this URL on its own machine.
     Http(String),
+    /// The leader evaluates an instant query. A node is healthy if it has samples and none of them is 0.
+    Prometheus {
+        /// PromQL.
+        query: String,
+        /// The label that names a sample's node. A sample without it counts for all nodes.
+        node_label: String,
+    },
+}
+
+impl Default for Check {
+    fn default() -> Self {
+        Self::Http(String::new())
+    }
 }
 
 impl Plan {
@@ -73,7 +117,10 @@ impl Plan {
     /// [`Error::OutOfBounds`] naming the field.
     pub fn check(&self) -> Result<(), Error> {
         bounded("stages of a plan", 1, PLAN_STAGES_MAX, self.stages.len())?;
-        self.stages.iter().try_for_each(|stage| bounded("percent of a stage", 1, 100, stage.percent.into()))?;
+        for stage in &self.stages {
+            bounded("percent of a stage", 1, 100, stage.percent.into())?;
+            bounded("tolerate_percent of a stage", 0, 99, stage.tolerate_percent.into())?;
+        }
         bounded("bytes of a plan", 1, PLAN_BYTES_MAX, codec::encode(1, self).len())
     }
 }
@@ -82,7 +129,7 @@ impl Stage {
     /// Is this node one of the stage?
     pub fn contains(&self, machine: &Machine) -> bool {
         let has = |(label, values): (&String, &BTreeSet<String>)| {
-            machine.attributes.get(label).is_some_and(|value| values.contains(value))
+            machine.attribute(label).is_some_and(|value| values.contains(value))
         };
         let percentile = || number("cinnabar 2026 kv percentile v1", machine.name.as_bytes()) % 100;
         self.attributes.iter().all(has) && (self.percent >= 100 || percentile() < self.percent.into())
