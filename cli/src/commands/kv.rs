@@ -1,13 +1,14 @@
 //! Reads and writes from the command line. An operator's certificate writes under `operator/` only.
 
+mod watch;
+
 use cinnabar_runtime::cli;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use cinnabar_kv_api::proto::watch_response::Message;
-use cinnabar_kv_api::proto::{self, GetRequest, ScanRequest, WatchRequest};
-use cinnabar_kv_api::{Client, Condition, Key, Op, WriteOutcome};
+use cinnabar_kv_api::proto::{self, GetRequest, ScanRequest};
+use cinnabar_kv_api::{Client, Condition, Key, Op, Position, WriteOutcome};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -73,9 +74,9 @@ pub enum Command {
         /// The prefix; left out, everything.
         #[arg(default_value = "")]
         prefix: String,
-        /// Start after this log index; left out, now.
-        #[arg(long, value_name = "INDEX")]
-        after: Option<u64>,
+        /// Start after a position that an earlier watch printed, or 0; left out, now.
+        #[arg(long, value_name = "POSITION")]
+        after: Option<Position>,
     },
     /// Write a backup of the whole store to a file; a voter checks and signs it.
     Backup {
@@ -133,7 +134,7 @@ pub fn run(command: Command, connect: &Connect, format: Format) -> Result<(), Cl
         match command {
             Command::Backup { .. } | Command::Verify { .. } | Command::Restore { .. } => unreachable!("run above"),
             Command::Get { key, at_least, wait_ms, linearizable } => {
-                get(&client, GetRequest { key: key.into(), at_least, wait_ms, linearizable }, format).await
+                get(&client, GetRequest { key: key.into(), at_least, wait_ms, linearizable, at_index: 0 }, format).await
             }
             Command::Put { key: name, value: text } => {
                 write(&client, None, Op::Put { key: key(&name)?, value: value(text)? }, format).await
@@ -144,7 +145,7 @@ pub fn run(command: Command, connect: &Connect, format: Format) -> Result<(), Cl
                 write(&client, Some(condition), Op::Put { key: key(&name)?, value: value(text)? }, format).await
             }
             Command::List { prefix, limit, values } => list(&client, prefix, limit, values, format).await,
-            Command::Watch { prefix, after } => watch(&client, prefix, after, format).await,
+            Command::Watch { prefix, after } => watch::watch(&client, prefix, after, format).await,
             Command::Export { prefix } => export(&client, prefix).await,
         }
     })
@@ -249,46 +250,4 @@ async fn export(client: &Client, prefix: String) -> Result<(), CliError> {
         Ok(true)
     })
     .await
-}
-
-async fn watch(client: &Client, prefix: String, after: Option<u64>, format: Format) -> Result<(), CliError> {
-    let request = WatchRequest { prefix: prefix.into(), after_index: after.unwrap_or(0), from_now: after.is_none() };
-    let mut messages = client.watch(request).await?;
-    while let Some(message) = messages.message().await.map_err(|status| CliError::status(&status))? {
-        match message.message {
-            Some(Message::Changes(changes)) => {
-                for event in changes.events {
-                    let deleted = event.kind == i32::from(proto::op::Kind::Delete);
-                    let shown = match (format, deleted) {
-                        (Format::Json, _) => json!({
-                            "index": changes.index,
-                            "kind": if deleted { "delete" } else { "put" },
-                            "key": text(&event.key),
-                            "value": if deleted { Value::Null } else { text(&event.value).into() },
-                        })
-                        .to_string(),
-                        (Format::Text, true) => format!("{}  delete  {}", changes.index, text(&event.key)),
-                        (Format::Text, false) => {
-                            format!("{}  put     {}  {}", changes.index, text(&event.key), text(&event.value))
-                        }
-                    };
-                    print_text(&format!("{shown}\n"))?;
-                }
-            }
-            Some(Message::Progress(progress)) if format == Format::Json => {
-                print_text(&format!(
-                    "{}\n",
-                    json!({ "progress": progress.applied_index, "behind_ms": progress.behind_ms })
-                ))?;
-            }
-            Some(Message::Resync(resync)) => {
-                return Err(CliError::Conflict(format!(
-                    "{}; list, then watch from index {}",
-                    resync.reason, resync.oldest_index
-                )));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
 }

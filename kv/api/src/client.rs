@@ -5,6 +5,7 @@
 //! Invariant: voters remember the answer to every write that still waits for one ([`Window`]).
 
 mod stream;
+mod subscription;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use self::stream::WriteStream;
+pub use self::subscription::{Subscription, Update};
 use crate::limits::{MESSAGE_BYTES_MAX, SESSION_ANSWERS_MAX};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::kv_client::KvClient;

@@ -23,17 +23,21 @@ pub mod history;
 pub mod limits;
 pub mod namespace;
 mod op;
+mod position;
 pub mod revocations;
 
 #[cfg(test)]
 mod tests;
 
 pub use chain::{ChainHead, STATE_HASH_BYTES, StateHash, StoreId, hash_with_prefix};
-pub use client::{COPY_ROLES, Client, ClientConfig, ClientError, Target, VOTER_ROLES, WriteOutcome};
+pub use client::{
+    COPY_ROLES, Client, ClientConfig, ClientError, Subscription, Target, Update, VOTER_ROLES, WriteOutcome,
+};
 pub use error::Error;
 pub use frame::{Checkpoint, Entry, Frame, SignedCheckpoint};
 pub use history::{History, HistoryError, SignedHistory};
 pub use op::{COMMAND_FORMAT, COMMAND_FORMAT_OLDEST, ClientId, Command, Condition, Key, NodeId, Op, Write};
+pub use position::Position;
 
 /// The README, so that its example is compiled.
 #[cfg(doctest)]

@@ -33,7 +33,7 @@ fn put(n: usize, key: usize, value: usize) -> Op {
 }
 
 fn write(sequence: u64, ops: Vec<Op>) -> WriteRequest {
-    WriteRequest { client_id: Bytes::from_static(&[7; 16]), sequence, answered_below: 1, conditions: Vec::new(), ops }
+    WriteRequest { client_id: Bytes::from_static(&[7; 16]), sequence, answered_below: 1, ops, ..Default::default() }
 }
 
 fn condition(key: usize) -> Condition {

@@ -212,7 +212,7 @@ impl Clients {
         let (until, watches) = (self.until.subscribe(), self.watches.clone());
         self.watchers += 1;
         tokio::spawn(async move {
-            store.watch(&mut watch, 0, &until, WATCHER).await;
+            store.watch(&mut watch, &until, WATCHER).await;
             watches.lock().unwrap_or_else(PoisonError::into_inner).push(watch);
         });
     }

@@ -12,9 +12,9 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::op::Kind;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
 use cinnabar_kv_api::proto::watch_response::Message;
-use cinnabar_kv_api::proto::{GetRequest, TailRequest, WatchRequest};
+use cinnabar_kv_api::proto::{GetRequest, TailRequest};
 use cinnabar_kv_api::{
-    COPY_ROLES, ChainHead, Client, ClientConfig, ClientError, Condition, Frame, Key, Op, Target, WriteOutcome,
+    COPY_ROLES, ChainHead, Client, ClientConfig, ClientError, Condition, Frame, Key, Op, Position, Target, WriteOutcome,
 };
 use cinnabar_runtime::{ClusterId, Env, Tls, TlsFiles};
 use tokio::sync::watch::Receiver;
@@ -182,50 +182,54 @@ impl Store {
         })
     }
 
-    /// Watches until all changes up to the index in `until` have arrived; `until` may be set while this runs. A stream
-    /// that ends is opened again at the same position; one that cannot continue starts after the index that it names.
+    /// Watches from the beginning until all changes up to the index in `until` have arrived; `until` may be set while
+    /// this runs. A stream that ends is opened again at the same position, at any node; one that cannot continue starts
+    /// after the index that it names.
     ///
     /// # Panics
     /// If that takes longer than `bound`.
-    pub async fn watch(&self, watch: &mut Watch, after: u64, until: &Receiver<u64>, bound: Duration) {
+    pub async fn watch(&self, watch: &mut Watch, until: &Receiver<u64>, bound: Duration) {
         let end = Instant::now() + bound;
-        let mut position = after;
-        while position < *until.borrow() {
-            let reached = timeout_at(end, self.watch_once(watch, position, until)).await;
-            position = reached.unwrap_or_else(|_| panic!("{}: at {position} after {bound:?}", watch.name));
+        let mut position = Position::default();
+        while position.index < *until.borrow() {
+            let ended = timeout_at(end, self.watch_once(watch, &mut position, until)).await;
+            ended.unwrap_or_else(|_| panic!("{}: at {position} after {bound:?}", watch.name));
             sleep(REOPEN).await;
         }
     }
 
-    /// One connection of a watch; returns the index that the next one starts after.
-    async fn watch_once(&self, watch: &mut Watch, after: u64, until: &Receiver<u64>) -> u64 {
-        let prefix = watch.prefix.clone().into_bytes().into();
-        let request = WatchRequest { prefix, after_index: after, from_now: false };
-        let Ok(mut stream) = self.0.watch(request).await else { return after };
-        watch.items.push(WatchItem::Opened { after });
-        let mut position = after;
-        while position < *until.borrow() {
-            let Ok(Some(message)) = stream.message().await else { break };
-            match message.message.expect("a message says something") {
+    /// One connection of a watch; updates the position. An entry is recorded when its last part has arrived.
+    async fn watch_once(&self, watch: &mut Watch, position: &mut Position, until: &Receiver<u64>) {
+        let Ok(mut stream) = self.0.watch(position.request(watch.prefix.clone().into())).await else { return };
+        watch.items.push(WatchItem::Opened { after: position.index });
+        let mut events = Vec::new();
+        while position.index < *until.borrow() {
+            let Ok(Some(response)) = stream.message().await else { return };
+            if let Some(next) = Position::after(&response).filter(|next| next.index >= position.index) {
+                *position = next;
+            }
+            match response.message.expect("a message says something") {
                 Message::Changes(changes) => {
-                    position = position.max(changes.index);
-                    let events = changes.events.into_iter().map(|event| Event {
+                    events.extend(changes.events.into_iter().map(|event| Event {
                         key: String::from_utf8_lossy(&event.key).into_owned(),
                         value: (event.kind() == Kind::Put).then(|| Value::of(&event.value)),
-                    });
-                    watch.items.push(WatchItem::Changes { index: changes.index, events: events.collect() });
+                    }));
+                    if !changes.more {
+                        let events = std::mem::take(&mut events);
+                        watch.items.push(WatchItem::Changes { index: changes.index, events });
+                    }
                 }
                 Message::Progress(progress) => {
-                    position = position.max(progress.applied_index);
                     watch.items.push(WatchItem::Progress { applied: progress.applied_index });
                 }
                 Message::Resync(resync) => {
                     watch.items.push(WatchItem::Resync { oldest: resync.oldest_index });
-                    return resync.oldest_index.max(position);
+                    let index = resync.oldest_index.max(position.index);
+                    *position = Position { index, origin: response.origin.unwrap_or_default() };
+                    return;
                 }
             }
         }
-        position
     }
 
     /// Follows the log from its beginning, as a replica does, until all entries up to the index in `until` have

@@ -49,7 +49,7 @@ impl Readers {
                 for (nodes, mut watch) in watches {
                     let (store, goal) = (Store::over_tls(&nodes, &operator, OPEN_MAX), goal.clone());
                     watching.spawn(async move {
-                        store.watch(&mut watch, 0, &goal, RUN_MAX).await;
+                        store.watch(&mut watch, &goal, RUN_MAX).await;
                         watch
                     });
                 }

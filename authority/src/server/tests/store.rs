@@ -48,7 +48,7 @@ impl Kv for Store {
         inner.asked += 1;
         let found = inner.records.get(&request.into_inner().key).cloned();
         let (value, mod_index) = found.clone().unwrap_or_default();
-        Ok(Response::new(GetResponse { stamp: None, found: found.is_some(), value, mod_index }))
+        Ok(Response::new(GetResponse { found: found.is_some(), value, mod_index, ..Default::default() }))
     }
 
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {

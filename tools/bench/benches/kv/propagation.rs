@@ -170,7 +170,7 @@ pub struct Watch {
 impl Watch {
     /// Watches the records of [`put`], from now on.
     pub async fn open(client: &Client) -> Fallible<Self> {
-        let request = WatchRequest { prefix: PREFIX.as_bytes().into(), after_index: 0, from_now: true };
+        let request = WatchRequest { prefix: PREFIX.as_bytes().into(), from_now: true, ..WatchRequest::default() };
         let mut changes = client.watch(request).await?;
         let times = Arc::new(Mutex::new(histogram()));
         let noted = times.clone();

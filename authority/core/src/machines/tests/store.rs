@@ -47,7 +47,7 @@ impl Kv for FakeStore {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let found = self.rows.lock().0.get(&request.into_inner().key).cloned();
         let (value, mod_index) = found.clone().unwrap_or_default();
-        Ok(Response::new(proto::GetResponse { stamp: None, found: found.is_some(), value, mod_index }))
+        Ok(Response::new(proto::GetResponse { found: found.is_some(), value, mod_index, ..Default::default() }))
     }
 
     async fn write(&self, request: Request<proto::WriteRequest>) -> Result<Response<proto::WriteResponse>, Status> {
