@@ -27,6 +27,7 @@ mod limits;
 mod listeners;
 mod memory;
 mod outsider;
+mod quotas;
 mod relays;
 mod reload;
 mod removed;
