@@ -4,6 +4,7 @@
 //! and passes it to the leader; an endpoint that does not answer is left for the next one, within the deadline.
 //! Invariant: voters remember the answer to every write that still waits for one ([`Window`]).
 
+mod namespaces;
 mod stream;
 mod subscription;
 #[cfg(test)]
@@ -281,6 +282,19 @@ impl Client {
     /// # Errors
     /// [`ClientError`]. After [`ClientError::Unreachable`] the write may still be applied.
     pub async fn write(&self, conditions: Vec<Condition>, ops: Vec<Op>) -> Result<WriteOutcome, ClientError> {
+        self.write_with_ttl(conditions, ops, 0).await
+    }
+
+    /// As [`Client::write`], in a namespace; the records that it puts expire after `ttl_ms`, unless that is 0.
+    ///
+    /// # Errors
+    /// As [`Client::write`].
+    pub async fn write_with_ttl(
+        &self,
+        conditions: Vec<Condition>,
+        ops: Vec<Op>,
+        ttl_ms: u64,
+    ) -> Result<WriteOutcome, ClientError> {
         let mut write = Write { client: self.inner.id, sequence: 1, answered_below: 0, conditions, ops };
         write.check()?;
         let started = self.inner.env.clock.now();
@@ -290,7 +304,7 @@ impl Client {
             unreachable(self.inner.deadline, Status::resource_exhausted(problem))
         })?;
         (write.sequence, write.answered_below) = (place.sequence, place.answered_below);
-        let request = proto::WriteRequest::from(write);
+        let request = proto::WriteRequest { ttl_ms, ..write.into() };
         let request = &request;
         let result = self.call(&self.inner.voters, started, |Link { channel, writes }| async move {
             match writes.write(channel, self.inner.env.clock.now(), request.clone()).await {
