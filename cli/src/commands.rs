@@ -14,6 +14,7 @@ mod people;
 mod pki;
 mod report;
 mod restore;
+mod rollout;
 mod sign;
 mod status;
 mod store;
@@ -91,6 +92,8 @@ enum Command {
     },
     /// Read and write records.
     Kv(Remote<kv::Command, connect::Connect>),
+    /// Follow and steer the staged rollout of a namespace.
+    Rollout(Remote<rollout::Command, connect::Connect>),
     /// Create a cluster's certificate authority and certificates.
     #[command(subcommand)]
     Pki(pki::Command),
@@ -160,6 +163,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
             false => status::status(&connect, format),
         }),
         Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
+        Command::Rollout(Remote { at, command }) => at.filled(false).and_then(|at| rollout::run(command, &at, format)),
         Command::Pki(command) => pki::run(command, format),
         Command::Policy(Remote { at, command }) => policy::run(command, &at, format),
         Command::Cert(Remote { at, command }) => cert::run(command, &at, format),

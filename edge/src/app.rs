@@ -280,13 +280,18 @@ fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
     });
 }
 
-/// Updates the gauges and this machine's labels in the store's status.
+/// Updates the gauges, this machine's labels in the store's status, and its attributes for rollouts.
 async fn look(conf: EdgeConfig, record_index: RecordIndex, keyring: Keyring, node: Arc<Node>, shutdown: Shutdown) {
     let limits = conf.staleness();
     loop {
         let trust = record_index.trust();
         metrics::look(trust.head_age_ms, trust.is_trusted(), record_index.refused(), keyring.open_policies());
         let own = record_index.machine(record_index.me());
+        if let Some(issued) = own.as_ref().and_then(|own| own.machine.issued.last())
+            && let Err(error) = node.learn_attributes(issued.attributes.iter().cloned().collect())
+        {
+            tracing::error!(%error, "this machine's attributes cannot be stored: rollouts use the old ones");
+        }
         metrics::draining(own.is_some_and(|own| own.machine.state == MachineState::Draining));
         let word = if trust.word() == "ready" { "ok" } else { trust.word() };
         let labels = [

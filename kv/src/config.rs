@@ -1,5 +1,6 @@
 //! Configuration of a voter and of a replica: one TOML file each, every key documented here, unknown keys refused.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -59,6 +60,9 @@ macro_rules! node_config {
             /// `host:port` of the cluster's authority, which renews this node's certificate. Several are tried in turn.
             #[serde(default)]
             pub renew_from: Vec<String>,
+            /// Attributes by which the plan of a rollout selects this node, each `label=value`.
+            #[serde(default)]
+            pub attributes: Vec<String>,
             /// Format and filter of the log on standard error.
             #[serde(default)]
             pub log: LogConfig,
@@ -94,6 +98,7 @@ macro_rules! node_config {
                     terminator_admin: self.terminator_admin,
                     tls: self.tls.clone(),
                     renew_from: self.renew_from.clone(),
+                    attributes: self.attributes.clone(),
                     log: self.log.clone(),
                     cache_bytes: self.cache_bytes.0,
                     engine_cache_bytes: self.engine_cache_bytes.0,
@@ -111,6 +116,9 @@ node_config! {
         /// Heartbeats and elections.
         #[serde(default)]
         raft: RaftConfig,
+        /// Address of the Prometheus that evaluates the queries of rollouts, over plain HTTP.
+        #[serde(default)]
+        prometheus: Option<SocketAddr>,
     }
 }
 
@@ -146,6 +154,7 @@ pub struct NodeConfig {
     pub terminator_admin: Option<SocketAddr>,
     pub tls: TlsFiles,
     pub renew_from: Vec<String>,
+    pub attributes: Vec<String>,
     pub log: LogConfig,
     pub cache_bytes: u64,
     pub engine_cache_bytes: u64,
@@ -239,6 +248,8 @@ impl Default for RaftConfig {
     }
 }
 
+/// Bytes of the configured attributes; those of an edge machine's record need the rest of a report's room.
+const ATTRIBUTES_BYTES_MAX: usize = 8 * 1024;
 /// Default log filter of a node: the consensus core logs every vote and every connection.
 const LOG_FILTER_DEFAULT: &str = "info,openraft=warn,sled=warn";
 
@@ -256,6 +267,30 @@ fn log_keep_bytes() -> Bytes {
 
 fn scrub_bytes_per_second() -> Bytes {
     Bytes(SCRUB_BYTES_PER_SECOND_DEFAULT)
+}
+
+impl NodeConfig {
+    /// The labels and values of `attributes`.
+    ///
+    /// # Errors
+    /// If an entry has another form, or its label is reserved or repeated.
+    pub fn attributes(&self) -> Result<BTreeMap<String, String>, Invalid> {
+        let invalid = |problem: String| Err(Invalid { field: "attributes", problem });
+        if self.attributes.iter().map(|entry| entry.len() + 16).sum::<usize>() > ATTRIBUTES_BYTES_MAX {
+            return invalid(format!("must have at most {ATTRIBUTES_BYTES_MAX} bytes, and each entry counts 16 more"));
+        }
+        let mut found = BTreeMap::new();
+        for entry in &self.attributes {
+            let Some((label, value)) = entry.split_once('=').filter(|(label, _)| !label.is_empty()) else {
+                return invalid(format!("`{entry}` is not label=value"));
+            };
+            if ["node", "role", "stage"].contains(&label) || found.insert(label.to_owned(), value.to_owned()).is_some()
+            {
+                return invalid(format!("the label `{label}` is reserved or repeated: use another"));
+            }
+        }
+        Ok(found)
+    }
 }
 
 impl VoterConfig {

@@ -20,6 +20,7 @@ mod handover;
 pub mod limits;
 pub mod local;
 pub mod log;
+pub mod machine;
 pub mod metrics;
 pub mod milestones;
 pub mod namespaces;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::TryLockError;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,6 +30,7 @@ use crate::formats::{Build, Formats};
 use crate::limits::{CALLER_WRITE_BYTES_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, completion};
+use crate::machine::{Attributes, MachineAttributes};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
 use crate::raft::{RaftProblem, Voter, VoterParams};
@@ -136,6 +138,9 @@ pub struct Node {
     pub labels: parking_lot::Mutex<BTreeMap<String, String>>,
     /// The last channel to another voter.
     pub leader_channel: parking_lot::Mutex<Option<(crate::raft::Node, Channel)>>,
+    /// Address of the Prometheus that evaluates the queries of rollouts.
+    pub prometheus: OnceLock<SocketAddr>,
+    attributes: parking_lot::Mutex<MachineAttributes>,
     core: OnceLock<Arc<Core>>,
     /// Read from the file once: it never changes, and calls between voters need it each time.
     assigned: OnceLock<Assignment>,
@@ -213,6 +218,8 @@ impl Node {
             cache_bytes: params.cache_bytes,
             engine_cache_bytes: params.engine_cache_bytes,
         };
+        let attributes = MachineAttributes::open((!params.in_memory).then(|| params.data_dir.clone()))
+            .map_err(|error| NodeError::Directory { path: params.data_dir.clone(), error })?;
         Ok(Arc::new(Self {
             env: params.env,
             tls: params.tls,
@@ -229,6 +236,8 @@ impl Node {
             disk_full: AtomicBool::new(false),
             scrub_bytes_per_second: AtomicU64::new(SCRUB_BYTES_PER_SECOND_DEFAULT),
             leader_channel: parking_lot::Mutex::new(None),
+            prometheus: OnceLock::new(),
+            attributes: parking_lot::Mutex::new(attributes),
             core: OnceLock::new(),
             assigned: OnceLock::new(),
             local_options,
@@ -259,7 +268,34 @@ impl Node {
 
     /// Sets the node's core.
     pub fn set_core(&self, core: Core) {
+        let attributes = self.attributes.lock();
+        core.local.set_machine(attributes.machine(self.tls.identity()));
         assert!(self.core.set(Arc::new(core)).is_ok(), "a node has one core");
+    }
+
+    /// Sets the attributes of the configuration.
+    pub fn configure_attributes(&self, configured: Attributes) {
+        let mut attributes = self.attributes.lock();
+        attributes.configured = configured;
+        self.use_attributes(&attributes);
+    }
+
+    /// Sets the attributes that the surrounding process knows, and stores them for the next one.
+    ///
+    /// # Errors
+    /// I/O errors; the old ones then stay.
+    pub fn learn_attributes(&self, learnt: Attributes) -> io::Result<()> {
+        let mut attributes = self.attributes.lock();
+        if attributes.learn(learnt)? {
+            self.use_attributes(&attributes);
+        }
+        Ok(())
+    }
+
+    fn use_attributes(&self, attributes: &MachineAttributes) {
+        if let Some(core) = self.core() {
+            core.local.set_machine(attributes.machine(self.tls.identity()));
+        }
     }
 
     /// Reads the assignment of this directory.

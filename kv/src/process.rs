@@ -107,6 +107,7 @@ async fn start(
     })
     .map_err(failed)?;
     node.scrub_bytes_per_second.store(conf.scrub_bytes_per_second, Ordering::Relaxed);
+    node.configure_attributes(conf.attributes().map_err(config)?);
     if !in_memory {
         directory::claim(&conf.data_dir, tls.identity()).map_err(config)?;
     }
@@ -340,6 +341,9 @@ pub async fn run_voter(
     let expected = Expected { roles: &[Role::Voter], authorities: None };
     let started = start(env, expected, &common, build.into(), false, timing, |_| {}).await?;
     let node = started.node.clone();
+    if let Some(address) = conf.prometheus {
+        node.prometheus.get_or_init(|| address);
+    }
     begin(&node)?;
     if let Some(assignment) = node.assignment().map_err(failed)? {
         node.start_voter(&assignment).await.map_err(failed)?;

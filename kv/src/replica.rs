@@ -351,6 +351,11 @@ impl Replica {
         self.path.lock().clone()
     }
 
+    /// The connection to the upstream that is followed or tried.
+    pub(crate) fn upstream_channel(&self) -> Option<Channel> {
+        self.connected.lock().as_ref().map(|(_, channel)| channel.clone())
+    }
+
     /// The store that it follows.
     pub fn store_id(&self) -> Option<StoreId> {
         self.verifier.store_id()

@@ -40,7 +40,7 @@ fn revoke_machines(local: &Local, now_ms: u64, known: &Revocations) -> Result<()
 }
 
 /// Keys and values of all records with a prefix.
-fn scan(local: &Local, now_ms: u64, prefix: &str) -> Result<Vec<(Bytes, Bytes)>, ScanError> {
+pub(crate) fn scan(local: &Local, now_ms: u64, prefix: &str) -> Result<Vec<(Bytes, Bytes)>, ScanError> {
     let state = local.state();
     let scan = state.open_scan(now_ms)?;
     let page = state.scan_page(scan, now_ms, prefix.as_bytes(), &Bytes::new(), usize::MAX, usize::MAX);

@@ -13,6 +13,7 @@ mod replication;
 pub mod resp;
 mod restore;
 mod revoke;
+mod rollouts;
 mod socket;
 mod standard;
 mod writes;
@@ -24,6 +25,7 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_server::ClusterServer;
 use cinnabar_kv_api::proto::kv_server::KvServer;
 use cinnabar_kv_api::proto::replication_server::ReplicationServer;
+use cinnabar_kv_api::proto::rollouts_server::RolloutsServer;
 use cinnabar_kv_api::proto::writes_server::WritesServer;
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::grpc::{self, AccessLayer};
@@ -75,6 +77,7 @@ pub async fn serve_tcp(
     let upkeep = futures::future::join(repair::run(node.clone()), handover::run(node.clone()));
     let stop = shutdown.clone();
     shutdown.spawn(async move { stop.run_or_stop(upkeep).await });
+    let rollouts = RolloutsServer::from_arc(rollouts::RolloutService::start(node.clone()));
     let incoming = Acceptor::with_http1(listener, node.tls.clone(), AcceptorLimits::default());
     let kv = Arc::new(kv::KvService::new(node.clone()));
     grpc::server()
@@ -85,6 +88,7 @@ pub async fn serve_tcp(
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ReplicationServer::new(ReplicationService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ClusterServer::new(cluster::ClusterService { node: node.clone() }), MESSAGE_BYTES_MAX))
+        .add_service(rollouts.max_decoding_message_size(rollouts::REQUEST_BYTES_MAX))
         .add_service(bounded!(RaftServer::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
         .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
         .await

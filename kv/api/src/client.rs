@@ -5,6 +5,7 @@
 //! Invariant: voters remember the answer to every write that still waits for one ([`Window`]).
 
 mod namespaces;
+mod rollouts;
 mod stream;
 mod subscription;
 #[cfg(test)]

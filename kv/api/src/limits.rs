@@ -62,10 +62,8 @@ pub const PLAN_STAGES_MAX: usize = 32;
 pub const PLAN_BYTES_MAX: usize = 16 * 1024;
 /// Time without a healthy report after which a node is silent, unless the plan sets another, in milliseconds.
 pub const SILENCE_MS_DEFAULT: u64 = 30_000;
-/// Attributes of a node.
-pub const ATTRIBUTES_MAX: usize = 64;
-/// Bytes of an attribute's label, and of its value.
-pub const ATTRIBUTE_BYTES_MAX: usize = 128;
+/// Bytes of a node's encoded name and attributes.
+pub const MACHINE_BYTES_MAX: usize = 48 * 1024;
 /// Bytes of the reason why a publish was aborted.
 pub const REASON_BYTES_MAX: usize = 1024;
 /// Identities with revoked certificates.

@@ -12,8 +12,8 @@ use hyper::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-/// Shortest `silence`, in milliseconds: a report and the time in it each need up to a second.
-const SILENCE_MS_MIN: u64 = 3_000;
+/// Shortest `silence`, in milliseconds: the time in a report, its check and its way each need up to a second.
+const SILENCE_MS_MIN: u64 = 5_000;
 /// All but the unreserved characters of RFC 3986.
 pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 

@@ -76,6 +76,10 @@ fn the_table_matches_the_specified_permissions() {
             ("/cinnabar.kv.v1.Cluster", "PublishHistory") => (&[Voter, Authority], false),
             ("/cinnabar.kv.v1.Cluster", "Assign") | ("/cinnabar.raft.v1.Raft", _) => (&[Voter], false),
             ("/cinnabar.kv.v1.Cluster", _) => (&[Voter, Operator], false),
+            ("/cinnabar.kv.v1.Rollouts", "Status") => (&[Voter, Operator, Service], false),
+            ("/cinnabar.kv.v1.Rollouts", "Steer") => (&[Operator, Service], false),
+            ("/cinnabar.kv.v1.Rollouts", "Forget") => (&[Operator], false),
+            ("/cinnabar.kv.v1.Rollouts", "Report") => (&[Voter, Replica, Edge], false),
             _ => panic!("{path}: decide who may call it"),
         }
     };

@@ -180,12 +180,14 @@ impl System {
             terminator_admin: None,
             tls: member.tls.clone(),
             renew_from: Vec::new(),
+            attributes: Vec::new(),
             log: LogConfig::default(),
             cache_bytes: Bytes(1 << 20),
             engine_cache_bytes: Bytes(1 << 20),
             log_keep_bytes: Bytes(self.keep_bytes),
             scrub_bytes_per_second: Bytes(1024),
             raft: RaftConfig::default(),
+            prometheus: None,
         }
     }
 
@@ -205,6 +207,7 @@ impl System {
             terminator_admin: None,
             tls: voter.tls,
             renew_from: Vec::new(),
+            attributes: Vec::new(),
             log: voter.log,
             cache_bytes: voter.cache_bytes,
             engine_cache_bytes: voter.engine_cache_bytes,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::error::{Error, bounded};
-use crate::limits::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, PLAN_BYTES_MAX, PLAN_STAGES_MAX, SILENCE_MS_DEFAULT};
+use crate::limits::{MACHINE_BYTES_MAX, PLAN_BYTES_MAX, PLAN_STAGES_MAX, SILENCE_MS_DEFAULT};
 
 /// A node as a plan sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -25,14 +25,12 @@ impl Machine {
         if label == "node" { Some(&self.name) } else { self.attributes.get(label) }
     }
 
-    /// Checks the number and length of its attributes.
+    /// Checks the size of its attributes.
     ///
     /// # Errors
     /// [`Error::OutOfBounds`].
     pub fn check(&self) -> Result<(), Error> {
-        bounded("number of attributes", 0, ATTRIBUTES_MAX, self.attributes.len())?;
-        let mut texts = self.attributes.iter().flat_map(|(label, value)| [label, value]);
-        texts.try_for_each(|text| bounded("bytes of a label or value", 0, ATTRIBUTE_BYTES_MAX, text.len()))
+        bounded("bytes of attributes", 1, MACHINE_BYTES_MAX, codec::encode(1, self).len())
     }
 
     /// Digest of name and attributes: `Origin.view` in `kv.proto`.
@@ -129,7 +127,9 @@ impl Stage {
     /// Is this node one of the stage?
     pub fn contains(&self, machine: &Machine) -> bool {
         let has = |(label, values): (&String, &BTreeSet<String>)| {
-            machine.attribute(label).is_some_and(|value| values.contains(value))
+            // A set such as `region` is one attribute for each member, as in policies: `region_EU` is 1 or 0.
+            let is_member = |value: &String| machine.attribute(&format!("{label}_{value}")).is_some_and(|is| is == "1");
+            machine.attribute(label).map_or_else(|| values.iter().any(is_member), |value| values.contains(value))
         };
         let percentile = || number("cinnabar 2026 kv percentile v1", machine.name.as_bytes()) % 100;
         self.attributes.iter().all(has) && (self.percent >= 100 || percentile() < self.percent.into())

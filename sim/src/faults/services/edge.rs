@@ -89,6 +89,7 @@ impl Edge {
             terminator_admin: None,
             tls: TlsFiles { ca: file("ca.pem"), cert: file("machine.pem"), key: file("machine.key") },
             renew_from: Vec::new(),
+            attributes: Vec::new(),
             log: LogConfig::default(),
             cache_bytes: Bytes(1 << 20),
             engine_cache_bytes: Bytes(1 << 20),
