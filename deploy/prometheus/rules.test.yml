@@ -215,3 +215,17 @@ tests:
             exp_annotations:
               summary: The cluster's CA ends in 10d 0h 0m 0s.
               action: "Replace it while everything runs: `cinnabar rotate ca start`."
+
+  - name: a rollout is undone
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_kv_rollouts_undone_total{instance="a"}', values: "0x5 1x5" }
+    alert_rule_test:
+      - { alertname: CinnabarRolloutUndone, eval_time: 4m, exp_alerts: [] }
+      - alertname: CinnabarRolloutUndone
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: a }
+            exp_annotations:
+              summary: A rollout was undone, because nodes of a stage were unhealthy or silent.
+              action: The log of that voter names the namespace. Run `cinnabar rollout status NAMESPACE`.

@@ -57,6 +57,13 @@ groups:
           summary: "{{ $labels.instance }} has received no update for {{ $value | humanizeDuration }}."
           action: It serves what it has. Look at its network and at its upstreams.
 
+      - alert: CinnabarRolloutUndone
+        expr: increase(cinnabar_kv_rollouts_undone_total[1h]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: A rollout was undone, because nodes of a stage were unhealthy or silent.
+          action: The log of that voter names the namespace. Run `cinnabar rollout status NAMESPACE`.
+
       - alert: CinnabarDiskFull
         expr: cinnabar_disk_full == 1
         labels: { severity: page }

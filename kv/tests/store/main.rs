@@ -34,6 +34,7 @@ mod removed;
 mod restores;
 mod revoked;
 mod rollback;
+mod rollouts;
 #[path = "../../fuzz/seeds.rs"]
 mod seeds;
 mod services;
