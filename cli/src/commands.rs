@@ -6,10 +6,12 @@ mod authority;
 mod backup;
 mod connect;
 mod context;
+mod dev;
 mod edge;
 mod error;
 mod files;
 mod kv;
+mod namespace;
 mod people;
 mod pki;
 mod report;
@@ -71,6 +73,8 @@ enum Command {
     Voter(store::Process),
     /// Run a replica: a full copy outside Raft that others can follow.
     Replica(store::Process),
+    /// Run a store in one process on this machine, for trying it.
+    Dev(dev::Dev),
     /// Run an edge node: a full copy, the keys that this machine may open, signatures for this machine and its peers.
     Edge(edge::Edge),
     /// Show which machines may hold a name's keys, which do, and why this machine does not.
@@ -92,6 +96,8 @@ enum Command {
     },
     /// Read and write records.
     Kv(Remote<kv::Command, connect::Connect>),
+    /// Create, change, show and remove namespaces: quotas, writers, readers and guards.
+    Namespace(Remote<namespace::Command, connect::Connect>),
     /// Follow and steer the staged rollout of a namespace.
     Rollout(Remote<rollout::Command, connect::Connect>),
     /// Create a cluster's certificate authority and certificates.
@@ -145,7 +151,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
         return Err(CliError::Usage("-o csv: only `cinnabar rotate report` has rows for a spreadsheet".to_owned()));
     }
     // Before a command reads its first secret. Voters and replicas open none.
-    if !matches!(cli.command, Command::Voter(_) | Command::Replica(_)) {
+    if !matches!(cli.command, Command::Voter(_) | Command::Replica(_) | Command::Dev(_)) {
         // An edge node does it again, to log the result.
         let _ = memory::protect();
     }
@@ -153,6 +159,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
         Command::Abe(command) => abe::run(command, format),
         Command::Voter(process) => store::voter(&process),
         Command::Replica(process) => store::replica(&process),
+        Command::Dev(dev) => dev::run(&dev, format),
         Command::Edge(edge) => edge::run(edge, format),
         Command::Explain(command) => edge::explain(&command, format),
         Command::Cluster(Remote { at, command }) => {
@@ -163,6 +170,9 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
             false => status::status(&connect, format),
         }),
         Command::Kv(Remote { at, command }) => at.filled(false).and_then(|connect| kv::run(command, &connect, format)),
+        Command::Namespace(Remote { at, command }) => {
+            at.filled(false).and_then(|at| namespace::run(command, &at, format))
+        }
         Command::Rollout(Remote { at, command }) => at.filled(false).and_then(|at| rollout::run(command, &at, format)),
         Command::Pki(command) => pki::run(command, format),
         Command::Policy(Remote { at, command }) => policy::run(command, &at, format),

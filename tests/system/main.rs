@@ -29,5 +29,6 @@ mod run;
 mod simulator;
 mod snapshot;
 mod storm;
+mod tables;
 mod thief;
 mod upgrade;

@@ -140,9 +140,8 @@ impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let message = error.to_string();
         match error {
-            ClientError::Unreachable { .. } => {
-                Self::Unreachable(format!("{message}. `cinnabar status` shows which nodes answer"))
-            }
+            ClientError::Unreachable { last, .. } => Self::rejection(last.message())
+                .unwrap_or_else(|| Self::Unreachable(format!("{message}. `cinnabar status` shows which nodes answer"))),
             ClientError::Revoked => Self::Denied(message),
             ClientError::Certificate(_) => Self::Certificate(message),
             ClientError::Value(_) => Self::Usage(message),
@@ -156,6 +155,9 @@ impl CliError {
     /// The command's error for a gRPC status.
     pub fn status(status: &tonic::Status) -> Self {
         use tonic::Code;
+        if let Some(rejection) = Self::rejection(status.message()) {
+            return rejection;
+        }
         let message = status.message().to_owned();
         match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => Self::Denied(message),

@@ -7,6 +7,21 @@ use cinnabar_runtime::cli::{EXIT_USAGE, Failure};
 use cinnabar_runtime::{ProcessError, TlsError};
 use serde_json::{Value, json};
 
+/// Codes that begin a message of the store, and their exit codes.
+const REJECTIONS: [(&str, u8); 11] = [
+    ("no-namespace", 5),
+    ("namespace-exists", 5),
+    ("denied", 4),
+    ("conflict", 5),
+    ("quota-exceeded", 4),
+    ("rate-limited", 1),
+    ("guard-failed", 6),
+    ("publish-open", 5),
+    ("publish-not-open", 5),
+    ("duplicate-key", 2),
+    ("history-gone", 5),
+];
+
 /// A failed command.
 #[derive(Debug, derive_more::Display)]
 pub enum CliError {
@@ -28,6 +43,9 @@ pub enum CliError {
     Certificate(String),
     /// The key or node does not exist, or something else came first.
     Conflict(String),
+    /// The store refused a request for a namespace, with one of the codes of [`REJECTIONS`].
+    #[display("{message}")]
+    Rejected { code: &'static str, exit_code: u8, message: String },
     /// The authority answered with a problem.
     #[display("{}", _0.message())]
     Refused(Box<super::authority::Rejection>),
@@ -47,6 +65,29 @@ impl CliError {
         Self::File { path: path.display().to_string(), problem: problem.to_string() }
     }
 
+    /// The error for a message of the store that begins with a code.
+    pub fn rejection(message: &str) -> Option<Self> {
+        let (word, message) = message.split_once(": ")?;
+        let (code, exit_code) = REJECTIONS.into_iter().find(|(code, _)| *code == word)?;
+        Some(Self::Rejected { code, exit_code, message: message.to_owned() })
+    }
+
+    /// Appends a sentence to an error of a file or of the store.
+    pub fn noted(mut self, sentence: &str) -> Self {
+        if let Self::Usage(message)
+        | Self::Failed(message)
+        | Self::Unreachable(message)
+        | Self::Denied(message)
+        | Self::Certificate(message)
+        | Self::Conflict(message)
+        | Self::File { problem: message, .. }
+        | Self::Rejected { message, .. } = &mut self
+        {
+            *message += &format!(". {sentence}");
+        }
+        self
+    }
+
     /// An error of the caller's certificates.
     pub fn tls(error: TlsError) -> Self {
         match error {
@@ -64,7 +105,7 @@ impl CliError {
         move |error| Self::Abe { subject, error }
     }
 
-    /// 1 failed, 2 usage, 3 unreachable, 4 not permitted, 5 not found or conflict, 6 policy refused; servers differ.
+    /// 1 failed, 2 usage, 3 unreachable, 4 not permitted, 5 not found or conflict, 6 policy or guard; servers differ.
     fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) | Self::Abe { error: Error::Attribute { .. }, .. } => 2,
@@ -73,7 +114,7 @@ impl CliError {
             Self::Abe { error: Error::NotSatisfied, .. } | Self::Denied(_) | Self::Certificate(_) => 4,
             Self::Unreachable(_) => 3,
             Self::Conflict(_) => 5,
-            Self::Process { code, .. } => *code,
+            Self::Process { code, .. } | Self::Rejected { exit_code: code, .. } => *code,
             Self::Refused(rejection) => rejection.exit_code(),
             Self::Abe { error: Error::Policy(_), .. } => 6,
             _ => 1,
@@ -99,6 +140,7 @@ impl CliError {
             Self::Certificate(_) => "certificate",
             Self::Conflict(_) => "conflict",
             Self::Process { .. } => "process",
+            Self::Rejected { code, .. } => code,
             Self::Refused(rejection) => rejection.code(),
             Self::Abe { error, .. } => match error {
                 Error::Malformed { .. } => "malformed",
@@ -151,4 +193,33 @@ impl From<CliError> for Failure {
 
 fn abe_message(subject: &str, error: &Error) -> String {
     if let Error::Policy(error) = error { error.message().to_owned() } else { format!("{subject}: {error}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use cinnabar_kv_api::ClientError;
+    use cinnabar_kv_api::namespace::Rejection;
+
+    use super::*;
+
+    #[test]
+    fn a_rejection_keeps_its_code_also_after_retries() {
+        let name = "demo".parse().unwrap();
+        for rejection in [
+            Rejection::Missing,
+            Rejection::Exists,
+            Rejection::Denied,
+            Rejection::Busy,
+            Rejection::TooMany,
+            Rejection::ValueBytes { bytes: 2, most: 1 },
+            Rejection::PublishOpen { publish: 1 },
+            Rejection::NotOpen { publish: 1 },
+            Rejection::DuplicateKey,
+        ] {
+            let error = CliError::status(&rejection.status(&name));
+            assert_eq!((error.code(), error.to_string()), (rejection.code().0, format!("namespace demo {rejection}")));
+        }
+        let last = Box::new(tonic::Status::resource_exhausted("rate-limited: namespace demo"));
+        assert_eq!(CliError::from(ClientError::Unreachable { waited_ms: 1, last }).code(), "rate-limited");
+    }
 }

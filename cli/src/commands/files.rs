@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs::{File, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -73,9 +73,35 @@ impl Source {
         self.0.is_none()
     }
 
+    /// A problem of this input.
+    pub fn fail(&self, problem: impl Display) -> CliError {
+        CliError::File { path: self.to_string(), problem: problem.to_string() }
+    }
+
+    /// Reads a text that is not empty.
+    pub fn read_text(&self) -> Result<String, CliError> {
+        let text = String::from_utf8(self.read()?.to_vec()).map_err(|_| self.fail("not UTF-8"))?;
+        if text.trim().is_empty() { Err(self.fail("the file is empty")) } else { Ok(text) }
+    }
+
+    /// Opens it for reading more than once. A pipe is copied to a temporary file that has no name.
+    pub fn open_seekable(&self) -> Result<File, CliError> {
+        let mut pipe: Box<dyn Read> = match &self.0 {
+            Some(path) => match File::open(path).map_err(|error| self.fail(error))? {
+                file if file.metadata().is_ok_and(|metadata| metadata.is_file()) => return Ok(file),
+                file => Box::new(file),
+            },
+            None => Box::new(io::stdin().lock()),
+        };
+        let copy = tempfile::tempfile().and_then(|mut copy| {
+            io::copy(&mut pipe, &mut copy)?;
+            copy.rewind().map(|()| copy)
+        });
+        copy.map_err(|error| self.fail(format!("cannot copy it to a temporary file (TMPDIR): {error}")))
+    }
+
     /// Reads everything, at most [`FILE_BYTES_MAX`]. The buffer is wiped after use, whatever it held.
     pub fn read(&self) -> Result<Zeroizing<Vec<u8>>, CliError> {
-        let fail = |problem: String| CliError::File { path: self.to_string(), problem };
         let bytes = match &self.0 {
             Some(path) => File::open(path).and_then(|file| {
                 let size = file.metadata()?.len();
@@ -83,9 +109,9 @@ impl Source {
             }),
             None => read_all(io::stdin().lock(), 0),
         };
-        let bytes = bytes.map_err(|error| fail(error.to_string()))?;
+        let bytes = bytes.map_err(|error| self.fail(error))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(fail(format!("longer than the limit of {FILE_BYTES_MAX} bytes")));
+            return Err(self.fail(format!("longer than the limit of {FILE_BYTES_MAX} bytes")));
         }
         Ok(bytes)
     }

@@ -1,22 +1,28 @@
-//! Reads and writes from the command line. An operator's certificate writes under `operator/` only.
+//! Reads and writes from the command line.
 
+mod history;
+mod import;
+mod input;
+mod publish;
+mod scan;
 mod watch;
 
-use cinnabar_runtime::cli;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use cinnabar_kv_api::proto::{self, GetRequest, ScanRequest};
+use cinnabar_kv_api::proto::GetRequest;
 use cinnabar_kv_api::{Client, Condition, Key, Op, Position, WriteOutcome};
+use cinnabar_runtime::cli;
+use cinnabar_runtime::config::DurationMs;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::backup::{self, Signed};
 use super::connect::{Connect, block_on};
 use super::error::CliError;
 use super::files::Source;
-use super::report::{Format, behind_ms, print, print_text};
+use super::report::{Format, behind_ms, print};
 use super::store::Process;
 
 /// `cinnabar kv ...`
@@ -35,18 +41,37 @@ pub enum Command {
         /// Ask the leader, to see every write that was answered before.
         #[arg(long)]
         linearizable: bool,
+        /// Read a key of a namespace as it was after this log index.
+        #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
+        at: Option<u64>,
     },
     /// Set a value; '-' reads it from standard input.
     Put {
-        /// The key: under operator/ with an operator's certificate, elsewhere with one of the role authority.
+        /// The key: under service/NAMESPACE/ for writers and operators, under operator/ for operators.
         key: String,
         /// The value, or '-'.
-        value: String,
+        #[arg(required_unless_present = "file")]
+        value: Option<String>,
+        /// Read the value from a file; up to 1 MiB in a namespace.
+        #[arg(long, conflicts_with = "value")]
+        file: Option<Source>,
+        /// In a namespace: delete the record after this time, such as 90s or 12h.
+        #[arg(long, value_name = "DURATION")]
+        ttl: Option<DurationMs>,
     },
-    /// Remove a key.
+    /// Remove a key, or all keys under a prefix.
     Del {
         /// The key, as for put.
         key: String,
+        /// Remove all keys that begin with KEY: atomically in a namespace, in batches under operator/.
+        #[arg(long)]
+        prefix: bool,
+        /// Only count the keys.
+        #[arg(long, requires = "prefix")]
+        dry_run: bool,
+        /// Ignore max_change_percent; for operators.
+        #[arg(long, requires = "prefix")]
+        force: bool,
     },
     /// Set a value if the record was last written at this log index; 0 means that the record must not exist.
     Cas {
@@ -58,17 +83,7 @@ pub enum Command {
         value: String,
     },
     /// List keys under a prefix.
-    List {
-        /// The prefix; left out, everything.
-        #[arg(default_value = "")]
-        prefix: String,
-        /// Most keys to print.
-        #[arg(long)]
-        limit: Option<usize>,
-        /// Print values, too.
-        #[arg(long)]
-        values: bool,
-    },
+    List(scan::List),
     /// Print changes as they come, one JSON object a line with -o json.
     Watch {
         /// The prefix; left out, everything.
@@ -99,12 +114,18 @@ pub enum Command {
         #[command(flatten)]
         process: Process,
     },
-    /// Print every record under a prefix, at one index, one JSON object a line (values in base 16).
-    Export {
-        /// The prefix; left out, everything.
-        #[arg(default_value = "")]
-        prefix: String,
-    },
+    /// Print a namespace as a table file, or the records under a prefix: at one index, one JSON object a line.
+    Export(scan::Export),
+    /// Add the records of a table file to a namespace, in batches. Other records stay.
+    Import(import::Import),
+    /// Replace the content of a namespace by a table file, atomically on each node.
+    Publish(publish::Publish),
+    /// List the versions of a key, or the changes of a namespace.
+    History(history::History),
+    /// Print the records of a namespace that differ between two log indexes.
+    Diff(history::Diff),
+    /// Restore the content that a namespace had at a log index, atomically on each node.
+    Rollback(publish::Rollback),
 }
 
 fn key(text: &str) -> Result<Key, CliError> {
@@ -116,7 +137,7 @@ fn value(text: String) -> Result<Bytes, CliError> {
 }
 
 fn text(bytes: &[u8]) -> String {
-    std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
+    cinnabar_kv::table::text(bytes).into_owned()
 }
 
 /// Runs it.
@@ -133,30 +154,48 @@ pub fn run(command: Command, connect: &Connect, format: Format) -> Result<(), Cl
         let client = connect.client()?;
         match command {
             Command::Backup { .. } | Command::Verify { .. } | Command::Restore { .. } => unreachable!("run above"),
-            Command::Get { key, at_least, wait_ms, linearizable } => {
-                get(&client, GetRequest { key: key.into(), at_least, wait_ms, linearizable, at_index: 0 }, format).await
+            Command::Get { key, at_least, wait_ms, linearizable, at } => {
+                let request =
+                    GetRequest { key: key.into(), at_least, wait_ms, linearizable, at_index: at.unwrap_or(0) };
+                get(&client, request, format).await
             }
-            Command::Put { key: name, value: text } => {
-                write(&client, None, Op::Put { key: key(&name)?, value: value(text)? }, format).await
+            Command::Put { ttl: Some(DurationMs(0)), .. } => {
+                Err(CliError::Usage("--ttl: must not be 0; leave it out for a record that stays".to_owned()))
             }
-            Command::Del { key: name } => write(&client, None, Op::Delete { key: key(&name)? }, format).await,
+            Command::Put { key: name, value: text, file, ttl } => {
+                let value = match file {
+                    Some(file) => Bytes::copy_from_slice(&file.read()?),
+                    None => value(text.unwrap_or_default())?,
+                };
+                write(&client, None, Op::Put { key: key(&name)?, value }, ttl.unwrap_or_default().0, format).await
+            }
+            Command::Del { key: prefix, prefix: true, dry_run, force } => {
+                publish::delete(&client, prefix.into(), dry_run, force, format).await
+            }
+            Command::Del { key: name, .. } => write(&client, None, Op::Delete { key: key(&name)? }, 0, format).await,
             Command::Cas { key: name, mod_index, value: text } => {
                 let condition = Condition { key: key(&name)?, mod_index };
-                write(&client, Some(condition), Op::Put { key: key(&name)?, value: value(text)? }, format).await
+                write(&client, Some(condition), Op::Put { key: key(&name)?, value: value(text)? }, 0, format).await
             }
-            Command::List { prefix, limit, values } => list(&client, prefix, limit, values, format).await,
+            Command::List(list) => scan::list(&client, list, format).await,
             Command::Watch { prefix, after } => watch::watch(&client, prefix, after, format).await,
-            Command::Export { prefix } => export(&client, prefix).await,
+            Command::Export(export) => scan::export(&client, export).await,
+            Command::Import(import) => import::import(&client, import, format).await,
+            Command::Publish(publish) => publish::publish(&client, publish, format).await,
+            Command::History(history) => history::history(&client, history, format).await,
+            Command::Diff(diff) => history::diff(&client, diff, format).await,
+            Command::Rollback(rollback) => publish::rollback(&client, rollback, format).await,
         }
     })
 }
 
 async fn get(client: &Client, request: GetRequest, format: Format) -> Result<(), CliError> {
-    let name = text(&request.key);
+    let (name, at_index) = (text(&request.key), request.at_index);
     let answer = client.get(request).await?;
     let stamp = answer.stamp.unwrap_or_default();
     if !answer.found {
-        return Err(CliError::Conflict(format!("{name} is absent as of index {}", stamp.applied_index)));
+        let index = if at_index == 0 { stamp.applied_index } else { at_index };
+        return Err(CliError::Conflict(format!("{name} is absent as of index {index}")));
     }
     if format == Format::Text {
         return cli::print([&answer.value[..], b"\n"].concat()).map_err(super::error::failed);
@@ -166,6 +205,7 @@ async fn get(client: &Client, request: GetRequest, format: Format) -> Result<(),
         "value": text(&answer.value),
         "value_hex": hex::encode(&answer.value),
         "mod_index": answer.mod_index,
+        "expires_ms": (answer.expires_ms != 0).then_some(answer.expires_ms),
         "applied_index": stamp.applied_index,
         "behind_ms": behind_ms(stamp.behind_ms),
         "stale": stamp.stale,
@@ -173,81 +213,19 @@ async fn get(client: &Client, request: GetRequest, format: Format) -> Result<(),
     print(format, &report, None)
 }
 
-async fn write(client: &Client, condition: Option<Condition>, op: Op, format: Format) -> Result<(), CliError> {
+async fn write(
+    client: &Client,
+    condition: Option<Condition>,
+    op: Op,
+    ttl_ms: u64,
+    format: Format,
+) -> Result<(), CliError> {
     let name = text(op.key().as_bytes());
-    match client.write(condition.into_iter().collect(), vec![op]).await? {
+    match client.write_with_ttl(condition.into_iter().collect(), vec![op], ttl_ms).await? {
         WriteOutcome::Written { index } => print(format, &json!({ "key": name, "index": index }), None),
         WriteOutcome::Unmet { actual, .. } => {
             let found = if actual == 0 { "is absent".to_owned() } else { format!("was last written by {actual}") };
             Err(CliError::Conflict(format!("{name} {found}; nothing was written")))
         }
     }
-}
-
-/// Every record under a prefix, page by page, at one index.
-async fn pages(
-    client: &Client,
-    prefix: String,
-    keys_only: bool,
-    mut each: impl FnMut(u64, proto::Record) -> Result<bool, CliError>,
-) -> Result<(), CliError> {
-    let mut token = Bytes::new();
-    let prefix = Bytes::from(prefix);
-    loop {
-        let request = ScanRequest { prefix: prefix.clone(), token, keys_only, ..ScanRequest::default() };
-        let page = client.scan(request).await?;
-        for record in page.records {
-            if !each(page.at_index, record)? {
-                return Ok(());
-            }
-        }
-        if page.next_token.is_empty() {
-            return Ok(());
-        }
-        token = page.next_token;
-    }
-}
-
-async fn list(
-    client: &Client,
-    prefix: String,
-    limit: Option<usize>,
-    values: bool,
-    format: Format,
-) -> Result<(), CliError> {
-    let mut records = Vec::new();
-    let mut index = 0;
-    let limit = limit.unwrap_or(usize::MAX);
-    pages(client, prefix, !values, |at, record| {
-        index = at;
-        if records.len() >= limit {
-            return Ok(false);
-        }
-        if format == Format::Json {
-            let mut entry = json!({ "key": text(&record.key), "mod_index": record.mod_index });
-            if values {
-                entry["value"] = text(&record.value).into();
-            }
-            records.push(entry);
-        } else {
-            let value = if values { format!("  {}", text(&record.value)) } else { String::new() };
-            records.push(Value::Null);
-            print_text(&format!("{}{value}\n", text(&record.key)))?;
-        }
-        Ok(true)
-    })
-    .await?;
-    if format == Format::Json { print(format, &json!({ "at_index": index, "records": records }), None) } else { Ok(()) }
-}
-
-async fn export(client: &Client, prefix: String) -> Result<(), CliError> {
-    pages(client, prefix, false, |at, record| {
-        let line = json!({
-            "key": text(&record.key), "key_hex": hex::encode(&record.key), "value_hex": hex::encode(&record.value),
-            "mod_index": record.mod_index, "at_index": at,
-        });
-        print_text(&format!("{line}\n"))?;
-        Ok(true)
-    })
-    .await
 }
