@@ -13,6 +13,7 @@ mod docs;
 mod dos;
 mod edge;
 mod frame;
+mod freshness;
 mod joiner;
 mod large;
 mod lost;

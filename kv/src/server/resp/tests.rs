@@ -2,6 +2,7 @@
 
 mod clients;
 mod commands;
+mod defaults;
 mod local;
 mod parser;
 mod socket;
