@@ -9,7 +9,7 @@ use cinnabar_kv_api::StoreId;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::local::{SlotLimits, SlotMetrics, Slots};
-use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles};
+use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles, users};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
@@ -45,6 +45,21 @@ macro_rules! node_config {
             /// Permissions and limits of both sockets.
             #[serde(default)]
             pub sockets: SocketsConfig,
+            /// Loopback address for local readers, RESP. Needs `resp_listen_user`.
+            #[serde(default)]
+            pub resp_listen: Option<SocketAddr>,
+            /// Local user whose namespaces every caller at `resp_listen` may read.
+            #[serde(default)]
+            pub resp_listen_user: Option<String>,
+            /// Keys that are tracked for the cache of one RESP connection.
+            #[serde(default = "resp_tracked_keys_max")]
+            pub resp_tracked_keys_max: usize,
+            /// Age of the data up to which it counts as fresh.
+            #[serde(default = "fresh_within")]
+            pub fresh_within: DurationMs,
+            /// Does `/readyz` fail while the data is not fresh? `/readyz/fresh` always does.
+            #[serde(default)]
+            pub ready_needs_fresh: bool,
             /// Loopback address of `/livez`, `/readyz` and `/metrics`.
             #[serde(default)]
             pub admin_listen: Option<SocketAddr>,
@@ -93,6 +108,11 @@ macro_rules! node_config {
                     socket: self.socket.clone(),
                     resp_socket: self.resp_socket.clone(),
                     sockets: self.sockets.clone(),
+                    resp_listen: self.resp_listen,
+                    resp_listen_user: self.resp_listen_user.clone(),
+                    resp_tracked_keys_max: self.resp_tracked_keys_max,
+                    fresh_within: self.fresh_within,
+                    ready_needs_fresh: self.ready_needs_fresh,
                     admin_listen: self.admin_listen,
                     metrics_listen: self.metrics_listen,
                     terminator_admin: self.terminator_admin,
@@ -149,6 +169,11 @@ pub struct NodeConfig {
     pub socket: Option<PathBuf>,
     pub resp_socket: Option<PathBuf>,
     pub sockets: SocketsConfig,
+    pub resp_listen: Option<SocketAddr>,
+    pub resp_listen_user: Option<String>,
+    pub resp_tracked_keys_max: usize,
+    pub fresh_within: DurationMs,
+    pub ready_needs_fresh: bool,
     pub admin_listen: Option<SocketAddr>,
     pub metrics_listen: Option<SocketAddr>,
     pub terminator_admin: Option<SocketAddr>,
@@ -160,6 +185,23 @@ pub struct NodeConfig {
     pub engine_cache_bytes: u64,
     pub log_keep_bytes: u64,
     pub scrub_bytes_per_second: u64,
+}
+
+/// The address of `resp_listen` and the id of `resp_listen_user`, checked.
+pub(crate) fn resp_tcp(address: Option<SocketAddr>, user: Option<&str>) -> Result<Option<(SocketAddr, u32)>, Invalid> {
+    let Some(address) = address else { return Ok(None) };
+    if !address.ip().is_loopback() {
+        return Err(Invalid::new("resp_listen", "must be a loopback address such as 127.0.0.1: it has no passwords"));
+    }
+    let problem = match user.map(users::number) {
+        None => "is needed with resp_listen: name the local user whose namespaces all TCP callers may read",
+        Some(None) => "is no user of this machine; create it, or write a number in quotes",
+        Some(Some(user)) if users::is_privileged(user) => {
+            "must not be root or the user of this process: every program on this machine could read all records"
+        }
+        Some(Some(user)) => return Ok(Some((address, user))),
+    };
+    Err(Invalid::new("resp_listen_user", problem))
 }
 
 /// Permissions and limits of the local sockets.
@@ -252,6 +294,15 @@ impl Default for RaftConfig {
 const ATTRIBUTES_BYTES_MAX: usize = 8 * 1024;
 /// Default log filter of a node: the consensus core logs every vote and every connection.
 const LOG_FILTER_DEFAULT: &str = "info,openraft=warn,sled=warn";
+
+fn resp_tracked_keys_max() -> usize {
+    100_000
+}
+
+/// As long as a replica stays with an upstream that is behind.
+fn fresh_within() -> DurationMs {
+    DurationMs(crate::limits::UPSTREAM_BEHIND_MS_MAX)
+}
 
 fn cache_bytes() -> Bytes {
     Bytes(CACHE_BYTES_DEFAULT)

@@ -31,6 +31,11 @@ pub const METRICS: &[MetricSpec] = &[
         &[("reason", &["evicted", "refused"])],
         "Local connections closed because of a limit",
     ),
+    (
+        "cinnabar_kv_resp_resets_total",
+        &[("reason", &["full", "slow", "resync", "readers"])],
+        "Redis clients whose cache was emptied, or whose subscription was ended",
+    ),
     ("cinnabar_kv_cache_misses_total", &[], "Reads that reached the storage engine"),
     ("cinnabar_store_size_bytes", &[], "Bytes of the state on disk"),
     ("cinnabar_store_live_bytes", &[], "Bytes of live keys and values"),
@@ -112,6 +117,11 @@ impl Metrics {
     /// Counts a received frame by its result.
     pub fn frame(&self, result: &'static str) {
         counter!("cinnabar_replica_frames_total", "result" => result).increment(1);
+    }
+
+    /// Counts a Redis client that must read everything again.
+    pub fn resp_gap(&self, reason: &'static str) {
+        counter!("cinnabar_kv_resp_resets_total", "reason" => reason).increment(1);
     }
 
     /// Counts a call that the access table refused.

@@ -19,9 +19,8 @@ use cinnabar_runtime::{
     AcceptorLimits, Admin, AuthoritiesCheck, Env, Hangup, Identity, NodeName, ProcessError, Role, Shutdown, Tls,
     descriptors, fs, scrape, systemd, telemetry,
 };
-use tokio::net::UnixListener;
 
-use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig};
+use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig, resp_tcp};
 use crate::directory;
 use crate::files::unless_missing;
 use crate::formats::Build;
@@ -47,7 +46,8 @@ struct Started {
     node: Arc<Node>,
     tcp: BoxListener,
     unix: Option<LocalListener>,
-    resp: Option<UnixListener>,
+    resp: Option<server::resp::Listeners>,
+    fresh_within_ms: u64,
     slots: Slots,
     hangup: Hangup,
     health: Health,
@@ -113,11 +113,12 @@ async fn start(
     }
     let tcp = env.net.listen(conf.listen).map_err(|error| config(format!("listen: {}: {error}", conf.listen)))?;
     let unix = bind_socket("socket", conf.socket.as_deref(), &conf.sockets, |path| local::bind(path, None))?;
-    let resp = bind_socket("resp_socket", conf.resp_socket.as_deref(), &conf.sockets, bind_unix)?;
     let slots = conf.sockets.slots(&node.metrics);
+    let resp = bind_resp(&env, conf, slots.clone())?;
     let health = Health::new(asked.clone());
     // Before the first request: without a check, the process counts as ready.
     check_health(&node, &health);
+    check_freshness(&node, conf, &health);
     more_checks(&health);
     let pages = health::router(health.clone(), prometheus);
     if let Some(address) = conf.admin_listen {
@@ -135,7 +136,19 @@ async fn start(
         shutdown.spawn(tls.clone().keep_renewed(conf.renew_from.clone(), env, shutdown.clone()));
     }
     shutdown.spawn(tls.watch(shutdown.clone()));
-    Ok(Started { asked, node, tcp, unix, resp, slots, hangup, health })
+    Ok(Started { asked, node, tcp, unix, resp, fresh_within_ms: conf.fresh_within.0, slots, hangup, health })
+}
+
+/// Listens for the Redis protocol, if it is configured.
+fn bind_resp(env: &Env, conf: &NodeConfig, slots: Slots) -> Result<Option<server::resp::Listeners>, ProcessError> {
+    let listen = |(address, user): (SocketAddr, u32)| match env.net.listen(address) {
+        Ok(listener) => Ok((listener, user)),
+        Err(error) => Err(config(format!("resp_listen: {address}: {error}"))),
+    };
+    let tcp = resp_tcp(conf.resp_listen, conf.resp_listen_user.as_deref()).map_err(config)?.map(listen).transpose()?;
+    let unix = bind_socket("resp_socket", conf.resp_socket.as_deref(), &conf.sockets, bind_unix)?;
+    let listeners = server::resp::Listeners { unix, tcp, slots, tracked_keys_max: conf.resp_tracked_keys_max };
+    Ok((listeners.unix.is_some() || listeners.tcp.is_some()).then_some(listeners))
 }
 
 /// Listens on the socket of the configuration key `key`, if it is set.
@@ -185,8 +198,21 @@ fn check_health(node: &Arc<Node>, health: &Health) {
     });
 }
 
+/// By default a node that is cut off stays ready: when the voters fail, all nodes are cut off at once.
+fn check_freshness(node: &Arc<Node>, conf: &NodeConfig, health: &Health) {
+    let (node, within) = (node.clone(), conf.fresh_within);
+    let check = move || match node.core().map_or(u64::MAX, |core| server::behind_ms(&node, &core.local)) {
+        u64::MAX => Err("the age of the data is unknown: no contact with the cluster yet".to_owned()),
+        behind_ms if behind_ms > within.0 => {
+            Err(format!("{behind_ms} ms behind the cluster; fresh_within is {within}"))
+        }
+        behind_ms => Ok(format!("{behind_ms} ms behind the cluster")),
+    };
+    if conf.ready_needs_fresh { health.check_ready("fresh", check) } else { health.check_on_request("fresh", check) }
+}
+
 fn serve(started: Started) -> (Arc<Node>, Shutdown) {
-    let Started { node, tcp, unix, resp, slots, mut hangup, health, .. } = started;
+    let Started { node, tcp, unix, resp, fresh_within_ms, slots, mut hangup, health, .. } = started;
     let shutdown = node.shutdown.clone();
     let (served, ready, stop) = (node.clone(), health.clone(), shutdown.clone());
     shutdown.spawn(async move {
@@ -202,8 +228,8 @@ fn serve(started: Started) -> (Arc<Node>, Shutdown) {
             }
         });
     }
-    if let Some(listener) = resp {
-        shutdown.spawn(server::serve_resp(node.clone(), listener, slots, shutdown.clone()));
+    if let Some(listeners) = resp {
+        shutdown.spawn(server::serve_resp(node.clone(), listeners, fresh_within_ms, shutdown.clone()));
     }
     systemd::serving(health);
     let tls = node.tls.clone();
@@ -542,6 +568,17 @@ mod tests {
         assert!(starts("spiffe://prod/voter/v1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/replica/r1", &[Role::Voter]));
         assert!(!starts("spiffe://prod/voter/v1", &[Role::Replica, Role::Edge]));
+    }
+
+    #[test]
+    fn tcp_callers_are_local_and_never_have_all_rights() {
+        let refused = |address: &str, user| resp_tcp(address.parse().ok(), user).err().map(|invalid| invalid.field);
+        assert_eq!(refused("[::1]:6379", Some("54321")), None);
+        assert_eq!(refused("0.0.0.0:6379", Some("54321")), Some("resp_listen"));
+        let own = local::LocalPeer::own().user.to_string();
+        for user in [None, Some("root"), Some("0"), Some(own.as_str()), Some("no such user")] {
+            assert_eq!(refused("127.0.0.1:6379", user), Some("resp_listen_user"), "{user:?}");
+        }
     }
 
     #[test]

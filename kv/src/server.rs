@@ -29,9 +29,8 @@ use cinnabar_kv_api::proto::rollouts_server::RolloutsServer;
 use cinnabar_kv_api::proto::writes_server::WritesServer;
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::grpc::{self, AccessLayer};
-use cinnabar_runtime::local::{LocalListener, Slots};
+use cinnabar_runtime::local::{LocalListener, LocalPeer, Slots};
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Health, Shutdown};
-use tokio::net::UnixListener;
 use tonic::Status;
 
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, READ_REQUEST_BYTES_MAX};
@@ -120,15 +119,16 @@ pub async fn serve_unix(
         .await
 }
 
-/// Serves RESP on a Unix socket, until shutdown.
-pub async fn serve_resp(node: Arc<Node>, listener: UnixListener, slots: Slots, shutdown: Shutdown) {
+/// Serves RESP until shutdown. Its link counts as up while the data is at most `fresh_within_ms` old.
+pub async fn serve_resp(node: Arc<Node>, listeners: resp::Listeners, fresh_within_ms: u64, shutdown: Shutdown) {
     let Some(core) = wait_for_core(&node, &shutdown).await else { return };
     let behind_ms = {
         let (node, local) = (node.clone(), core.local.clone());
         Arc::new(move || behind_ms(&node, &local))
     };
-    let source = resp::LocalSource { local: core.local.clone(), clock: node.env.clock.clone(), behind_ms };
-    resp::serve(listener, slots, source, node.metrics.clone(), shutdown).await;
+    let (local, clock) = (core.local.clone(), node.env.clock.clone());
+    let source = resp::LocalSource { local, peer: LocalPeer::own(), clock, behind_ms, fresh_within_ms };
+    resp::serve(listeners, source, node.metrics.clone(), shutdown).await;
 }
 
 /// Waits for the node's core: a voter without an id has nothing to serve yet.

@@ -84,6 +84,7 @@ pub struct Health {
     shutdown: Shutdown,
     live: Arc<RwLock<Vec<(&'static str, Check)>>>,
     ready: Arc<RwLock<Vec<(&'static str, Check)>>>,
+    on_request: Arc<RwLock<Vec<(&'static str, Check)>>>,
 }
 
 /// The findings of all checks of one kind.
@@ -97,7 +98,7 @@ impl Health {
     /// A process that lives, and is ready until `shutdown` begins.
     #[must_use]
     pub fn new(shutdown: Shutdown) -> Self {
-        Self { shutdown, live: Arc::default(), ready: Arc::default() }
+        Self { shutdown, live: Arc::default(), ready: Arc::default(), on_request: Arc::default() }
     }
 
     /// Registers a liveness check: only for faults that a restart repairs. Checks run per probe and must not block.
@@ -114,6 +115,14 @@ impl Health {
     /// As [`Health::check_live`].
     pub fn check_ready(&self, name: &'static str, check: impl Fn() -> Finding + Send + Sync + 'static) {
         register(&self.ready, name, Arc::new(check));
+    }
+
+    /// Registers a check that only `/readyz/<name>` runs: the process is ready without it.
+    ///
+    /// # Panics
+    /// As [`Health::check_live`].
+    pub fn check_on_request(&self, name: &'static str, check: impl Fn() -> Finding + Send + Sync + 'static) {
+        register(&self.on_request, name, Arc::new(check));
     }
 
     /// Registers a readiness check whose result is the newest value of a watch; not ready once its sender is dropped.
@@ -210,7 +219,9 @@ pub fn router(health: Health, metrics: PrometheusHandle) -> Router {
         health.ready().answer(query.as_deref())
     };
     let one = |State(health): State<Health>, Path(name): Path<String>, RawQuery(query): RawQuery| async move {
-        match health.ready().only(&name) {
+        let mut report = health.ready();
+        report.findings.extend(ask(&health.on_request));
+        match report.only(&name) {
             Some(report) => report.answer(query.as_deref()),
             None => (StatusCode::NOT_FOUND, "no such check\n").into_response(),
         }

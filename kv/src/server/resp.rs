@@ -1,17 +1,13 @@
 //! The Redis protocol, RESP2 and RESP3, read-only: every Redis client can read this node's copy.
 //!
 //! Flow of a `GET`: `connection.rs` reads bytes, `parser.rs` finds the command in them, `session.rs` answers it from a
-//! [`Source`] through `reply.rs`, and `connection.rs` sends the answer. Nothing in this flow takes a lock or, once the
-//! buffers are warm, allocates memory. `greeting.rs` and `info.rs` answer the first requests of client libraries;
-//! `cursors.rs` and `glob.rs` serve `SCAN`; `limits.rs` has every limit.
+//! [`Source`] through `reply.rs`, and `connection.rs` sends the answer. `greeting.rs` and `info.rs` answer the first
+//! requests of client libraries; `cursors.rs` and `glob.rs` serve `SCAN`; `notices.rs` brings changes to `tracking.rs`
+//! and `subscriptions.rs`; `limits.rs` has every limit. docs/redis.md lists the commands.
 //!
-//! Invariant: clients cannot write; a client's requests cost bounded memory and work. The socket's file permissions
-//! alone decide who may connect: every password of the user `default` is accepted. All reads are counted; one of 16 is
-//! timed, because reading a clock twice costs about as much as a read.
-//!
-//! Differences from Redis: `MGET` reads each key at its own index; `SCAN` returns keys in order, each once; an empty
-//! key, or one of more than 512 bytes, is an error; `CINNABAR.GET key [ATLEAST index]` also returns the index of the
-//! record's last write and the index at which it was read, and waits up to a second for an index.
+//! Invariant: clients cannot write; a client's requests cost bounded memory and work; each read checks the rights of
+//! the caller's local user. All reads are counted; one of 16 is timed, because reading a clock twice costs about as
+//! much as a read.
 
 mod commands;
 mod connection;
@@ -21,42 +17,54 @@ mod glob;
 mod greeting;
 mod info;
 pub mod limits;
+mod notices;
 mod parser;
 mod reply;
 mod session;
+mod source;
+mod subscriptions;
+mod tracking;
+mod transaction;
 
 #[cfg(test)]
 mod tests;
 
-use std::io::Write as _;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
 use cinnabar_runtime::accept::next_connection;
+use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::local::{LocalPeer, Slots};
 use cinnabar_runtime::{Clock, Shutdown};
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::connection::Connection;
 use self::cursors::Cursors;
 pub use self::info::Info;
+use self::limits::REFUSAL_MS_MAX;
+use self::notices::Notices;
+pub use self::notices::{Change, Notice};
 pub use self::parser::{Args, Parser, ProtocolError};
 use self::session::Session;
-use crate::local::{Local, ReadError};
+pub use self::source::LocalSource;
+use crate::local::ReadError;
 use crate::metrics::Metrics;
+use crate::namespaces::ViewError;
 use crate::state::Read;
 use crate::state::scan::ScanError;
 
-/// The version of Redis whose commands these are, for clients that look at it.
-pub const REDIS_VERSION: &str = "7.2.0";
-/// Attempts to read a page when too many writes end its scan.
-const PAGE_TRIES: usize = 3;
+/// The version of Redis whose commands these are, for clients that look at it: redis-py's cache needs 7.4.
+pub const REDIS_VERSION: &str = "7.4.0";
+/// An id that no user or group has. TCP callers count as this user, so that they evict nobody as another one.
+const NO_ID: u32 = u32::MAX;
 
 /// Reason why a source does not answer.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +76,9 @@ pub enum SourceError {
     /// Error of a page.
     #[error(transparent)]
     Scan(#[from] ScanError),
+    /// Error of a namespace.
+    #[error(transparent)]
+    View(#[from] ViewError),
     /// The process is ending.
     #[error("shutting down")]
     Ended,
@@ -84,11 +95,24 @@ pub struct Keys {
 
 /// Source of the endpoint's answers. Cheap to clone.
 pub trait Source: Clone + Send + Sync + 'static {
-    /// Reads a key. Seldom waits for the disk.
+    /// The same source for another reader.
+    fn for_peer(&self, peer: LocalPeer) -> Self;
+
+    /// May the reader see this key now?
+    fn may_read(&self, key: &[u8]) -> bool;
+
+    /// The applied index.
     ///
     /// # Errors
-    /// [`ReadError`].
-    fn get(&self, key: &[u8]) -> Result<Read, ReadError>;
+    /// [`ReadError`] without a state.
+    fn applied(&self) -> Result<u64, ReadError>;
+
+    /// Reads a key, whoever the reader is: in a namespace, as it was served at index `at`. Also returns the time of its
+    /// expiry in milliseconds since 1970; 0 is never. Seldom waits for the disk.
+    ///
+    /// # Errors
+    /// [`SourceError`].
+    fn get(&self, key: &[u8], at: Option<u64>) -> Result<(Read, u64), SourceError>;
 
     /// Waits until an index is applied.
     ///
@@ -96,18 +120,21 @@ pub trait Source: Clone + Send + Sync + 'static {
     /// [`ReadError::Behind`] when that takes longer than `wait`.
     fn wait(&self, index: u64, wait: Duration) -> impl Future<Output = Result<(), ReadError>> + Send;
 
-    /// Counts the live records.
-    ///
-    /// # Errors
-    /// [`ReadError`] without a state.
-    fn count(&self) -> Result<u64, ReadError>;
-
-    /// Returns keys after `after` that begin with `prefix`: at most `keys_max`, fewer if they or their values are long,
-    /// but at least one if there is any. May wait for the disk.
+    /// Counts the reader's records. May wait for the disk.
     ///
     /// # Errors
     /// [`SourceError`].
-    fn page(&self, prefix: &[u8], after: &Bytes, keys_max: usize) -> Result<Keys, SourceError>;
+    fn count(&self) -> Result<u64, SourceError>;
+
+    /// Returns at most `keys_max` of the reader's keys after `after` that begin with `prefix`; `at` as for
+    /// [`Source::get`]. May wait for the disk.
+    ///
+    /// # Errors
+    /// [`SourceError`].
+    fn page(&self, prefix: &[u8], after: &Bytes, keys_max: usize, at: Option<u64>) -> Result<Keys, SourceError>;
+
+    /// All changes after this call, whoever the reader is. Never ends.
+    fn watch(&self) -> BoxStream<'static, Notice>;
 
     /// Information about the source, with or without a state.
     fn info(&self) -> Info;
@@ -116,70 +143,37 @@ pub trait Source: Clone + Send + Sync + 'static {
     fn clock(&self) -> &dyn Clock;
 }
 
-/// A node's own copy.
-#[derive(Clone)]
-pub struct LocalSource {
-    /// The copy.
-    pub local: Arc<Local>,
-    /// Clock of the endpoint.
-    pub clock: Arc<dyn Clock>,
-    /// Age of the copy's data, in milliseconds; the largest number while it is not known.
-    pub behind_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+/// The listeners of an endpoint, and its settings.
+pub struct Listeners {
+    /// The Unix socket.
+    pub unix: Option<UnixListener>,
+    /// The TCP listener, and the id of the user whose rights its callers have.
+    pub tcp: Option<(BoxListener, u32)>,
+    /// The admission of connections.
+    pub slots: Slots,
+    /// Keys that are tracked for one connection.
+    pub tracked_keys_max: usize,
 }
 
-impl Source for LocalSource {
-    fn get(&self, key: &[u8]) -> Result<Read, ReadError> {
-        self.local.get(key)
-    }
-
-    async fn wait(&self, index: u64, wait: Duration) -> Result<(), ReadError> {
-        self.local.wait_for(index, wait).await
-    }
-
-    fn count(&self) -> Result<u64, ReadError> {
-        self.local.check_serving()?;
-        Ok(self.local.point().records)
-    }
-
-    /// Each page is its own scan, so nothing stays open for a client that disconnects. A key that exists during all
-    /// pages is in one of them, because pages follow the key order and skip none.
-    fn page(&self, prefix: &[u8], after: &Bytes, keys_max: usize) -> Result<Keys, SourceError> {
-        self.local.check_serving()?;
-        // A position before the prefix means its first key.
-        let after = if after[..] < *prefix { Bytes::new() } else { after.clone() };
-        let state = self.local.state();
-        let mut tries = PAGE_TRIES;
-        let page = loop {
-            let now_ms = self.clock.unix_ms();
-            let scan = state.open_scan(now_ms)?;
-            let page = state.scan_keys(scan, now_ms, prefix, &after, keys_max, SCAN_BYTES_MAX);
-            state.close_scan(scan);
-            tries -= 1;
-            match page {
-                Err(ScanError::Lost) if tries > 0 => {}
-                page => break page?,
-            }
+impl Listeners {
+    /// The next connection, its reader, and the user whose slot it takes.
+    async fn accept(&self) -> io::Result<(BoxIo, LocalPeer, u32)> {
+        let unix = async {
+            let Some(listener) = &self.unix else { return std::future::pending().await };
+            let (stream, _) = listener.accept().await?;
+            let peer = LocalPeer::of(&stream)?;
+            Ok::<_, io::Error>((Box::new(stream) as BoxIo, peer, peer.user))
         };
-        let keys: Vec<Bytes> = page.records.into_iter().map(|(key, _)| key).collect();
-        let next = if page.done { None } else { keys.last().cloned() };
-        Ok(Keys { keys, next })
-    }
-
-    fn info(&self) -> Info {
-        let point = self.local.point();
-        Info {
-            applied_index: point.applied.index,
-            committed_index: self.local.committed(),
-            behind_ms: Some((self.behind_ms)()).filter(|behind| *behind < u64::MAX),
-            records: point.records,
-            record_bytes: point.record_bytes,
-            stale: self.local.is_stale(),
-            serving: self.local.check_serving().is_ok(),
+        let tcp = async {
+            let Some((listener, user)) = &self.tcp else { return std::future::pending().await };
+            let (stream, _) = listener.accept().await?;
+            Ok::<_, io::Error>((stream, LocalPeer { user: *user, group: NO_ID }, NO_ID))
+        };
+        // Not biased: a flood at one listener must not starve the other.
+        tokio::select! {
+            accepted = unix => accepted,
+            accepted = tcp => accepted,
         }
-    }
-
-    fn clock(&self) -> &dyn Clock {
-        &*self.clock
     }
 }
 
@@ -188,47 +182,51 @@ struct Endpoint<S> {
     source: S,
     metrics: Metrics,
     cursors: Mutex<Cursors>,
+    notices: Notices,
+    tracked_keys_max: usize,
     begun: Instant,
     connections: AtomicUsize,
 }
 
 impl<S: Source> Endpoint<S> {
-    fn new(source: S, metrics: Metrics) -> Self {
+    fn new(source: S, metrics: Metrics, tracked_keys_max: usize) -> Self {
         let (begun, unix_ms) = (source.clock().now(), source.clock().unix_ms());
-        let cursors = Mutex::new(Cursors::new(unix_ms));
-        Self { source, metrics, cursors, begun, connections: AtomicUsize::new(0) }
+        let (cursors, notices) = (Mutex::new(Cursors::new(unix_ms)), Notices::default());
+        Self { source, metrics, cursors, notices, tracked_keys_max, begun, connections: AtomicUsize::new(0) }
     }
 }
 
-/// Serves clients until shutdown, as many at once as `slots` admits; idle ones may stay until their slot is needed.
+/// Serves clients until shutdown, as many at once as the slots admit; idle ones may stay until their slot is needed.
 ///
 /// At shutdown, every connection ends where it waits for its client: an answer is either sent or not, and the client's
 /// library asks another node.
-pub async fn serve<S: Source>(listener: UnixListener, slots: Slots, source: S, metrics: Metrics, shutdown: Shutdown) {
-    let endpoint = Arc::new(Endpoint::new(source, metrics));
+pub async fn serve<S: Source>(listeners: Listeners, source: S, metrics: Metrics, shutdown: Shutdown) {
+    let endpoint = Arc::new(Endpoint::new(source, metrics, listeners.tracked_keys_max));
     let mut connections = JoinSet::new();
     let mut id = 0;
     loop {
-        let (stream, _) = tokio::select! {
+        let (mut stream, peer, user) = tokio::select! {
             biased;
             () = shutdown.wait() => break,
             Some(_) = connections.join_next() => {
                 endpoint.connections.store(connections.len(), Ordering::Relaxed);
                 continue;
             }
-            accepted = next_connection("redis", || listener.accept()) => accepted,
+            accepted = next_connection("redis", || listeners.accept()) => accepted,
         };
-        let Ok(peer) = LocalPeer::of(&stream) else { continue };
-        let Ok(slot) = slots.admit(peer.user) else {
-            refuse(stream);
+        let Ok(slot) = listeners.slots.admit(user) else {
+            let refusal = stream.write_all(b"-ERR max number of clients reached\r\n");
+            let _ = tokio::time::timeout(Duration::from_millis(REFUSAL_MS_MAX), refusal).await;
             continue;
         };
         id += 1;
-        let connection = Connection::new(stream, Session::new(endpoint.clone(), id));
+        let evicted = slot.evicted();
+        let connection = Connection::new(stream, Session::new(endpoint.clone(), peer, slot, id));
         connections.spawn(async move {
             let ended = tokio::select! {
+                biased;
+                () = evicted => Ok(()),
                 ended = connection.run() => ended,
-                () = slot.evicted() => Ok(()),
             };
             if let Err(error) = ended {
                 tracing::debug!(%error, client = id, "a Redis client's connection ended");
@@ -236,13 +234,6 @@ pub async fn serve<S: Source>(listener: UnixListener, slots: Slots, source: S, m
         });
         endpoint.connections.store(connections.len(), Ordering::Relaxed);
     }
-    drop(listener);
+    drop(listeners);
     connections.shutdown().await;
-}
-
-/// Tells a client that there are too many connections, as far as possible without waiting for it.
-fn refuse(stream: UnixStream) {
-    if let Ok(mut stream) = stream.into_std() {
-        let _ = stream.write_all(b"-ERR max number of clients reached\r\n");
-    }
 }

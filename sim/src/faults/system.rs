@@ -15,7 +15,7 @@ use cinnabar_kv::node::Node;
 use cinnabar_kv::process::{EmbeddedReplica, run_voter};
 use cinnabar_kv::raft::{Voter, stored_membership};
 use cinnabar_kv::state::Point;
-use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::disk::Disk;
 use cinnabar_runtime::{Role, TlsFiles};
 
@@ -175,6 +175,11 @@ impl System {
             socket: None,
             resp_socket: None,
             sockets: Default::default(),
+            resp_listen: None,
+            resp_listen_user: None,
+            resp_tracked_keys_max: 0,
+            fresh_within: DurationMs(30_000),
+            ready_needs_fresh: false,
             admin_listen: None,
             metrics_listen: None,
             terminator_admin: None,
@@ -202,6 +207,11 @@ impl System {
             socket: None,
             resp_socket: None,
             sockets: Default::default(),
+            resp_listen: None,
+            resp_listen_user: None,
+            resp_tracked_keys_max: 0,
+            fresh_within: DurationMs(30_000),
+            ready_needs_fresh: false,
             admin_listen: None,
             metrics_listen: None,
             terminator_admin: None,

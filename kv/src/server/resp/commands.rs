@@ -11,11 +11,23 @@ pub enum Kind {
     Mget,
     Exists,
     Strlen,
+    Getrange,
     Type,
     Ttl,
+    Pttl,
     Dbsize,
     Scan,
     CinnabarGet,
+    Multi,
+    Exec,
+    Discard,
+    Subscribe,
+    Psubscribe,
+    Unsubscribe,
+    Punsubscribe,
+    ReadMode,
+    Role,
+    Config,
     Ping,
     Echo,
     Select,
@@ -45,6 +57,7 @@ pub struct Spec {
 
 const READ: &[&str] = &["readonly", "fast"];
 const SLOW_READ: &[&str] = &["readonly"];
+const PUBSUB: &[&str] = &["pubsub", "loading", "stale"];
 const TALK: &[&str] = &["loading", "stale", "fast"];
 
 const fn spec(name: &'static str, kind: Kind, arity: i64, flags: &'static [&'static str], keys: (u64, i64)) -> Spec {
@@ -58,11 +71,23 @@ pub const COMMANDS: &[Spec] = &[
     spec("cinnabar.get", Kind::CinnabarGet, -2, READ, (1, 1)),
     spec("exists", Kind::Exists, -2, READ, (1, -1)),
     spec("strlen", Kind::Strlen, 2, READ, (1, 1)),
+    spec("getrange", Kind::Getrange, 4, SLOW_READ, (1, 1)),
     spec("type", Kind::Type, 2, READ, (1, 1)),
     spec("ttl", Kind::Ttl, 2, READ, (1, 1)),
-    spec("pttl", Kind::Ttl, 2, READ, (1, 1)),
+    spec("pttl", Kind::Pttl, 2, READ, (1, 1)),
     spec("scan", Kind::Scan, -2, SLOW_READ, (0, 0)),
     spec("dbsize", Kind::Dbsize, 1, READ, (0, 0)),
+    spec("multi", Kind::Multi, 1, TALK, (0, 0)),
+    spec("exec", Kind::Exec, 1, TALK, (0, 0)),
+    spec("discard", Kind::Discard, 1, TALK, (0, 0)),
+    spec("subscribe", Kind::Subscribe, -2, PUBSUB, (0, 0)),
+    spec("psubscribe", Kind::Psubscribe, -2, PUBSUB, (0, 0)),
+    spec("unsubscribe", Kind::Unsubscribe, -1, PUBSUB, (0, 0)),
+    spec("punsubscribe", Kind::Punsubscribe, -1, PUBSUB, (0, 0)),
+    spec("readonly", Kind::ReadMode, 1, TALK, (0, 0)),
+    spec("readwrite", Kind::ReadMode, 1, TALK, (0, 0)),
+    spec("role", Kind::Role, 1, TALK, (0, 0)),
+    spec("config", Kind::Config, -3, TALK, (0, 0)),
     spec("ping", Kind::Ping, -1, TALK, (0, 0)),
     spec("echo", Kind::Echo, 2, TALK, (0, 0)),
     spec("select", Kind::Select, 2, TALK, (0, 0)),
@@ -94,11 +119,7 @@ pub const WRITES: &[&str] = &[
 /// Commands that clients send although they need not, each with advice.
 pub const ADVICE: &[(&str, &str)] = &[
     ("keys", "use SCAN with MATCH"),
-    ("multi", "there is nothing to write; use a pipeline without a transaction"),
-    ("exec", "there is nothing to write; use a pipeline without a transaction"),
     ("watch", "use CINNABAR.GET, which returns the index of the last write"),
-    ("subscribe", "use the Watch call of the gRPC service"),
-    ("psubscribe", "use the Watch call of the gRPC service"),
     ("monitor", "clients do not see each other's commands here"),
     ("eval", "there are no scripts here"),
     ("evalsha", "there are no scripts here"),
@@ -124,6 +145,11 @@ pub fn advice(name: &[u8]) -> Option<(&'static str, &'static str)> {
 }
 
 impl Spec {
+    /// Does the command change subscriptions?
+    pub fn is_pubsub(&self) -> bool {
+        self.flags == PUBSUB
+    }
+
     /// Is this number of arguments allowed, including the name?
     pub fn takes(&self, count: usize) -> bool {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
@@ -133,6 +159,8 @@ impl Spec {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -145,6 +173,16 @@ mod tests {
         names.dedup();
         assert_eq!(names.len(), all);
         assert!(names.iter().all(|name| !name.bytes().any(|byte| byte.is_ascii_uppercase())));
+    }
+
+    #[test]
+    fn the_page_lists_the_commands() {
+        let page = include_str!("../../../../docs/redis.md");
+        let section = page.split("\n## ").find(|section| section.starts_with("Commands")).unwrap();
+        let cells = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+        let quoted = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+        let listed = quoted.map(|usage| usage.split(' ').next().unwrap().to_lowercase()).collect::<BTreeSet<_>>();
+        assert_eq!(listed, COMMANDS.iter().map(|spec| spec.name.to_owned()).collect::<BTreeSet<_>>());
     }
 
     #[test]

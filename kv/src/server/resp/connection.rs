@@ -2,29 +2,41 @@
 //!
 //! Flow: [`Connection::run`] reads into one buffer, [`Connection::answer`] writes the answers to all complete commands
 //! into another, and one write sends them. A client that sends one command at a time costs one read and one write for
-//! each.
+//! each. Invalidations and notifications are written between two answers.
 //! Invariant: the read buffer never exceeds the limit of a command. While more than [`OUTPUT_BYTES_MAX`] of answers
 //! wait for the client, nothing more is read from it; after [`STALL_MS_MAX`] of that, it is disconnected.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncReadExt, Interest};
-use tokio::net::UnixStream;
+use cinnabar_runtime::env::BoxIo;
+use futures::FutureExt;
+use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::Source;
-use super::failure::Failure;
-use super::limits::{KEEP_BYTES_MAX, KEYS_PER_TURN, OUTPUT_BYTES_MAX, READ_BYTES, STALL_MS_MAX};
+use super::limits::{
+    BATCHES_PER_TURN, CHANGES_PER_TURN, KEEP_BYTES_MAX, KEYS_PER_TURN, OUTPUT_BYTES_MAX, READ_BYTES, STALL_MS_MAX,
+};
+use super::notices::Notice;
 use super::parser::{Args, Parser};
 use super::reply::Reply;
 use super::session::{Flow, Session};
+use super::transaction::Transaction;
 
 /// A client's connection.
 pub struct Connection<S> {
-    stream: UnixStream,
     input: BytesMut,
     parser: Parser,
+    responder: Responder<S>,
+}
+
+/// The parts of a connection that an answer needs.
+struct Responder<S> {
+    stream: BoxIo,
     reply: Reply,
     session: Session<S>,
 }
@@ -34,16 +46,15 @@ pub struct Connection<S> {
 enum Stop {
     /// No complete command is left.
     Input,
-    /// Too many answers wait to be sent.
-    Output,
     /// The client has finished, or sent something that cannot be parsed.
     End,
 }
 
 impl<S: Source> Connection<S> {
     /// Creates a connection.
-    pub(super) fn new(stream: UnixStream, session: Session<S>) -> Self {
-        Self { stream, input: BytesMut::new(), parser: Parser::default(), reply: Reply::default(), session }
+    pub(super) fn new(stream: BoxIo, session: Session<S>) -> Self {
+        let responder = Responder { stream, reply: Reply::default(), session };
+        Self { input: BytesMut::new(), parser: Parser::default(), responder }
     }
 
     /// Serves the client until the connection ends.
@@ -51,140 +62,195 @@ impl<S: Source> Connection<S> {
     /// # Errors
     /// I/O errors; [`io::ErrorKind::TimedOut`] for a client that does not read its answers.
     pub(super) async fn run(mut self) -> io::Result<()> {
-        loop {
-            match self.answer().await? {
-                Stop::End => return drain(&self.stream, &mut self.reply, 0).await,
-                Stop::Output => drain(&self.stream, &mut self.reply, OUTPUT_BYTES_MAX / 2).await?,
-                Stop::Input => {
-                    send(&self.stream, &mut self.reply)?;
-                    if self.read().await? == 0 {
-                        return drain(&self.stream, &mut self.reply, 0).await;
-                    }
-                }
-            }
+        while self.answer().await? == Stop::Input {
+            let Responder { stream, reply, session } = &mut self.responder;
+            let notice = tokio::select! {
+                biased;
+                read = read(stream, &mut self.input, reply) => match read? {
+                    0 => break,
+                    _ => None,
+                },
+                notice = session.next_notice() => Some(notice),
+            };
+            self.responder.notify(notice).await?;
         }
-    }
-
-    /// Reads, and continues to send in the meantime; returns 0 at the end. A client may write a long pipeline before it
-    /// reads: both directions must progress, or each side would wait for the other.
-    async fn read(&mut self) -> io::Result<usize> {
-        if self.input.is_empty() && self.input.capacity() > KEEP_BYTES_MAX {
-            self.input = BytesMut::new();
-        }
-        self.input.reserve(READ_BYTES);
-        while !self.reply.unsent().is_empty() {
-            let ready = within_bound(self.stream.ready(Interest::READABLE | Interest::WRITABLE)).await?;
-            if ready.is_writable() {
-                send(&self.stream, &mut self.reply)?;
-            }
-            if ready.is_readable() {
-                match self.stream.try_read_buf(&mut self.input) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    read => return read,
-                }
-            }
-        }
-        self.stream.read_buf(&mut self.input).await
+        drain(&mut self.responder.stream, &mut self.responder.reply, 0).await
     }
 
     /// Answers the complete commands in the buffer.
     async fn answer(&mut self) -> io::Result<Stop> {
-        let Self { stream, input, parser, reply, session } = self;
+        let Self { input, parser, responder } = self;
         let mut at = 0;
         let stop = loop {
-            if reply.unsent().len() > OUTPUT_BYTES_MAX {
-                break Stop::Output;
-            }
             let rest = &input[at..];
             match parser.next(rest) {
                 Ok(None) => break Stop::Input,
                 Ok(Some(used)) => at += used,
                 Err(error) => {
-                    reply.error(&format_args!("ERR Protocol error: {error}"));
+                    responder.reply.error(&format_args!("ERR Protocol error: {error}"));
                     break Stop::End;
                 }
             }
             let args = parser.args(rest);
-            let answered = match session.execute(args, reply) {
-                Flow::Next => continue,
+            match responder.session.execute(args, &mut responder.reply) {
                 Flow::End => break Stop::End,
-                Flow::Values => values(stream, session, args, reply).await?,
-                Flow::Page(page) => session.page(page, reply).await,
-                Flow::AtLeast(index) => at_least(stream, session, args, index, reply).await?,
-            };
-            if let Err(failure) = answered {
-                reply.error(&failure);
+                Flow::Exec(transaction) => responder.transaction(transaction).await?,
+                flow => responder.complete(flow, args).await?,
             }
+            responder.session.finish(&mut responder.reply);
         };
         input.advance(at);
-        session.count_reads();
+        if at > 0 {
+            responder.session.count_reads();
+        }
         Ok(stop)
     }
 }
 
-/// `MGET`: sends values as fast as the client reads them. Each is read at its own index, and none is held.
-async fn values<S: Source>(
-    stream: &UnixStream,
-    session: &mut Session<S>,
-    args: Args<'_>,
-    reply: &mut Reply,
-) -> io::Result<Result<(), Failure>> {
-    let keys = args.rest(1);
-    for (n, key) in keys.enumerate() {
-        let read = match session.read(key) {
-            Ok(read) => read,
-            Err(error) if n == 0 => return Ok(Err(error.into())),
-            // Part of the array is written, perhaps sent: an incomplete answer must not look like a complete one.
-            Err(error) => return Err(io::Error::other(error)),
+// === impl Responder ===
+
+impl<S: Source> Responder<S> {
+    /// Writes the part of an answer that may have to wait.
+    async fn complete(&mut self, flow: Flow, args: Args<'_>) -> io::Result<()> {
+        let answered = match flow {
+            Flow::Next | Flow::End | Flow::Exec(_) => Ok(()),
+            Flow::Values => return self.values(args).await,
+            Flow::Count => self.session.count(&mut self.reply).await,
+            Flow::Page(page) => self.session.page(page, &mut self.reply).await,
+            Flow::AtLeast(index) => {
+                if index > 0 {
+                    // Earlier answers do not wait with this one.
+                    send(&mut self.stream, &mut self.reply).await?;
+                }
+                self.session.record(args.get(1).unwrap_or_default(), index, &mut self.reply).await
+            }
         };
-        if n == 0 {
-            reply.array(args.len() - 1);
+        if let Err(failure) = answered {
+            self.reply.error(&failure);
         }
-        reply.bulk_or_nil(read.record.as_ref().map(|record| &record.value[..]));
-        if reply.unsent().len() > OUTPUT_BYTES_MAX {
-            drain(stream, reply, OUTPUT_BYTES_MAX / 2).await?;
-        }
-        if n % KEYS_PER_TURN == KEYS_PER_TURN - 1 {
-            tokio::task::yield_now().await;
-        }
+        self.make_room().await
     }
-    Ok(Ok(()))
+
+    /// `MGET`: sends values as fast as the client reads them, and holds none.
+    async fn values(&mut self, args: Args<'_>) -> io::Result<()> {
+        for (n, key) in args.rest(1).enumerate() {
+            let record = match self.session.read(key) {
+                Ok(read) => read.record,
+                Err(failure) if n == 0 => {
+                    self.reply.error(&failure);
+                    return self.make_room().await;
+                }
+                // Part of the array is written, perhaps sent: an incomplete answer must not look like a complete one.
+                Err(failure) => return Err(io::Error::other(failure)),
+            };
+            if n == 0 {
+                self.reply.array(args.len() - 1);
+            }
+            self.reply.bulk_or_nil(record.as_ref().map(|record| &record.value[..]));
+            self.make_room().await?;
+            share(n, KEYS_PER_TURN).await;
+        }
+        Ok(())
+    }
+
+    /// `EXEC`: answers the queued commands in one array.
+    async fn transaction(&mut self, transaction: Transaction) -> io::Result<()> {
+        let (mut parser, mut rest) = (Parser::default(), transaction.bytes());
+        self.reply.array(transaction.commands());
+        for n in 0..transaction.commands() {
+            let used = parser.next(rest).ok().flatten().expect("these bytes were parsed when they were queued");
+            let args = parser.args(rest);
+            let flow = self.session.execute(args, &mut self.reply);
+            self.complete(flow, args).await?;
+            rest = &rest[used..];
+            share(n, KEYS_PER_TURN).await;
+        }
+        Ok(())
+    }
+
+    /// Passes on `first` and some notices that wait, so that neither commands nor notices starve the other.
+    async fn notify(&mut self, mut first: Option<Notice>) -> io::Result<()> {
+        for _ in 0..BATCHES_PER_TURN {
+            let Some(notice) = first.take().or_else(|| self.session.next_notice().now_or_never()) else { break };
+            match notice {
+                Notice::Changes(changes) => {
+                    for (n, change) in changes.iter().enumerate() {
+                        self.session.changed(change, &mut self.reply);
+                        self.make_room().await?;
+                        share(n, CHANGES_PER_TURN).await;
+                    }
+                }
+                Notice::Gap(reason) => self.session.missed(reason, &mut self.reply)?,
+            }
+        }
+        self.make_room().await
+    }
+
+    /// Waits for a client that has too many unread answers.
+    async fn make_room(&mut self) -> io::Result<()> {
+        if self.reply.unsent().len() > OUTPUT_BYTES_MAX {
+            drain(&mut self.stream, &mut self.reply, OUTPUT_BYTES_MAX / 2).await?;
+        }
+        Ok(())
+    }
 }
 
-/// `CINNABAR.GET`: earlier answers are sent before it waits.
-async fn at_least<S: Source>(
-    stream: &UnixStream,
-    session: &mut Session<S>,
-    args: Args<'_>,
-    index: u64,
-    reply: &mut Reply,
-) -> io::Result<Result<(), Failure>> {
-    if index > 0 {
-        send(stream, reply)?;
-        if let Err(failure) = session.wait(index).await {
-            return Ok(Err(failure));
+/// Lets other tasks run after the last step of a turn.
+async fn share(step: usize, steps_per_turn: usize) {
+    if (step + 1).is_multiple_of(steps_per_turn) {
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Reads, and continues to send in the meantime; returns 0 at the end. A client may write a long pipeline before it
+/// reads: both directions must progress, or each side would wait for the other. May be dropped at any time.
+async fn read(stream: &mut BoxIo, input: &mut BytesMut, reply: &mut Reply) -> io::Result<usize> {
+    if input.is_empty() && input.capacity() > KEEP_BYTES_MAX {
+        *input = BytesMut::new();
+    }
+    input.reserve(READ_BYTES);
+    send(stream, reply).await?;
+    while !reply.unsent().is_empty() {
+        let step = poll_fn(|cx| {
+            if let Poll::Ready(written) = poll_write(stream, reply, cx) {
+                return Poll::Ready(written.map(|()| None));
+            }
+            let reading = pin!(stream.read_buf(&mut *input));
+            reading.poll(cx).map_ok(Some)
+        });
+        if let Some(count) = within_bound(step).await? {
+            return Ok(count);
         }
     }
-    Ok(session.record(args.get(1).unwrap_or_default(), reply))
+    stream.read_buf(input).await
+}
+
+/// Sends some of the unsent bytes; there must be some.
+fn poll_write(stream: &mut BoxIo, reply: &mut Reply, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    let count = ready!(Pin::new(stream).poll_write(cx, reply.unsent()))?;
+    reply.sent(count);
+    Poll::Ready(if count == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
 }
 
 /// Sends as much as is possible without waiting.
-fn send(stream: &UnixStream, reply: &mut Reply) -> io::Result<()> {
-    while !reply.unsent().is_empty() {
-        match stream.try_write(reply.unsent()) {
-            Ok(count) => reply.sent(count),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            Err(error) => return Err(error),
+async fn send(stream: &mut BoxIo, reply: &mut Reply) -> io::Result<()> {
+    poll_fn(|cx| {
+        while !reply.unsent().is_empty() {
+            match poll_write(stream, reply, cx) {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+                Poll::Pending => break,
+            }
         }
-    }
-    Ok(())
+        Poll::Ready(Ok(()))
+    })
+    .await
 }
 
 /// Sends until at most `left` bytes are unsent.
-async fn drain(stream: &UnixStream, reply: &mut Reply, left: usize) -> io::Result<()> {
+async fn drain(stream: &mut BoxIo, reply: &mut Reply, left: usize) -> io::Result<()> {
     while reply.unsent().len() > left {
-        within_bound(stream.writable()).await?;
-        send(stream, reply)?;
+        within_bound(poll_fn(|cx| poll_write(stream, reply, cx))).await?;
     }
     Ok(())
 }

@@ -1,12 +1,14 @@
 //! Errors of commands, as the line that the client reads. Each begins with the word by which clients recognise the
-//! kind: ERR, READONLY, LOADING (try again later), BEHIND (only in this store), NOPROTO, WRONGPASS.
+//! kind: ERR, READONLY, LOADING (try again later), BEHIND (only in this store), NOPERM, EXECABORT,
+//! TRYAGAIN, NOPROTO, WRONGPASS.
 
 use std::fmt;
 
 use super::SourceError;
-use super::limits::{PATTERN_BYTES_MAX, QUOTED_BYTES_MAX};
+use super::limits::QUOTED_BYTES_MAX;
 use super::parser::Args;
 use crate::local::ReadError;
+use crate::namespaces::ViewError;
 
 /// Error that a client gets instead of an answer.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +32,21 @@ pub enum Failure {
     /// An option is unknown or incomplete.
     #[error("ERR syntax error")]
     Syntax,
+    /// A command or an option that does not fit the state of the connection, or another option.
+    #[error("ERR {0}")]
+    Usage(&'static str),
+    /// A limit was reached: its subject, its number and its unit.
+    #[error("ERR {0} has at most {1} {2}")]
+    Limit(&'static str, usize, &'static str),
+    /// `CLIENT CACHING` in another mode of tracking.
+    #[error("ERR CLIENT CACHING YES needs tracking in the mode OPTIN, and NO in the mode OPTOUT")]
+    Caching,
+    /// `EXEC` after a refused command.
+    #[error("EXECABORT Transaction discarded because of previous errors.")]
+    Aborted,
+    /// The caller is no reader of the key's namespace.
+    #[error("NOPERM this local user may not read '{0}'; an operator names the readers with `cinnabar namespace set`")]
+    Denied(Quoted),
     /// An argument is not a number.
     #[error("ERR value is not an integer or out of range")]
     Integer,
@@ -39,9 +56,6 @@ pub enum Failure {
     /// The cursor is not a number, or has expired.
     #[error("ERR invalid cursor: unknown or expired; begin again with 0")]
     Cursor,
-    /// The pattern is longer than any key needs.
-    #[error("ERR a pattern has at most {PATTERN_BYTES_MAX} bytes")]
-    Pattern,
     /// `HELLO` with a version that does not exist.
     #[error("NOPROTO unsupported protocol version")]
     Version,
@@ -58,7 +72,7 @@ pub enum Failure {
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     User,
     /// There are no passwords.
-    #[error("ERR AUTH <password> called, but there are no passwords: access is by the socket's file permissions")]
+    #[error("ERR AUTH <password> called, but there are no passwords: access is by the caller's local user")]
     Password,
     /// There is no state to serve yet.
     #[error("LOADING {0}")]
@@ -71,6 +85,9 @@ pub enum Failure {
         /// Requested entry.
         needed: u64,
     },
+    /// The table of a transaction's first read is no longer stored.
+    #[error("TRYAGAIN the table of the first read was undone or removed")]
+    Gone,
     /// An error of the store.
     #[error("ERR {0}")]
     Source(SourceError),
@@ -80,6 +97,7 @@ impl From<SourceError> for Failure {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::Read(error) => error.into(),
+            SourceError::View(ViewError::Gone { .. }) => Self::Gone,
             error => Self::Source(error),
         }
     }

@@ -1,18 +1,35 @@
-//! The first commands of clients: `HELLO`, `AUTH`, `CLIENT`, `RESET`.
+//! The first commands of clients: `HELLO`, `AUTH`, `CLIENT`, `CONFIG`, `RESET`.
 //!
 //! Invariant: these commands answer what client libraries need at the start, and change only the connection. There are
-//! no users and no passwords: everyone who may open the socket may read.
+//! no passwords: the kernel names the caller.
 
 use super::commands;
 use super::failure::{Failure, Quoted};
-use super::limits::NAME_BYTES_MAX;
+use super::glob::Glob;
+use super::limits::{NAME_BYTES_MAX, PATTERN_BYTES_MAX};
 use super::parser::Args;
 use super::reply::{Reply, Version};
 use super::session::{Session, number};
+use super::subscriptions::Subscriptions;
+use super::tracking::Tracking;
 use super::{REDIS_VERSION, Source};
 
 /// The only user; any password is accepted, as for Redis's default user.
 const USER: &[u8] = b"default";
+/// The parameters of `CONFIG GET`.
+const PARAMETERS: [(&str, &str); 5] = [
+    ("notify-keyspace-events", "g$KE"),
+    ("databases", "1"),
+    ("replica-read-only", "yes"),
+    ("save", ""),
+    ("appendonly", "no"),
+];
+
+/// Is the argument the first of two words?
+fn switch(arg: Option<&[u8]>, yes: &str, no: &str) -> Result<bool, Failure> {
+    let is = |known: &str| arg.is_some_and(|arg| arg.eq_ignore_ascii_case(known.as_bytes()));
+    if is(yes) || is(no) { Ok(is(yes)) } else { Err(Failure::Syntax) }
+}
 
 fn check_name(name: &[u8]) -> Result<&[u8], Failure> {
     let visible = name.iter().all(u8::is_ascii_graphic);
@@ -47,12 +64,16 @@ impl<S: Source> Session<S> {
                 return Err(wrong());
             }
         }
+        if version == Version::Resp2 && self.tracking.is_some() {
+            return Err(Failure::Usage("RESP2 has no invalidations: send CLIENT TRACKING OFF first"));
+        }
         reply.version = version;
         if let Some(name) = name {
             self.name = name.to_vec();
         }
-        reply.map(7);
-        for (what, is) in [("server", "cinnabar"), ("version", REDIS_VERSION)] {
+        reply.map(8);
+        // redis-py uses its cache only with a server of this name.
+        for (what, is) in [("server", "redis"), ("version", REDIS_VERSION), ("cinnabar", env!("CARGO_PKG_VERSION"))] {
             reply.bulk(what.as_bytes());
             reply.bulk(is.as_bytes());
         }
@@ -99,13 +120,63 @@ impl<S: Source> Session<S> {
                 self.library[place.ok_or(Failure::Syntax)?] = check_name(text)?.to_vec();
                 reply.simple("OK");
             }
+            3.. if is("tracking") => self.track(args, reply)?,
+            3 if is("caching") => {
+                let yes = switch(args.get(2), "yes", "no")?;
+                self.tracking.as_mut().ok_or(Failure::Caching)?.caching(yes)?;
+                reply.simple("OK");
+            }
             // Clients' reads never evict or touch anything.
             3 if is("no-evict") || is("no-touch") => reply.simple("OK"),
-            _ if ["id", "getname", "info", "setname", "setinfo", "no-evict", "no-touch"].into_iter().any(is) => {
+            _ if ["id", "getname", "info", "setname", "setinfo", "no-evict", "no-touch", "tracking", "caching"]
+                .into_iter()
+                .any(is) =>
+            {
                 return Err(Failure::Arity("client"));
             }
             _ => return Err(Failure::Subcommand("CLIENT", Quoted::new(word))),
         }
+        Ok(())
+    }
+
+    fn track(&mut self, args: Args<'_>, reply: &mut Reply) -> Result<(), Failure> {
+        if switch(args.get(2), "on", "off")? {
+            let requested = Tracking::parse(args)?;
+            if reply.version == Version::Resp2 {
+                return Err(Failure::Usage("RESP2 has no invalidations: send HELLO 3 first"));
+            }
+            match &self.tracking {
+                Some(tracking) if tracking.is_like(&requested) => {}
+                Some(_) => return Err(Failure::Usage("tracking has other options: send CLIENT TRACKING OFF first")),
+                None => self.tracking = Some(requested),
+            }
+        } else {
+            self.tracking = None;
+        }
+        reply.simple("OK");
+        Ok(())
+    }
+
+    pub(super) fn config(&self, args: Args<'_>, reply: &mut Reply) -> Result<(), Failure> {
+        let is = |n: usize, known: &str| args.get(n).is_some_and(|word| word.eq_ignore_ascii_case(known.as_bytes()));
+        if is(1, "get") {
+            let patterns = args.rest(2).filter(|pattern| pattern.len() <= PATTERN_BYTES_MAX);
+            let globs: Vec<Glob> = patterns.map(|pattern| Glob::new(&pattern.to_ascii_lowercase())).collect();
+            let named = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
+            let found: Vec<_> = PARAMETERS.into_iter().filter(|(name, _)| named(name)).collect();
+            reply.map(found.len());
+            for (name, value) in found {
+                reply.bulk(name.as_bytes());
+                reply.bulk(value.as_bytes());
+            }
+            return Ok(());
+        }
+        // Clients turn on notifications before they subscribe. These classes are always on.
+        let are_on = args.get(3).is_some_and(|flags| !flags.is_empty() && flags.iter().all(|f| b"KEAg$".contains(f)));
+        if args.len() != 4 || !is(1, "set") || !is(2, "notify-keyspace-events") || !are_on {
+            return Err(Failure::Usage("the configuration is fixed: only CONFIG GET is served here"));
+        }
+        reply.simple("OK");
         Ok(())
     }
 
@@ -124,6 +195,7 @@ impl<S: Source> Session<S> {
 
     pub(super) fn reset(&mut self, reply: &mut Reply) {
         self.name.clear();
+        (self.tracking, self.transaction, self.subscriptions) = (None, None, Subscriptions::default());
         reply.version = Version::Resp2;
         reply.simple("RESET");
     }
@@ -157,13 +229,13 @@ impl<S: Source> Session<S> {
     }
 }
 
-/// Name, arity, flags, first key, last key, step between keys.
+/// Name, arity, flags, first key, last key, step between keys, and ACL categories: none.
 fn describe_command(spec: &commands::Spec, reply: &mut Reply) {
     let signed = |number: i64, reply: &mut Reply| match number {
         0.. => reply.integer(number.unsigned_abs()),
         _ => reply.negative(number.unsigned_abs()),
     };
-    reply.array(6);
+    reply.array(7);
     reply.bulk(spec.name.as_bytes());
     signed(spec.arity, reply);
     reply.set(spec.flags.len());
@@ -172,4 +244,5 @@ fn describe_command(spec: &commands::Spec, reply: &mut Reply) {
     reply.integer(first);
     signed(last, reply);
     reply.integer(u64::from(first > 0));
+    reply.set(0);
 }

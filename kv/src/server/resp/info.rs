@@ -1,5 +1,4 @@
-//! `INFO`: the fields that monitoring tools and client libraries need, with Redis's names, and our own with the prefix
-//! `cinnabar_`.
+//! `INFO` and `ROLE`: the fields that monitoring tools and client libraries need, with Redis's names, and our own.
 //!
 //! Also answered without a state; `loading` is then 1, and some clients wait for its end.
 
@@ -7,7 +6,6 @@ use std::fmt;
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
-use super::limits::CONNECTIONS_MAX;
 use super::parser::Args;
 use super::reply::Reply;
 use super::session::Session;
@@ -30,20 +28,42 @@ pub struct Info {
     pub stale: bool,
     /// Does the source have a state to serve?
     pub serving: bool,
+    /// Is `behind_ms` within the setting `fresh_within`?
+    pub fresh: bool,
+}
+
+impl Info {
+    fn is_link_up(&self) -> bool {
+        self.serving && self.fresh && !self.stale
+    }
+
+    /// Answers `ROLE`. There is no master to which a client could write, so its address is empty.
+    pub(super) fn role(&self, reply: &mut Reply) {
+        let link = match (self.is_link_up(), self.stale) {
+            (true, _) => "connected",
+            (false, true) => "sync",
+            (false, false) => "connect",
+        };
+        reply.array(5);
+        reply.bulk(b"slave");
+        reply.bulk(b"");
+        reply.integer(0);
+        reply.bulk(link.as_bytes());
+        reply.integer(self.applied_index);
+    }
 }
 
 const SECTIONS: [&str; 5] = ["server", "clients", "persistence", "replication", "keyspace"];
 
 impl<S: Source> Session<S> {
-    pub(super) fn info(&self, args: Args<'_>, reply: &mut Reply) {
-        let info = self.endpoint.source.info();
+    pub(super) fn info(&self, info: &Info, args: Args<'_>, reply: &mut Reply) {
         let all =
             |word: &[u8]| ["default", "all", "everything"].iter().any(|all| word.eq_ignore_ascii_case(all.as_bytes()));
         let mut text = String::new();
         for section in SECTIONS {
             let named = |word: &[u8]| word.eq_ignore_ascii_case(section.as_bytes()) || all(word);
             if args.len() == 1 || args.rest(1).any(named) {
-                write_section(&self.endpoint, section, &info, &mut text).expect("a string takes every text");
+                write_section(&self.endpoint, section, info, &mut text).expect("a string takes every text");
             }
         }
         reply.verbatim(&text);
@@ -68,15 +88,12 @@ fn write_section<S: Source>(endpoint: &Endpoint<S>, section: &str, info: &Info, 
             line("uptime_in_seconds", &up)?;
             line("uptime_in_days", &(up / 86_400))
         }
-        "clients" => {
-            line("connected_clients", &endpoint.connections.load(Ordering::Relaxed))?;
-            line("maxclients", &CONNECTIONS_MAX)
-        }
+        "clients" => line("connected_clients", &endpoint.connections.load(Ordering::Relaxed)),
         "persistence" => line("loading", &u8::from(!info.serving)),
         "replication" => {
             line("role", &"slave")?;
             line("slave_read_only", &1)?;
-            line("master_link_status", &if info.serving && !info.stale { "up" } else { "down" })?;
+            line("master_link_status", &if info.is_link_up() { "up" } else { "down" })?;
             line("applied_index", &info.applied_index)?;
             line("committed_index", &info.committed_index)?;
             line("behind_entries", &info.committed_index.saturating_sub(info.applied_index))?;

@@ -69,6 +69,11 @@ impl<'a> Args<'a> {
         self.spans.is_empty()
     }
 
+    /// The command as it was sent.
+    pub fn raw(&self) -> &'a [u8] {
+        self.bytes
+    }
+
     /// One argument; at most [`ARG_BYTES_MAX`] bytes, of any value.
     pub fn get(&self, n: usize) -> Option<&'a [u8]> {
         let span = self.spans.get(n)?;
@@ -114,13 +119,14 @@ impl Parser {
             Some(_) => self.line(input)?,
         };
         self.whole = end.is_some();
+        self.at = end.unwrap_or(self.at);
         Ok(end)
     }
 
     /// The arguments of the command that was found; `input` must be the same bytes.
     pub fn args<'a>(&'a self, input: &'a [u8]) -> Args<'a> {
         assert!(self.whole, "a command was found");
-        Args { bytes: input, spans: &self.spans }
+        Args { bytes: &input[..self.at], spans: &self.spans }
     }
 
     fn array(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {

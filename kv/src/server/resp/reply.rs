@@ -6,7 +6,7 @@
 use std::fmt;
 use std::fmt::Write as _;
 
-use super::limits::KEEP_BYTES_MAX;
+use super::limits::{KEEP_BYTES_MAX, OUTPUT_BYTES_MAX};
 
 /// Protocol version that a connection has chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -121,6 +121,14 @@ impl Reply {
         }
     }
 
+    /// The head of a message that the client did not request; `length` parts follow.
+    pub fn push(&mut self, length: usize) {
+        match self.version {
+            Version::Resp2 => self.array(length),
+            Version::Resp3 => self.head(b'>', length as u64),
+        }
+    }
+
     /// The bytes that are not sent yet.
     pub fn unsent(&self) -> &[u8] {
         &self.bytes[self.sent..]
@@ -134,6 +142,10 @@ impl Reply {
         if self.sent == self.bytes.len() {
             self.sent = 0;
             if self.bytes.capacity() > KEEP_BYTES_MAX { self.bytes = Vec::new() } else { self.bytes.clear() }
+        } else if self.sent > OUTPUT_BYTES_MAX {
+            // A client that never quite catches up must not make the buffer grow.
+            self.bytes.drain(..self.sent);
+            self.sent = 0;
         }
     }
 
@@ -196,6 +208,16 @@ mod tests {
     #[test]
     fn an_error_cannot_hold_a_second_answer() {
         assert_eq!(written(Version::Resp2, |r| r.error(&"ERR a\r\n+OK\0")), "-ERR a  +OK \r\n");
+    }
+
+    #[test]
+    fn sent_bytes_are_not_kept_for_a_client_that_stays_behind() {
+        let mut reply = Reply::default();
+        for _ in 0..10 {
+            reply.bulk(&vec![0; OUTPUT_BYTES_MAX]);
+            reply.sent(reply.unsent().len() - 2);
+            assert!(reply.unsent() == b"\r\n" && reply.bytes.len() < 2 * OUTPUT_BYTES_MAX);
+        }
     }
 
     #[test]

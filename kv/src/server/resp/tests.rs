@@ -1,9 +1,11 @@
 //! The endpoint with a map in memory, over real sockets, with a node's real copy, and with real clients.
 
+mod changes;
 mod clients;
 mod commands;
 mod defaults;
 mod local;
+mod namespaces;
 mod parser;
 mod socket;
 
@@ -15,13 +17,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_runtime::env::{Clock, SystemClock};
+use cinnabar_runtime::local::LocalPeer;
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::connection::Connection;
 use super::session::Session;
-use super::{Endpoint, Info, Keys, Source, SourceError};
+use super::{Endpoint, Info, Keys, Notice, Source, SourceError};
+use crate::config::SocketsConfig;
 use crate::local::ReadError;
 use crate::metrics::Metrics;
 use crate::state::{Read, Record};
@@ -63,13 +69,21 @@ impl MapSource {
 }
 
 impl Source for MapSource {
-    fn get(&self, key: &[u8]) -> Result<Read, ReadError> {
-        if key.is_empty() || key.len() > cinnabar_kv_api::limits::KEY_BYTES_MAX {
-            return Err(ReadError::Key(key.len()));
-        }
-        self.check()?;
-        let record = self.records.lock().get(key).cloned();
-        Ok(Read { record, applied_index: self.applied.load(Ordering::SeqCst) })
+    fn for_peer(&self, _: LocalPeer) -> Self {
+        self.clone()
+    }
+
+    fn may_read(&self, _: &[u8]) -> bool {
+        true
+    }
+
+    fn applied(&self) -> Result<u64, ReadError> {
+        self.check().map(|()| self.applied.load(Ordering::SeqCst))
+    }
+
+    fn get(&self, key: &[u8], _: Option<u64>) -> Result<(Read, u64), SourceError> {
+        let applied_index = self.applied()?;
+        Ok((Read { record: self.records.lock().get(key).cloned(), applied_index }, 0))
     }
 
     async fn wait(&self, needed: u64, wait: Duration) -> Result<(), ReadError> {
@@ -86,12 +100,12 @@ impl Source for MapSource {
         }
     }
 
-    fn count(&self) -> Result<u64, ReadError> {
+    fn count(&self) -> Result<u64, SourceError> {
         self.check()?;
         Ok(self.records.lock().len() as u64)
     }
 
-    fn page(&self, prefix: &[u8], after: &Bytes, keys_max: usize) -> Result<Keys, SourceError> {
+    fn page(&self, prefix: &[u8], after: &Bytes, keys_max: usize, _: Option<u64>) -> Result<Keys, SourceError> {
         self.check()?;
         let records = self.records.lock();
         let from = if after.is_empty() { Bound::Unbounded } else { Bound::Excluded(after.clone()) };
@@ -100,6 +114,10 @@ impl Source for MapSource {
         let keys: Vec<Bytes> = found.by_ref().take(keys_max).cloned().collect();
         let next = found.next().and(keys.last().cloned());
         Ok(Keys { keys, next })
+    }
+
+    fn watch(&self) -> BoxStream<'static, Notice> {
+        futures::stream::pending().boxed()
     }
 
     fn info(&self) -> Info {
@@ -121,11 +139,47 @@ impl Source for MapSource {
     }
 }
 
+/// Keys that are tracked for one connection.
+pub(super) const TRACKED_KEYS_MAX: usize = 4;
+
+/// A connection of a local user to a new endpoint.
+pub(super) fn connect<S: Source>(source: &S, peer: LocalPeer) -> UnixStream {
+    let endpoint = Arc::new(Endpoint::new(source.clone(), Metrics::new(), TRACKED_KEYS_MAX));
+    let slot = SocketsConfig::default().slots(&Metrics::new()).admit(peer.user).unwrap();
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    tokio::spawn(Connection::new(Box::new(theirs), Session::new(endpoint, peer, slot, 7)).run());
+    ours
+}
+
+/// Sends inline commands.
+pub(super) async fn send(stream: &mut UnixStream, lines: &str) {
+    stream.write_all(format!("{lines}\r\n").as_bytes()).await.unwrap();
+}
+
+/// Reads until `end`, or until the connection ends. Each line break of the result is a space.
+pub(super) async fn until(stream: &mut UnixStream, end: &str) -> String {
+    let mut text = String::new();
+    while !text.ends_with(end) {
+        match tokio::time::timeout(Duration::from_secs(20), stream.read_u8()).await {
+            Ok(Ok(b'\r')) => {}
+            Ok(Ok(b'\n')) => text.push(' '),
+            Ok(Ok(byte)) => text.push(char::from(byte)),
+            Ok(Err(_)) => break,
+            Err(_) => panic!("never {end}, only {text}"),
+        }
+    }
+    text
+}
+
+/// Sends inline commands, and returns all that arrives until they are answered, as [`until`] does.
+pub(super) async fn ask(stream: &mut UnixStream, lines: &str) -> String {
+    send(stream, &format!("{lines}\r\nECHO end")).await;
+    until(stream, "$3 end ").await.strip_suffix("$3 end ").unwrap().to_owned()
+}
+
 /// All answers of a connection to these bytes, until it ends.
 pub(super) async fn talk<S: Source>(source: &S, bytes: &[u8]) -> Vec<u8> {
-    let endpoint = Arc::new(Endpoint::new(source.clone(), Metrics::new()));
-    let (ours, theirs) = UnixStream::pair().unwrap();
-    let connection = tokio::spawn(Connection::new(theirs, Session::new(endpoint, 7)).run());
+    let ours = connect(source, LocalPeer::own());
     let (mut read, mut write) = ours.into_split();
     let bytes = bytes.to_vec();
     let writing = tokio::spawn(async move {
@@ -136,7 +190,6 @@ pub(super) async fn talk<S: Source>(source: &S, bytes: &[u8]) -> Vec<u8> {
     let mut answers = Vec::new();
     let _ = read.read_to_end(&mut answers).await;
     writing.await.unwrap();
-    let _ = connection.await.unwrap();
     answers
 }
 

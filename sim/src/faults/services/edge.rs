@@ -17,7 +17,7 @@ use cinnabar_edge::identity::enrol::Enrolment;
 use cinnabar_edge::identity::{Pins, Sealing, TLS_PURPOSE};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_kv::config::{LogConfig, ReplicaConfig};
-use cinnabar_runtime::config::Bytes;
+use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::{Env, Tls, TlsFiles};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -84,6 +84,11 @@ impl Edge {
             socket: None,
             resp_socket: None,
             sockets: Default::default(),
+            resp_listen: None,
+            resp_listen_user: None,
+            resp_tracked_keys_max: 0,
+            fresh_within: DurationMs(30_000),
+            ready_needs_fresh: false,
             admin_listen: None,
             metrics_listen: None,
             terminator_admin: None,

@@ -1,12 +1,13 @@
-//! Real clients: redis-cli, and redis-py with Debian's python3. On a machine without them, the test prints SKIPPED.
+//! Real clients: redis-cli, and the redis-py that scripts/setup pins. Without them, the test prints SKIPPED.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use super::MapSource;
+use super::local::Written;
 use super::socket::Served;
 
-const PYTHON: &str = "/usr/bin/python3";
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../var/tools/python/bin/python");
 
 fn runs(command: &str, args: &[&str]) -> bool {
     let status = Command::new(command).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -86,10 +87,12 @@ assert info["applied_index"] == 301 and info["db0"]["keys"] == 301 and info["loa
 assert r.info("replication")["role"] == "slave"
 assert r.command()["get"]["arity"] == 2 and r.command_count() > 10
 assert r.execute_command("CINNABAR.GET", "a", "ATLEAST", 301) == [b"one", 301, 301]
-p = r.pipeline(transaction=False)
-for n in range(20000):
-    p.get("a")
-assert p.execute() == [b"one"] * 20000
+for p in (r.pipeline(), r.pipeline(transaction=False)):
+    for n in range(20000):
+        p.get("a")
+    assert p.execute() == [b"one"] * 20000
+assert r.get("k" * 65536) is None and r.readonly() and r.role()[0] in ("slave", b"slave")
+assert r.config_get("notify*") == {"notify-keyspace-events": "g$KE"}
 for write in (lambda: r.set("a", "b"), lambda: r.delete("a"), lambda: r.hset("h", "f", "v")):
     try:
         write()
@@ -107,12 +110,54 @@ print("done")
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_py_reads() {
     if !runs(PYTHON, &["-c", "import redis"]) {
-        return skipped("Python has no redis module");
+        return skipped("redis-py is missing; make setup installs it");
     }
     let served = Served::new(source());
     let mut command = Command::new(PYTHON);
     command.args(["-c", SCRIPT]).arg(served.path());
     let output = run(command).await;
     assert_eq!(output.stdout.trim_ascii(), b"done", "{}", String::from_utf8_lossy(&output.stderr));
+    served.end().await;
+}
+
+/// Prints a line when it is ready for the write.
+const CACHE_SCRIPT: &str = r#"
+import redis, sys, time
+from redis.cache import CacheConfig
+r = redis.Redis(unix_socket_path=sys.argv[1], protocol=3, cache_config=CacheConfig())
+assert r.get("a") == b"one" and r.get_cache().size == 1
+subscribers = [redis.Redis(unix_socket_path=sys.argv[1], protocol=n).pubsub() for n in (2, 3)]
+for s in subscribers:
+    s.psubscribe("__keyspace@0__:*")
+    assert s.get_message(timeout=20)["type"] == "psubscribe"
+print("ready", flush=True)
+for s in subscribers:
+    message = s.get_message(timeout=20)
+    assert (message["channel"], message["data"]) == (b"__keyspace@0__:a", b"set"), message
+for _ in range(2000):
+    if r.get("a") == b"two":
+        sys.exit(0)
+    time.sleep(0.01)
+sys.exit("the cache was not invalidated")
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_py_caches_and_subscribes() {
+    if !runs(PYTHON, &["-c", "import redis"]) {
+        return skipped("redis-py is missing; make setup installs it");
+    }
+    let mut node = Written::new();
+    node.begin();
+    node.put("a", b"one");
+    let served = Served::new(node.source.clone());
+    let mut command = Command::new(PYTHON);
+    command.args(["-c", CACHE_SCRIPT]).arg(served.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let output = tokio::task::block_in_place(|| {
+        let mut child = command.spawn().unwrap();
+        let _ = child.stdout.as_mut().unwrap().read_exact(&mut [0; 6]);
+        node.put("a", b"two");
+        child.wait_with_output().unwrap()
+    });
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     served.end().await;
 }

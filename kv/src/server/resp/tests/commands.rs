@@ -31,6 +31,7 @@ async fn reads_answer_as_redis_does() {
     assert_eq!(mget.1, "*4\r\n$3\r\none\r\n_\r\n$3\r\ntwo\r\n$3\r\none\r\n");
     same("EXISTS a none a b", ":3\r\n").await;
     same("STRLEN a\r\nSTRLEN none", ":3\r\n:0\r\n").await;
+    same("GETRANGE a 1 -1\r\nGETRANGE a -9 99\r\nGETRANGE a 2 0", "$2\r\nne\r\n$3\r\none\r\n$0\r\n\r\n").await;
     same("TYPE a\r\nTYPE none", "+string\r\n+none\r\n").await;
     same("TTL a\r\nTTL none\r\nPTTL a\r\nPTTL none", ":-1\r\n:-2\r\n:-1\r\n:-2\r\n").await;
     same("DBSIZE", ":5\r\n").await;
@@ -119,9 +120,9 @@ async fn handshake_commands_of_client_libraries_are_answered() {
 async fn hello_changes_the_version_and_nothing_when_it_fails() {
     let hello =
         say(&source(), "HELLO 3 AUTH default x SETNAME me\r\nCLIENT GETNAME\r\nGET none\r\nHELLO 2\r\nGET none").await;
-    assert!(hello.starts_with("%7\r\n$6\r\nserver\r\n$8\r\ncinnabar\r\n"), "{hello}");
+    assert!(hello.starts_with("%8\r\n$6\r\nserver\r\n$5\r\nredis\r\n"), "{hello}");
     assert!(hello.contains("$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n"));
-    assert!(hello.contains("$2\r\nme\r\n_\r\n*14\r\n") && hello.ends_with("$-1\r\n"));
+    assert!(hello.contains("$2\r\nme\r\n_\r\n*16\r\n") && hello.ends_with("$-1\r\n"));
     let failed = say(&source(), "HELLO 3 SETNAME me FOO\r\nCLIENT GETNAME").await;
     assert!(failed.ends_with("$-1\r\n"), "{failed}");
     let reset = say(&source(), "HELLO 3\r\nRESET\r\nGET none").await;
@@ -134,8 +135,8 @@ async fn the_command_table_describes_every_command() {
     same("COMMAND COUNT", &format!(":{count}\r\n")).await;
     assert_eq!(both("COMMAND DOCS get").await, ("*0\r\n".into(), "%0\r\n".into()));
     let one = both("COMMAND INFO get nothing").await;
-    assert_eq!(one.0, "*2\r\n*6\r\n$3\r\nget\r\n:2\r\n*2\r\n+readonly\r\n+fast\r\n:1\r\n:1\r\n:1\r\n$-1\r\n");
-    assert_eq!(one.1, "*2\r\n*6\r\n$3\r\nget\r\n:2\r\n~2\r\n+readonly\r\n+fast\r\n:1\r\n:1\r\n:1\r\n_\r\n");
+    assert_eq!(one.0, "*2\r\n*7\r\n$3\r\nget\r\n:2\r\n*2\r\n+readonly\r\n+fast\r\n:1\r\n:1\r\n:1\r\n*0\r\n$-1\r\n");
+    assert_eq!(one.1, "*2\r\n*7\r\n$3\r\nget\r\n:2\r\n~2\r\n+readonly\r\n+fast\r\n:1\r\n:1\r\n:1\r\n~0\r\n_\r\n");
     let all = both("COMMAND").await.0;
     assert!(all.starts_with(&format!("*{count}\r\n")) && COMMANDS.iter().all(|spec| all.contains(spec.name)));
     assert!(all.contains("$4\r\nmget\r\n:-2\r\n*2\r\n+readonly\r\n+fast\r\n:1\r\n:-1\r\n:1\r\n"));
@@ -198,14 +199,32 @@ async fn wrong_arity_names_the_command() {
 }
 
 #[tokio::test]
-async fn a_key_that_cannot_exist_is_an_error() {
-    let error = "-ERR a key has 1 to 512 bytes, this one 513\r\n";
-    let long = [b'k'; 513];
-    for command in ["GET", "STRLEN", "TYPE", "TTL", "EXISTS", "CINNABAR.GET"] {
-        assert_eq!(talk(&source(), &encode(&[command.as_bytes(), &long])).await, error.as_bytes(), "{command}");
+async fn a_transaction_with_a_refused_command_executes_nothing() {
+    for refused in ["SET a b", "GET", "MULTI", "SUBSCRIBE a", "CLIENT TRACKING OFF"] {
+        let answers = say(&source(), &format!("MULTI\r\nGET a\r\n{refused}\r\nGET a\r\nEXEC\r\nPING")).await;
+        assert!(answers.contains("\n-EXECABORT") && answers.ends_with("+PONG\r\n"), "{answers}");
+        assert!(!answers.contains("one"), "{answers}");
     }
-    assert_eq!(talk(&source(), &encode(&[b"MGET", b"a", &long])).await, error.as_bytes());
-    assert_eq!(talk(&source(), &encode(&[b"GET", b""])).await, b"-ERR a key has 1 to 512 bytes, this one 0\r\n");
+    same("MULTI\r\nGET a\r\nDISCARD\r\nEXEC", "+OK\r\n+QUEUED\r\n+OK\r\n-ERR EXEC without MULTI\r\n").await;
+    let long = encode(&[b"GET", &vec![b'k'; 900_000]]).repeat(3);
+    let answers = talk(&source(), &[&b"MULTI\r\n"[..], &long, b"EXEC\r\n"].concat()).await;
+    assert!(answers.starts_with(b"+OK\r\n+QUEUED\r\n+QUEUED\r\n-ERR a transaction has at most"));
+}
+
+#[tokio::test]
+async fn a_browser_cannot_send_commands() {
+    for request in ["POST / HTTP/1.1", "GET /a HTTP/1.1"] {
+        let answers = say(&source(), &format!("{request}\r\nHost: localhost\r\n\r\nGET a")).await;
+        assert_eq!(answers, "-ERR this listener speaks the Redis protocol, not HTTP\r\n");
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_confirmed_that_would_never_be_sent() {
+    for line in ["CLIENT TRACKING ON", "CLIENT TRACKING ON REDIRECT 1", "CONFIG SET notify-keyspace-events Ex"] {
+        assert!(say(&source(), line).await.starts_with("-ERR "), "{line}");
+    }
+    same("CONFIG SET notify-keyspace-events KEA", "+OK\r\n").await;
 }
 
 #[tokio::test]

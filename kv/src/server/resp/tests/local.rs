@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv_api::namespace::{Action, NamespaceCommand};
 use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::env::SystemClock;
+use cinnabar_runtime::local::LocalPeer;
 
 use super::talk;
 use crate::local::{Local, LocalOptions};
 use crate::log::{LogEntry, LogPoint};
 use crate::server::resp::{LocalSource, Source};
+use crate::state::Outcome;
 
 /// A copy and its writer.
 pub(super) struct Written {
@@ -28,7 +31,7 @@ impl Written {
             let (local, clock) = (local.clone(), clock.clone());
             Arc::new(move || local.behind_ms(clock.unix_ms()))
         };
-        let source = LocalSource { local, clock, behind_ms };
+        let source = LocalSource { local, peer: LocalPeer::own(), clock, behind_ms, fresh_within_ms: 30_000 };
         Self { source, tip: LogPoint::default(), sequence: 0 }
     }
 
@@ -37,11 +40,20 @@ impl Written {
         self.apply(&Command::Genesis { cluster: "test".parse().unwrap(), store_id: StoreId([1; 16]) });
     }
 
-    fn apply(&mut self, command: &Command) {
+    fn apply(&mut self, command: &Command) -> Vec<Outcome> {
         let payload = command.to_payload();
         let index = self.tip.index + 1;
         self.tip = LogPoint { index, term: 1, head: self.tip.head.next(index, 1, &payload) };
-        self.source.local.apply(&[LogEntry { point: self.tip, payload }]).unwrap();
+        self.source.local.apply(&[LogEntry { point: self.tip, payload }]).unwrap()
+    }
+
+    /// Applies an operator's command to a namespace; returns its index.
+    pub(super) fn act(&mut self, name: &str, action: Action) -> u64 {
+        let (name, author) = (name.parse().unwrap(), "spiffe://test/operator/alice".parse().unwrap());
+        let command = NamespaceCommand { name, author, unix_ms: SystemClock.unix_ms(), session: None, action };
+        let outcomes = self.apply(&Command::Namespace(Box::new(command)));
+        assert_eq!(outcomes, [Outcome::Written { index: self.tip.index }]);
+        self.tip.index
     }
 
     pub(super) fn write(&mut self, ops: Vec<Op>) {
@@ -54,7 +66,7 @@ impl Written {
         self.write(vec![Op::Put { key: Key::new(key.to_owned()).unwrap(), value: Bytes::copy_from_slice(value) }]);
     }
 
-    fn delete(&mut self, key: &str) {
+    pub(super) fn delete(&mut self, key: &str) {
         self.write(vec![Op::Delete { key: Key::new(key.to_owned()).unwrap() }]);
     }
 }
@@ -103,7 +115,7 @@ fn a_key_that_stays_is_given_once_whatever_is_written_meanwhile() {
     node.put("aaa", b"outside");
     let (mut after, mut seen) = (Bytes::new(), Vec::new());
     for round in 0.. {
-        let page = node.source.page(b"key/", &after, 7).unwrap();
+        let page = node.source.page(b"key/", &after, 7, None).unwrap();
         assert!(page.keys.len() <= 7);
         seen.extend(page.keys.clone());
         // Keys that are a multiple of four appear and disappear; the cursor's own key is sometimes among them.
@@ -129,7 +141,7 @@ fn a_cursor_outside_the_prefix_skips_no_keys() {
     for key in ["a", "m/1", "m/2", "z"] {
         node.put(key, b"v");
     }
-    let page = |after: &'static str| node.source.page(b"m/", &Bytes::from_static(after.as_bytes()), 10).unwrap();
+    let page = |after: &'static str| node.source.page(b"m/", &Bytes::from_static(after.as_bytes()), 10, None).unwrap();
     assert_eq!(page("a").keys.len(), 2);
     assert_eq!(page("m/1").keys, [&b"m/2"[..]]);
     assert_eq!(page("z").keys.len(), 0);

@@ -62,7 +62,7 @@ fn a_length_takes_no_memory_before_it_is_checked() {
         (b"*1\n", ProtocolError::Count),
         (b"*1\rx", ProtocolError::Count),
         (b"*1\r\n$9999999999\r\n", ProtocolError::Length),
-        (b"*1\r\n$65537\r\n", ProtocolError::Length),
+        (b"*1\r\n$1024001\r\n", ProtocolError::Length),
         (b"*1\r\n$-1\r\n", ProtocolError::Length),
         (b"*1\r\n$18446744073709551616", ProtocolError::Length),
         (b"*1\r\n:1\r\n", ProtocolError::NotBulk(b':')),
@@ -100,13 +100,13 @@ fn the_bounds_are_reached_and_not_passed() {
 fn a_command_that_comes_byte_by_byte_is_scanned_once() {
     // A megabyte in single bytes: reading all of it each time would take half a trillion steps.
     let key = vec![b'k'; ARG_BYTES_MAX - 1];
-    let bytes = encode(&vec![&key[..]; 15]);
+    let bytes = encode(&[&key[..]]);
     let (mut parser, last) = (Parser::default(), bytes.len());
     for end in 1..last {
         assert_eq!(parser.next(&bytes[..end]), Ok(None));
     }
     assert_eq!(parser.next(&bytes), Ok(Some(last)));
-    assert_eq!(parser.args(&bytes).len(), 15);
+    assert_eq!(parser.args(&bytes).len(), 1);
 }
 
 /// Bytes that resemble the protocol more often than random ones do.

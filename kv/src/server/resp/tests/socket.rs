@@ -9,11 +9,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinHandle;
 
-use super::{MapSource, encode};
+use super::{MapSource, ask, encode};
 use crate::config::SocketsConfig;
 use crate::metrics::Metrics;
 use crate::server::resp::limits::OUTPUT_BYTES_MAX;
-use crate::server::resp::{Source, serve};
+use crate::server::resp::{Listeners, Source, serve};
 
 /// Connections of one user.
 const CONNECTIONS_MAX: usize = 64;
@@ -32,7 +32,8 @@ impl Served {
         let shutdown = Shutdown::new();
         let connections_per_user_max = CONNECTIONS_MAX.try_into().unwrap();
         let slots = SocketsConfig { connections_per_user_max, ..SocketsConfig::default() }.slots(&Metrics::new());
-        let task = shutdown.spawn(serve(listener, slots, source, Metrics::new(), shutdown.clone()));
+        let listeners = Listeners { unix: Some(listener), tcp: None, slots, tracked_keys_max: 1000 };
+        let task = shutdown.spawn(serve(listeners, source, Metrics::new(), shutdown.clone()));
         Self { dir, shutdown, task }
     }
 
@@ -177,6 +178,20 @@ async fn the_longest_idle_client_makes_way_for_a_new_one() {
     ping(&mut served.connect().await).await;
     assert_eq!(clients[0].read(&mut [0; 8]).await.unwrap(), 0);
     ping(&mut clients[1]).await;
+    served.end().await;
+}
+
+#[tokio::test]
+async fn a_subscriber_and_a_client_in_use_outlast_idle_ones() {
+    let served = Served::new(MapSource::default());
+    let (mut subscriber, mut reader, mut idle) = (served.connect().await, served.connect().await, Vec::new());
+    ask(&mut subscriber, "HELLO 3\r\nSUBSCRIBE a").await;
+    for n in 0..2 * CONNECTIONS_MAX {
+        idle.push(served.connect().await);
+        ask(&mut idle[n], "PING").await;
+        ask(&mut reader, "PING").await;
+    }
+    assert_eq!(ask(&mut subscriber, "PING").await, "+PONG ");
     served.end().await;
 }
 
