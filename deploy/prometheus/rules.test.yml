@@ -216,6 +216,22 @@ tests:
               summary: The cluster's CA ends in 10d 0h 0m 0s.
               action: "Replace it while everything runs: `cinnabar rotate ca start`."
 
+  - name: one namespace is near its quota, another was removed
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_kv_namespace_records{instance="a",name="waf"}', values: "95x10" }
+      - { series: 'cinnabar_kv_namespace_quota_records{instance="a",name="waf"}', values: "100x10" }
+      - { series: 'cinnabar_kv_namespace_bytes{instance="a",name="old"}', values: "0x10" }
+      - { series: 'cinnabar_kv_namespace_quota_bytes{instance="a",name="old"}', values: "0x10" }
+    alert_rule_test:
+      - alertname: CinnabarNamespaceNearQuota
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: ticket, name: waf }
+            exp_annotations:
+              summary: Namespace waf uses 95% of its quota.
+              action: Delete records, or raise the quota with `cinnabar namespace set`.
+
   - name: a rollout is undone
     interval: 1m
     input_series:

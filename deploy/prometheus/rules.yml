@@ -64,6 +64,16 @@ groups:
           summary: A rollout was undone, because nodes of a stage were unhealthy or silent.
           action: The log of that voter names the namespace. Run `cinnabar rollout status NAMESPACE`.
 
+      - alert: CinnabarNamespaceNearQuota
+        expr: >
+          max by (name) (cinnabar_kv_namespace_bytes / cinnabar_kv_namespace_quota_bytes) > 0.9
+          or max by (name) (cinnabar_kv_namespace_records / cinnabar_kv_namespace_quota_records) > 0.9
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Namespace {{ $labels.name }} uses {{ $value | humanizePercentage }} of its quota."
+          action: Delete records, or raise the quota with `cinnabar namespace set`.
+
       - alert: CinnabarDiskFull
         expr: cinnabar_disk_full == 1
         labels: { severity: page }

@@ -16,6 +16,7 @@ pub mod disk;
 pub mod feed;
 pub mod files;
 pub mod formats;
+pub mod gate;
 mod handover;
 pub mod limits;
 pub mod local;

@@ -202,6 +202,8 @@ pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 256 * 1024;
 pub const WRITE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The same limit for the writes of one caller, whichever voter received them.
 pub const CALLER_WRITE_BYTES_MAX: usize = WRITE_BYTES_MAX / 4;
+/// The same limit for one service. All services together have another [`WRITE_BYTES_MAX`].
+pub const SERVICE_WRITE_BYTES_MAX: usize = WRITE_BYTES_MAX / 12;
 /// Streams of writes to one voter. Each may keep about 1 MiB of unread answers. Further clients use single calls.
 pub const WRITE_STREAMS: MemberLimits = MemberLimits { others_max: 128, core_max: 64, per_caller_max: 16 };
 /// Bytes that a write in flight counts in addition to its own: the memory that a voter needs for it until it is
@@ -227,6 +229,33 @@ pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes of one message between voters: an append request, or a membership.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = APPEND_BYTES_MAX + PAYLOAD_BYTES_MAX + 64 * 1024;
 
+/// Longest wait of a write for its namespace's rate, and then again for its turn, in milliseconds.
+pub const RATE_WAIT_MS_MAX: u64 = 3_000;
+/// Client ids that one service may use in [`SERVICE_CLIENTS_MS`]: it must not evict the sessions of clients that retry.
+pub const SERVICE_CLIENTS_MAX: usize = 2_000;
+/// Period of that limit, in milliseconds.
+pub const SERVICE_CLIENTS_MS: u64 = 10_000;
+/// Time for which a voter retries a namespace's command that finds no leader or no room, in milliseconds.
+pub const COMMAND_RETRY_MS_MAX: u64 = 20_000;
+/// Simultaneous publishes and rollbacks at one voter.
+pub const PUBLISHES: MemberLimits = MemberLimits { others_max: 64, core_max: 16, per_caller_max: 4 };
+/// Bytes in which they remember the keys of their tables.
+pub const PUBLISH_KEY_BYTES_MAX: usize = 1024 * 1024 * 1024;
+/// The same limit for one caller.
+pub const CALLER_PUBLISH_KEY_BYTES_MAX: usize = PUBLISH_KEY_BYTES_MAX / 2;
+/// Longest pause between two messages of a publish, in milliseconds.
+pub const PUBLISH_SILENT_MS_MAX: u64 = 30_000;
+/// Time without a load after which a voter shows the leader that its publish is alive, in milliseconds.
+pub const PUBLISH_KEEP_ALIVE_MS: u64 = 10_000;
+/// Time without a load after which the leader aborts a publish, in milliseconds.
+pub const PUBLISH_DEAD_MS: u64 = 60_000;
+/// Simultaneous lists, histories and differences of namespaces on one listener.
+pub const HISTORY_READS: MemberLimits = MemberLimits { others_max: 32, core_max: 16, per_caller_max: 8 };
+/// Interval at which the leader looks for expired records and old history, in milliseconds.
+pub const MAINTENANCE_INTERVAL_MS: u64 = 250;
+
+const _: () = assert!(PUBLISH_KEEP_ALIVE_MS + PUBLISH_SILENT_MS_MAX < PUBLISH_DEAD_MS);
+const _: () = assert!(PAYLOAD_BYTES_MAX + WRITE_OVERHEAD_BYTES < SERVICE_WRITE_BYTES_MAX);
 const _: () = assert!(FRAME_BYTES_TARGET <= FEED_BYTES_MAX && FRAME_BYTES_MAX <= FEED_BYTES_MAX);
 const _: () = assert!(UPSTREAM_SILENT_MS_MAX < UPSTREAM_STILL_MS_MAX && UPSTREAM_STILL_MS_MAX < UPSTREAM_BEHIND_MS_MAX);
 const _: () = assert!(UPSTREAM_STILL_MS_MAX < VOTERS_AFTER_MS);

@@ -1,8 +1,12 @@
 //! Metrics of the store. Invariant: labels come from fixed sets, every value starts at zero, and none contains a key or
-//! a customer's name. docs/metrics.md lists the metrics, and a test checks that list.
+//! a customer's name. Only the names of namespaces are not fixed; operators create those. docs/metrics.md lists the
+//! metrics, and a test checks that list.
 
 use cinnabar_runtime::telemetry::{MetricSpec, register};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+
+/// Codes of refused commands of namespaces that are counted.
+const REFUSALS: &[&str] = &["no-namespace", "denied", "quota-exceeded", "guard-failed", "publish-open", "rate-limited"];
 
 /// Every metric of the store.
 pub const METRICS: &[MetricSpec] = &[
@@ -18,6 +22,13 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_kv_read_duration_seconds", &[("api", &["grpc", "resp"])], "Read latency inside the server"),
     ("cinnabar_kv_writes_total", &[("result", &["written", "unmet", "refused", "failed"])], "Writes by result"),
     ("cinnabar_kv_write_duration_seconds", &[], "Write latency, from request to response"),
+    ("cinnabar_kv_namespace_bytes", &[("name", &[])], "Bytes of a namespace's keys and values"),
+    ("cinnabar_kv_namespace_records", &[("name", &[])], "Records of a namespace"),
+    ("cinnabar_kv_namespace_quota_bytes", &[("name", &[])], "A namespace's quota_bytes"),
+    ("cinnabar_kv_namespace_quota_records", &[("name", &[])], "A namespace's quota_records"),
+    ("cinnabar_kv_namespace_history_bytes", &[("name", &[])], "Bytes of a namespace's history"),
+    ("cinnabar_kv_namespace_refusals_total", &[("reason", REFUSALS)], "Refused changes of namespaces by code"),
+    ("cinnabar_kv_namespace_throttle_duration_seconds", &[], "Waits of writes for their namespace's rate"),
     ("cinnabar_kv_watchers", &[], "Watches open now"),
     ("cinnabar_kv_watch_resyncs_total", &[("reason", &["gone", "slow"])], "Watches that had to be restarted"),
     (
@@ -83,6 +94,7 @@ cinnabar_runtime::metric_handles! {
     refused: Counter = counter!("cinnabar_kv_writes_total", "result" => "refused"),
     write_failed: Counter = counter!("cinnabar_kv_writes_total", "result" => "failed"),
     write_seconds: Histogram = histogram!("cinnabar_kv_write_duration_seconds"),
+    throttle_seconds: Histogram = histogram!("cinnabar_kv_namespace_throttle_duration_seconds"),
     watchers: Gauge = gauge!("cinnabar_kv_watchers"),
     resyncs_gone: Counter = counter!("cinnabar_kv_watch_resyncs_total", "reason" => "gone"),
     resyncs_slow: Counter = counter!("cinnabar_kv_watch_resyncs_total", "reason" => "slow"),
@@ -122,6 +134,27 @@ impl Metrics {
     /// Counts a Redis client that must read everything again.
     pub fn resp_gap(&self, reason: &'static str) {
         counter!("cinnabar_kv_resp_resets_total", "reason" => reason).increment(1);
+    }
+
+    /// Sets a namespace's gauges: bytes, records, their two quotas, and bytes of history.
+    pub fn namespace(&self, name: &str, values: [u64; 5]) {
+        let gauges = [
+            "cinnabar_kv_namespace_bytes",
+            "cinnabar_kv_namespace_records",
+            "cinnabar_kv_namespace_quota_bytes",
+            "cinnabar_kv_namespace_quota_records",
+            "cinnabar_kv_namespace_history_bytes",
+        ];
+        for (metric, value) in gauges.into_iter().zip(values) {
+            gauge!(metric, "name" => name.to_owned()).set(value as f64);
+        }
+    }
+
+    /// Counts a refused command of a namespace, by the code that its message begins with.
+    pub fn refusal(&self, message: &str) {
+        if let Some(reason) = REFUSALS.iter().copied().find(|code| message.starts_with(code)) {
+            counter!("cinnabar_kv_namespace_refusals_total", "reason" => reason).increment(1);
+        }
     }
 
     /// Counts a call that the access table refused.

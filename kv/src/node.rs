@@ -27,7 +27,8 @@ use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
 use crate::files::{create_dir, read_if_there};
 use crate::formats::{Build, Formats};
-use crate::limits::{CALLER_WRITE_BYTES_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT, WRITE_BYTES_MAX};
+use crate::gate::Gate;
+use crate::limits::{CALLER_WRITE_BYTES_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT, SERVICE_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, completion};
 use crate::machine::{Attributes, MachineAttributes};
@@ -126,6 +127,10 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// Bytes of writes in flight.
     pub writes: Budget,
+    /// The same for services, so that they cannot use up the room of the others.
+    pub service_writes: Budget,
+    /// Admission of namespaces' commands, while this node is the leader.
+    pub gate: Gate,
     /// Allows one change of membership at a time.
     pub membership: Arc<Mutex<()>>,
     /// Free space on the disk of that directory.
@@ -221,6 +226,7 @@ impl Node {
         let attributes = MachineAttributes::open((!params.in_memory).then(|| params.data_dir.clone()))
             .map_err(|error| NodeError::Directory { path: params.data_dir.clone(), error })?;
         Ok(Arc::new(Self {
+            gate: Gate::new(params.env.clock.clone(), params.metrics.throttle_seconds.clone()),
             env: params.env,
             tls: params.tls,
             metrics: params.metrics,
@@ -232,6 +238,7 @@ impl Node {
             disk: Arc::new(Disk::new(params.data_dir.clone())),
             data_dir: params.data_dir,
             writes: Budget::new(WRITE_BYTES_MAX, CALLER_WRITE_BYTES_MAX),
+            service_writes: Budget::new(WRITE_BYTES_MAX, SERVICE_WRITE_BYTES_MAX),
             membership: Arc::default(),
             disk_full: AtomicBool::new(false),
             scrub_bytes_per_second: AtomicU64::new(SCRUB_BYTES_PER_SECOND_DEFAULT),

@@ -400,6 +400,13 @@ impl Voter {
         metrics.state == ServerState::Leader && metrics.current_leader == Some(self.id) && self.is_in_touch()
     }
 
+    /// The term in which this voter is the leader, as far as it knows.
+    pub fn leading_term(&self) -> Option<u64> {
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        (metrics.state == ServerState::Leader).then_some(metrics.current_term)
+    }
+
     /// Has this voter recently heard from its leader, or from a quorum if it is the leader? A removed voter has not.
     pub fn is_in_touch(&self) -> bool {
         let now = self.env.clock.unix_ms();

@@ -8,6 +8,7 @@ mod dispatch;
 pub mod http;
 mod kv;
 mod leader;
+mod namespaces;
 mod raft;
 mod replication;
 pub mod resp;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_server::ClusterServer;
 use cinnabar_kv_api::proto::kv_server::KvServer;
+use cinnabar_kv_api::proto::namespaces_server::NamespacesServer;
 use cinnabar_kv_api::proto::replication_server::ReplicationServer;
 use cinnabar_kv_api::proto::rollouts_server::RolloutsServer;
 use cinnabar_kv_api::proto::writes_server::WritesServer;
@@ -33,6 +35,7 @@ use cinnabar_runtime::local::{LocalListener, LocalPeer, Slots};
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Health, Shutdown};
 use tonic::Status;
 
+use crate::gate::Refusal;
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, READ_REQUEST_BYTES_MAX};
 use crate::local::ReadError;
 use crate::metrics::Metrics;
@@ -44,6 +47,7 @@ use crate::{handover, repair, revocations};
 use access::ACCESS;
 use dispatch::DispatchLayer;
 pub use kv::behind_ms;
+use namespaces::NamespacesService;
 use replication::ReplicationService;
 
 /// Counts the calls that the access table refuses.
@@ -73,7 +77,11 @@ pub async fn serve_tcp(
     let mut seen = None;
     revocations::look(&node, &mut seen).await;
     shutdown.spawn(revocations::follow(node.clone(), seen));
-    let upkeep = futures::future::join(repair::run(node.clone()), handover::run(node.clone()));
+    let upkeep = futures::future::join3(
+        repair::run(node.clone()),
+        handover::run(node.clone()),
+        namespaces::maintain(node.clone()),
+    );
     let stop = shutdown.clone();
     shutdown.spawn(async move { stop.run_or_stop(upkeep).await });
     let rollouts = RolloutsServer::from_arc(rollouts::RolloutService::start(node.clone()));
@@ -85,6 +93,7 @@ pub async fn serve_tcp(
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(NamespacesServer::new(NamespacesService::new(node.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ReplicationServer::new(ReplicationService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ClusterServer::new(cluster::ClusterService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(rollouts.max_decoding_message_size(rollouts::REQUEST_BYTES_MAX))
@@ -110,6 +119,11 @@ pub async fn serve_unix(
         .accept_http1(true)
         .layer(DispatchLayer::new(http::router(kv.clone()), standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
+        .add_service(
+            NamespacesServer::new(NamespacesService::new(node.clone()))
+                .max_decoding_message_size(READ_REQUEST_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        )
         .add_service(
             KvServer::from_arc(kv)
                 .max_decoding_message_size(READ_REQUEST_BYTES_MAX)
@@ -172,6 +186,15 @@ impl From<ViewError> for Status {
 impl From<Denied> for Status {
     fn from(denied: Denied) -> Self {
         Self::permission_denied(denied.to_string())
+    }
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Raft(problem) => problem.into(),
+            Refusal::Gate(status) => status,
+        }
     }
 }
 

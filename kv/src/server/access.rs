@@ -12,6 +12,7 @@ use crate::namespaces::Access;
 
 const READERS: &[Role] = &Role::MEMBERS;
 const WRITERS: &[Role] = &[Role::Authority, Role::Operator, Role::Service];
+const PUBLISHERS: &[Role] = &[Role::Operator, Role::Service];
 const TAILERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Authority];
 /// Voters forward operators' calls to the leader, which accepts them only from members (`server/cluster.rs`).
 const OPERATORS: &[Role] = &[Role::Voter, Role::Operator];
@@ -25,6 +26,14 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.kv.v1.Kv/Status", READERS, true),
     rule("/cinnabar.kv.v1.Kv/Write", WRITERS, false),
     rule("/cinnabar.kv.v1.Writes/Stream", WRITERS, false),
+    rule("/cinnabar.kv.v1.Namespaces/Create", &[Role::Operator], false),
+    rule("/cinnabar.kv.v1.Namespaces/Set", &[Role::Operator], false),
+    rule("/cinnabar.kv.v1.Namespaces/Remove", &[Role::Operator], false),
+    rule("/cinnabar.kv.v1.Namespaces/Publish", PUBLISHERS, false),
+    rule("/cinnabar.kv.v1.Namespaces/Rollback", PUBLISHERS, false),
+    rule("/cinnabar.kv.v1.Namespaces/List", READERS, true),
+    rule("/cinnabar.kv.v1.Namespaces/History", READERS, true),
+    rule("/cinnabar.kv.v1.Namespaces/Diff", READERS, true),
     rule("/cinnabar.kv.v1.Replication/Tail", TAILERS, false),
     rule("/cinnabar.kv.v1.Replication/Snapshot", &[Role::Voter, Role::Replica, Role::Edge, Role::Operator], false),
     rule("/cinnabar.kv.v1.Replication/ReadRecord", &[Role::Voter, Role::Replica, Role::Edge], false),

@@ -9,13 +9,14 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::namespace::NamespaceCommand;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{Command, NodeId, Write, proto};
-use cinnabar_runtime::Identity;
+use cinnabar_runtime::{Identity, Role};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::unassigned;
 use crate::disk::DiskFull;
+use crate::gate::Refusal;
 use crate::limits::RAFT_MESSAGE_BYTES_MAX;
 use crate::node::Node;
 use crate::raft::proto::Body;
@@ -43,7 +44,8 @@ pub async fn admit(
         return Err(Status::resource_exhausted(DiskFull.to_string()));
     }
     let busy = |full| Status::resource_exhausted(format!("server busy; nothing was changed: writes in flight, {full}"));
-    let hold = node.writes.try_hold(caller, bytes).map_err(busy)?;
+    let budget = if caller.role == Role::Service { &node.service_writes } else { &node.writes };
+    let hold = budget.try_hold(caller, bytes).map_err(busy)?;
     let held = async move {
         let result = proposal.await;
         drop(hold);
@@ -64,7 +66,7 @@ pub async fn write_as(
     write: Write,
 ) -> Result<Outcome, Status> {
     let write = Write { client: session_of(caller, &write.client), ..write };
-    commit(node, voter, caller, &Command::Write(write)).await
+    commit(node, voter, caller, Command::Write(write)).await
 }
 
 /// As [`write_as`], for a namespace's command, whose author this node has authenticated.
@@ -81,20 +83,43 @@ pub async fn command_as(
         session.client = session_of(&command.author, &session.client);
     }
     let (name, author) = (command.name.clone(), command.author.clone());
-    match commit(node, voter, &author, &Command::Namespace(command.into())).await? {
-        Outcome::Refused { rejection: Rejection::Namespace(rejection), .. } => Err(rejection.status(&name)),
-        outcome => Ok(outcome),
+    let result = match commit(node, voter, &author, Command::Namespace(command.into())).await {
+        Ok(Outcome::Refused { rejection: Rejection::Namespace(rejection), .. }) => Err(rejection.status(&name)),
+        result => result,
+    };
+    result.inspect_err(|status| node.metrics.refusal(status.message()))
+}
+
+async fn commit(node: &Arc<Node>, voter: &Arc<Voter>, caller: &Identity, command: Command) -> Result<Outcome, Status> {
+    let payload = command.to_payload_in(node.formats.written());
+    let (proposer, voter, author) = (node.clone(), voter.clone(), caller.clone());
+    let (bytes, gated) = (payload.len(), gated(command));
+    admit(node, caller, bytes, async move { route(&proposer, &voter, &author, gated.as_deref(), payload).await }).await
+}
+
+/// The part of a command that the leader's gate checks.
+pub fn gated(command: Command) -> Option<Box<NamespaceCommand>> {
+    if let Command::Namespace(command) = command { Some(command) } else { None }
+}
+
+/// Proposes a payload at this voter; a namespace's command passes the gate first.
+///
+/// # Errors
+/// [`Refusal`].
+pub async fn propose_here(
+    node: &Node,
+    voter: &Voter,
+    gated: Option<&NamespaceCommand>,
+    payload: Bytes,
+) -> Result<Outcome, Refusal> {
+    match gated.zip(node.core()) {
+        // Boxed: other writes do not need the memory of the gate's waits.
+        Some((command, core)) => Box::pin(node.gate.propose(voter, &core.local, command, payload)).await,
+        None => voter.propose(payload).await.map_err(Refusal::Raft),
     }
 }
 
-async fn commit(node: &Arc<Node>, voter: &Arc<Voter>, caller: &Identity, command: &Command) -> Result<Outcome, Status> {
-    let command = command.to_payload_in(node.formats.written());
-    let (proposer, voter, author) = (node.clone(), voter.clone(), caller.clone());
-    let bytes = command.len();
-    admit(node, caller, bytes, async move { propose(&proposer, &voter, &author, command).await }).await
-}
-
-/// Commits a command of `caller` through the leader, on whichever voter this is called.
+/// Commits a command of `caller`, not one of a namespace, through the leader, on whichever voter this is called.
 ///
 /// # Errors
 /// The status that the leader returned.
@@ -104,19 +129,29 @@ pub async fn propose(
     caller: &Identity,
     command: Bytes,
 ) -> Result<Outcome, Status> {
+    route(node, voter, caller, None, command).await
+}
+
+async fn route(
+    node: &Arc<Node>,
+    voter: &Arc<Voter>,
+    caller: &Identity,
+    gated: Option<&NamespaceCommand>,
+    command: Bytes,
+) -> Result<Outcome, Status> {
     let mut last = Status::unavailable("no leader is known");
     for _ in 0..FORWARDS_MAX {
-        match voter.propose(command.clone()).await {
+        match propose_here(node, voter, gated, command.clone()).await {
             Ok(outcome) => return Ok(outcome),
-            Err(RaftProblem::NotLeader(Some((id, leader)))) if id != voter.id() => {
+            Err(Refusal::Raft(RaftProblem::NotLeader(Some((id, leader))))) if id != voter.id() => {
                 match forward(node, id, &leader, caller, command.clone()).await {
                     Ok(outcome) => return Ok(outcome),
                     Err(status) if status.code() == tonic::Code::Unavailable => last = status,
                     Err(status) => return Err(status),
                 }
             }
-            Err(problem @ RaftProblem::NotLeader(_)) => last = problem.into(),
-            Err(problem) => return Err(problem.into()),
+            Err(Refusal::Raft(problem @ RaftProblem::NotLeader(_))) => last = problem.into(),
+            Err(refusal) => return Err(refusal.into()),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

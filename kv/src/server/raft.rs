@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
-use super::leader::{CALLER_METADATA, admit};
+use super::leader::{CALLER_METADATA, admit, gated, propose_here};
 use super::unassigned;
 use crate::disk::DiskFull;
 use crate::node::Node;
@@ -110,13 +110,15 @@ impl Raft for RaftService {
         let payload = request.into_inner().data;
         let body = payload.strip_prefix(&[Entry::COMMAND]);
         let body = body.ok_or_else(|| Status::invalid_argument("payload: not a command"))?;
-        Command::decode_up_to(self.node.formats.newest(), body)
+        let command = Command::decode_up_to(self.node.formats.newest(), body)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         // Only members are trusted to name the caller, and to have checked the caller's role.
         voter.check_member(&from.name)?;
         // The voter that received the call checked its own disk; this checks the leader's.
-        let bytes = payload.len();
-        let outcome = admit(&self.node, &caller, bytes, async move { Ok(voter.propose(payload).await?) }).await?;
+        let (bytes, node, command) = (payload.len(), self.node.clone(), gated(command));
+        let proposal =
+            async move { propose_here(&node, &voter, command.as_deref(), payload).await.map_err(Status::from) };
+        let outcome = admit(&self.node, &caller, bytes, proposal).await?;
         Ok(Response::new(encode(&outcome)))
     }
 

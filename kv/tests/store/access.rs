@@ -65,6 +65,9 @@ fn the_table_matches_the_specified_permissions() {
                 (&[Authority, Operator, Service], false)
             }
             ("/cinnabar.kv.v1.Kv", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
+            ("/cinnabar.kv.v1.Namespaces", "Create" | "Set" | "Remove") => (&[Operator], false),
+            ("/cinnabar.kv.v1.Namespaces", "Publish" | "Rollback") => (&[Operator, Service], false),
+            ("/cinnabar.kv.v1.Namespaces", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
             ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
             ("/cinnabar.kv.v1.Replication", "ReadRecord") => (&[Voter, Replica, Edge], false),
@@ -150,10 +153,12 @@ fn callers(pki: &Pki, node: &TestNode) -> Vec<Caller> {
     callers
 }
 
-/// An empty request. Reads name a key or prefix (field 1) that the service `x` may read, too.
-fn request(rule: &Rule) -> Request<Bytes> {
-    let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| rule.path.ends_with(call));
-    Request::new(Bytes::from_static(if reads { b"\x0a\x0aservice/x/" } else { b"" }))
+/// Sends an empty request. If only its key is refused, the table has admitted it.
+async fn call_empty(caller: &Caller, rule: &Rule) -> Result<Bytes, tonic::Status> {
+    match call(caller.channel.clone(), rule.path, Request::new(Bytes::new())).await {
+        Err(status) if status.message().starts_with("denied: `") => Ok(Bytes::new()),
+        answer => answer,
+    }
 }
 
 /// Tries every cell of the table; returns the numbers of refused and of admitted calls.
@@ -162,7 +167,7 @@ async fn try_every_cell(pki: &Pki, node: &TestNode) -> (usize, usize) {
     let before = node.point();
     for caller in callers(pki, node) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
+            let answer = call_empty(&caller, rule).await;
             let may = caller.sees.may(rule);
             let what = format!("{} by {}: {answer:?}", rule.path, caller.name);
             if may {
@@ -211,7 +216,7 @@ async fn every_cell_of_calls_and_callers_holds_on_a_replica_and_on_a_voter_witho
     let fresh = TestNode::start(&pki, Role::Voter, "v9");
     for caller in callers(&pki, &fresh) {
         for rule in ACCESS {
-            let answer = call(caller.channel.clone(), rule.path, request(rule)).await;
+            let answer = call_empty(&caller, rule).await;
             let may = caller.sees.may(rule);
             assert_eq!(is_admitted(&answer), may, "{} by {}: {answer:?}", rule.path, caller.name);
             assert_eq!(is_refused(&answer), !may, "{} by {}: {answer:?}", rule.path, caller.name);

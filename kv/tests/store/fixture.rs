@@ -24,7 +24,7 @@ use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
-use cinnabar_kv_api::proto::{InitRequest, TailRequest};
+use cinnabar_kv_api::proto::{InitRequest, NamespaceSettings, SetNamespaceRequest, TailRequest};
 use cinnabar_kv_api::{
     COPY_ROLES, Client, ClientConfig, Frame, Key, Op, SignedCheckpoint, StoreId, Target, WriteOutcome,
 };
@@ -276,6 +276,12 @@ pub async fn cluster(pki: &Pki, names: &[&str]) -> Vec<TestNode> {
 /// Starts a cluster of one voter.
 pub async fn voter(pki: &Pki, name: &str) -> TestNode {
     cluster(pki, &[name]).await.remove(0)
+}
+
+/// Creates a namespace, as an operator at this voter.
+pub async fn create_namespace(pki: &Pki, node: &TestNode, name: &str, settings: NamespaceSettings) {
+    let request = SetNamespaceRequest { name: name.to_owned(), settings: Some(settings) };
+    pki.client(Role::Operator, &node.address).create_namespace(request).await.unwrap();
 }
 
 pub fn put(key: &str, value: impl Into<Bytes>) -> Op {

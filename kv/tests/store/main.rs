@@ -26,6 +26,7 @@ mod joining;
 mod limits;
 mod listeners;
 mod memory;
+mod namespaces;
 mod outsider;
 mod quotas;
 mod relays;

@@ -1,16 +1,18 @@
 //! A service with a real table, a service at its quota, and an operator who repairs a value.
 
+use cinnabar_kv_api::proto::NamespaceSettings;
 use cinnabar_kv_api::{Client, ClientError};
 use cinnabar_runtime::Role;
 use tonic::Code;
 
-use crate::fixture::{Pki, TestNode, put, voter, write};
+use crate::fixture::{Pki, TestNode, create_namespace, put, voter, write};
 
 const MIB: u64 = 1024 * 1024;
 const VALUE_BYTES: usize = 60_000;
 
 /// Creates the namespace of the fixture's service; returns that service's client.
-async fn prepare(pki: &Pki, node: &TestNode, _quota_bytes: Option<u64>) -> Client {
+async fn prepare(pki: &Pki, node: &TestNode, quota_bytes: Option<u64>) -> Client {
+    create_namespace(pki, node, "client-service", NamespaceSettings { quota_bytes, ..Default::default() }).await;
     pki.client(Role::Service, &node.address)
 }
 

@@ -36,8 +36,6 @@ const DENIED: &str = "7";
 const NO_ID: &str = "00112233445566778899aabbccddeeff";
 /// An empty gRPC message: not compressed, zero bytes long.
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
-/// A message with a key or prefix in field 1 that the test's service may read.
-const OWN_PREFIX: &[u8] = b"\0\0\0\0\x15\x0a\x13service/prometheus/";
 
 /// The point at which a call ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,11 +214,13 @@ impl Line {
 async fn request(channel: &Channel, row: &Row, caller: &Caller) -> Fallible<Outcome> {
     let Some((method, path)) = row.call.split_once(' ') else {
         let request = Request::post(format!("/{}", row.call)).header("content-type", "application/grpc");
-        let reads = ["Kv/Get", "Kv/Scan", "Kv/Watch"].iter().any(|call| row.call.ends_with(call));
-        let request = request.header("te", "trailers").body(body(if reads { OWN_PREFIX } else { EMPTY_MESSAGE }))?;
+        let request = request.header("te", "trailers").body(body(EMPTY_MESSAGE))?;
         let answer = channel.clone().oneshot(request).await?;
         // A rejection has its status in the headers of the answer, as does an error of the call itself.
         let denied = answer.headers().get("grpc-status").is_some_and(|status| status == DENIED);
+        // If only the key is refused, the table has admitted the call.
+        let message = answer.headers().get("grpc-message");
+        let denied = denied && !message.is_some_and(|message| message.as_bytes().starts_with(b"denied:"));
         return Ok(if answer.status() == StatusCode::OK && !denied { Outcome::LetIn } else { Outcome::Refused });
     };
     // Operators name a zone that does not exist, so that nothing changes.
