@@ -15,6 +15,7 @@ use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
 use cinnabar_kv::state::{Item, Outcome, State};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
+use cinnabar_kv::table::{Format, Reader, write_line};
 use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
 use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 
@@ -226,6 +227,21 @@ pub fn resp(data: &[u8]) -> bool {
     let piece_by_piece = found(&mut (1..=data.len()));
     let sound = !commands.is_empty() && error.is_none();
     assert_eq!((commands, error), piece_by_piece);
+    sound
+}
+
+/// A table file, in both formats: its records are the same after an export.
+pub fn table(data: &[u8]) -> bool {
+    let mut sound = false;
+    for format in [Format::JsonLines, Format::Csv] {
+        let Ok(records) = Reader::new(data, format).collect::<Result<Vec<_>, _>>() else { continue };
+        let mut export = Vec::new();
+        for (key, value) in &records {
+            write_line(&mut export, key, value, 1, 1).expect("in memory");
+        }
+        sound |= !records.is_empty();
+        assert_eq!(Reader::new(&export[..], Format::JsonLines).collect::<Result<Vec<_>, _>>(), Ok(records));
+    }
     sound
 }
 

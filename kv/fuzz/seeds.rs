@@ -97,6 +97,7 @@ pub fn all() -> Vec<Seed> {
         ("frame", bodies::frame, frame()),
         ("snapshot_file", bodies::snapshot_file, snapshot_file()),
         ("resp", bodies::resp, COMMANDS.into()),
+        ("table", bodies::table, "key,value\r\n/a,\"b,\"\"c\"\"\"\n".into()),
         ("config", bodies::config, CONFIG.into()),
     ]
 }

@@ -109,6 +109,18 @@ pub const LOCAL_CONNECTIONS_DEFAULT: usize = 4096;
 pub const LOCAL_CONNECTIONS_PER_USER_DEFAULT: usize = 1024;
 /// Requests in progress on the local socket, including watches.
 pub const LOCAL_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core_max: 1, per_caller_max: 4096 };
+/// HTTP requests in progress on one node's port, including watches.
+pub const HTTP_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core_max: 2048, per_caller_max: 1024 };
+/// Those of them that have a body. Each holds a value in memory, or has a thread that parses a table.
+pub const HTTP_UPLOADS: MemberLimits = MemberLimits { others_max: 256, core_max: 64, per_caller_max: 32 };
+/// Longest time for the body of a value, in milliseconds.
+pub const HTTP_BODY_MS_MAX: u64 = 30_000;
+/// Time for which the rest of a refused body is discarded, so that its sender can read the error, in milliseconds.
+pub const HTTP_LINGER_MS: u64 = 2_000;
+/// Records of an uploaded table that are passed on together.
+pub const HTTP_BATCH_RECORDS: usize = 1024;
+/// Bytes of keys and values after which fewer are passed on.
+pub const HTTP_BATCH_BYTES: usize = 256 * 1024;
 /// Bytes of a gRPC request on the local socket, or to a standard service. None of them has a value.
 pub const READ_REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Simultaneous watches on one node's port, and as many on its local socket.

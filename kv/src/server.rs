@@ -87,13 +87,14 @@ pub async fn serve_tcp(
     let rollouts = RolloutsServer::from_arc(rollouts::RolloutService::start(node.clone()));
     let incoming = Acceptor::with_http1(listener, node.tls.clone(), AcceptorLimits::default());
     let kv = Arc::new(kv::KvService::new(node.clone()));
+    let spaces = Arc::new(NamespacesService::new(node.clone()));
     grpc::server()
         .accept_http1(true)
-        .layer(DispatchLayer::new(http::router(kv.clone()), standard::routes(health, shutdown.clone())))
+        .layer(DispatchLayer::new(http::router(kv.clone(), spaces.clone()), standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(NamespacesServer::new(NamespacesService::new(node.clone())), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(NamespacesServer::from_arc(spaces), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ReplicationServer::new(ReplicationService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ClusterServer::new(cluster::ClusterService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(rollouts.max_decoding_message_size(rollouts::REQUEST_BYTES_MAX))
@@ -115,12 +116,13 @@ pub async fn serve_unix(
 ) -> Result<(), tonic::transport::Error> {
     let incoming = socket::connections(listener, slots);
     let kv = Arc::new(kv::KvService::new(node.clone()));
+    let spaces = Arc::new(NamespacesService::new(node.clone()));
     grpc::server()
         .accept_http1(true)
-        .layer(DispatchLayer::new(http::router(kv.clone()), standard::routes(health, shutdown.clone())))
+        .layer(DispatchLayer::new(http::router(kv.clone(), spaces.clone()), standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(
-            NamespacesServer::new(NamespacesService::new(node.clone()))
+            NamespacesServer::from_arc(spaces)
                 .max_decoding_message_size(READ_REQUEST_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
         )

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{Request, Response, StatusCode, Version};
+use axum::http::{Request, Response, Version};
 use cinnabar_runtime::admission::Full;
 use cinnabar_runtime::{Caller, Members};
 use futures::future::{BoxFuture, FutureExt, TryFutureExt, ready};
@@ -106,11 +106,6 @@ fn holding(body: Body, held: impl Send + 'static) -> Body {
 }
 
 fn too_many(full: Full, is_grpc: bool) -> Response<Body> {
-    let message = format!("local requests in progress: {full}; try again later");
-    if is_grpc {
-        return Status::resource_exhausted(message).into_http();
-    }
-    let mut response = Response::new(Body::new(message));
-    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-    response
+    let status = Status::resource_exhausted(format!("local requests in progress: {full}; try again later"));
+    if is_grpc { status.into_http() } else { super::http::refusal(status).map(Body::new) }
 }

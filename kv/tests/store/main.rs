@@ -21,6 +21,7 @@ mod forge;
 mod frames;
 mod fuzzed;
 mod hostile;
+mod http;
 mod integrity;
 mod joining;
 mod limits;
