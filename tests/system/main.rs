@@ -33,3 +33,4 @@ mod storm;
 mod tables;
 mod thief;
 mod upgrade;
+mod watch;

@@ -47,4 +47,5 @@ mod snapshots;
 mod sockets;
 mod streams;
 mod telemetry;
+mod watches;
 mod wiped;
