@@ -1,4 +1,7 @@
-//! The newest changes, in memory, for watches.
+//! The newest changes outside of namespaces, in memory, for watches.
+//!
+//! A node that stops stores them for its next process. The log cannot replace that: it has each write, but not whether
+//! it took effect.
 //!
 //! Invariant: a reader that asks for the changes after an index gets every one of them, in order and once, or an answer
 //! that they are no longer kept. Nothing waits for a slow reader: the ring drops old changes, and the reader gets that
@@ -6,12 +9,21 @@
 
 use std::collections::VecDeque;
 
+use cinnabar_kv_api::{StoreId, codec};
 use cinnabar_runtime::simulation;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+use crate::files::{with_checksum, without_checksum};
 use crate::limits::{CHANGES_BYTES_MAX, SIMULATED_RING_BYTES};
-use crate::state::Changes;
+use crate::log::LogPoint;
+use crate::state::{Changes, Point};
+
+const FORMAT: u8 = 1;
+const STORED_BYTES_MAX: usize = 2 * CHANGES_BYTES_MAX;
+
+/// A stored ring: the store and the point at which it ends, the index after which it begins, and its changes.
+type Stored<C> = (Option<StoreId>, LogPoint, u64, Vec<C>);
 
 /// Result of a read of the ring.
 #[derive(Debug, PartialEq, Eq)]
@@ -62,6 +74,25 @@ impl ChangeRing {
         }
     }
 
+    /// The ring as a file. Nothing may be applied between `point` and the end of this call.
+    pub fn encode(&self, point: &Point) -> Vec<u8> {
+        let ring = self.ring.read();
+        let changes = ring.changes.iter().map(|changes| &**changes).collect();
+        let stored: Stored<&Changes> = (point.store_id(), point.applied, ring.after, changes);
+        with_checksum(&codec::encode(FORMAT, &stored))
+    }
+
+    /// The ring of a file, if that is intact and ends exactly at `point`.
+    pub fn decode(file: &[u8], point: &Point) -> Option<Self> {
+        let stored = codec::decode::<Stored<Changes>, STORED_BYTES_MAX>("changes", FORMAT, without_checksum(file)?);
+        let (store_id, applied, after, changes) = stored.ok()?;
+        (store_id == point.store_id() && applied == point.applied).then(|| {
+            let ring = Self::new(after);
+            ring.push(changes, applied.index);
+            ring
+        })
+    }
+
     /// Adds the changes of a committed range that ends at `applied`.
     pub fn push(&self, changes: Vec<Changes>, applied: u64) {
         {
@@ -83,8 +114,17 @@ impl ChangeRing {
 
     /// Restarts after an index that a snapshot has reached: the changes before it were never seen here.
     pub fn restart(&self, applied: u64) {
-        *self.ring.write() = Ring { after: applied, applied, ..Ring::default() };
+        self.restart_with(applied, || ());
+    }
+
+    /// Restarts, and calls `switch` in the same step: a reader that has seen its effect finds no older changes here.
+    pub fn restart_with<T>(&self, applied: u64, switch: impl FnOnce() -> T) -> T {
+        let mut ring = self.ring.write();
+        let switched = switch();
+        *ring = Ring { after: applied, applied, ..Ring::default() };
+        drop(ring);
         self.applied.send_replace(applied);
+        switched
     }
 
     /// Bytes in the ring.
@@ -151,5 +191,31 @@ mod tests {
         assert_eq!(indexes(ring.after(oldest, 1000)), (oldest + 1..80).collect::<Vec<_>>());
         ring.restart(100);
         assert_eq!(ring.after(99, 8), After::Gone { oldest: 100 });
+    }
+
+    #[test]
+    fn a_stored_ring_counts_only_intact_and_for_the_state_that_it_ends_at() {
+        let applied = LogPoint { index: 14, ..LogPoint::default() };
+        let store = |byte| Some(("prod".parse().unwrap(), StoreId([byte; 16])));
+        let point = Point {
+            applied,
+            state_hash: Default::default(),
+            records: 0,
+            record_bytes: 0,
+            store: store(1),
+            membership: None,
+        };
+        let ring = ChangeRing::new(10);
+        ring.push(vec![entry(11, 1), entry(13, 1)], 14);
+        let mut file = ring.encode(&point);
+        let read = ChangeRing::decode(&file, &point).unwrap();
+        assert_eq!((read.after(9, 8), read.after(10, 8)), (ring.after(9, 8), ring.after(10, 8)));
+        let later = Point { applied: LogPoint { index: 15, ..applied }, ..point.clone() };
+        for other in [later, Point { store: store(2), ..point.clone() }] {
+            assert!(ChangeRing::decode(&file, &other).is_none());
+        }
+        let last = file.len() - 5;
+        file[last] ^= 1;
+        assert!(ChangeRing::decode(&file, &point).is_none());
     }
 }

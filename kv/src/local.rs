@@ -32,6 +32,8 @@ use crate::store::{self, Engine, MemoryEngine, StoreError};
 pub(crate) const CURRENT_FILE: &str = "CURRENT";
 /// File with the name of a state whose hash was wrong, for the next process.
 const WRONG_FILE: &str = "WRONG";
+/// File with the newest changes, between a stop and the next start.
+const CHANGES_FILE: &str = "CHANGES";
 pub(crate) const STATE_PREFIX: &str = "state-";
 
 /// Reason why a read is not answered.
@@ -172,6 +174,16 @@ fn remove_others(dir: &Path, current: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// The changes that the last process stored, if they end at this point. The file is removed: it has deleted values.
+fn stored_changes(dir: &Path, point: &Point) -> Option<ChangeRing> {
+    let path = dir.join(CHANGES_FILE);
+    let file = read_if_there(&path).ok()??;
+    if let Err(error) = fs::remove_file(&path) {
+        tracing::warn!(%error, path = %path.display(), "cannot remove the stored changes");
+    }
+    ChangeRing::decode(&file, point)
+}
+
 impl Local {
     /// Opens the copy, or creates an empty one.
     ///
@@ -213,11 +225,12 @@ impl Local {
         // Data that an earlier process left in the kernel's cache counts as durable only from here on.
         state.make_durable()?;
         let applied = state.applied_index();
+        let changes = options.dir.as_ref().and_then(|dir| stored_changes(dir, &state.point()));
         Ok(Arc::new(Self {
             options,
             current: ArcSwap::new(state),
             writer: Mutex::new(writer),
-            changes: ChangeRing::new(applied),
+            changes: changes.unwrap_or_else(|| ChangeRing::new(applied)),
             viewer: ArcSwap::from_pointee(Machine::default().into()),
             replays: Arc::new(Semaphore::new(REPLAYS_MAX)),
             applied: watch::Sender::new(applied),
@@ -402,8 +415,7 @@ impl Local {
         let mut writer = self.writer.lock();
         fresh.formats = writer.formats.clone();
         *writer = fresh;
-        self.current.store(state);
-        self.changes.restart(header.index);
+        drop(self.changes.restart_with(header.index, || self.current.swap(state)));
         // The committed index of another store says nothing about this one.
         self.committed.store(header.index, Ordering::Release);
         self.wrong.store(false, Ordering::Release);
@@ -478,6 +490,24 @@ impl Local {
     /// Errors of the store; the process must then end.
     pub fn make_durable(&self) -> Result<u64, StoreError> {
         self.state().make_durable()
+    }
+
+    /// As [`Local::make_durable`], for a node that stops: its next process can then resume the watches of this one.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub fn close(&self) -> Result<u64, StoreError> {
+        let index = self.make_durable()?;
+        if let Some(dir) = self.options.dir.as_ref().filter(|_| self.check_serving().is_ok()) {
+            let file = {
+                let _writer = self.writer.lock();
+                self.changes.encode(&self.point())
+            };
+            if let Err(error) = replace_file(dir, CHANGES_FILE, &file) {
+                tracing::warn!(%error, "cannot store the newest changes: older watches will get Resync");
+            }
+        }
+        Ok(index)
     }
 }
 

@@ -342,7 +342,7 @@ async fn finish(node: Arc<Node>, shutdown: Shutdown) -> Result<(), ProcessError>
         if let Some(voter) = &core.voter {
             voter.stop().await;
         }
-        let durable = blocking(move || core.local.make_durable()).await;
+        let durable = blocking(move || core.local.close()).await;
         let index = durable
             .map_err(failed)?
             .map_err(|error| ProcessError { message: error.to_string(), code: u8::try_from(EXIT_DISK).unwrap_or(1) })?;

@@ -113,7 +113,7 @@ impl Point {
 }
 
 /// One change of one key, as watches report it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The key.
     pub key: Bytes,
@@ -122,7 +122,7 @@ pub struct Change {
 }
 
 /// The changes of one entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
     /// Log index.
     pub index: u64,

@@ -29,6 +29,8 @@ use crate::state::namespace::{Cause, Change, Namespace};
 /// Entries whose changes are read at once.
 const ENTRIES_AT_ONCE: usize = 64;
 const TICK: Duration = Duration::from_millis(TICK_MS);
+/// Time for a commit to become known everywhere, with a margin for clocks that differ.
+const COMMIT_KNOWN: Duration = Duration::from_secs(2);
 
 /// An open watch.
 pub struct Watch {
@@ -36,6 +38,7 @@ pub struct Watch {
     /// Shared with the thread that reads the history, so that a cancelled call loses nothing.
     cursor: Arc<Mutex<Cursor>>,
     applied: watch::Receiver<u64>,
+    opened_at: Instant,
     progress_at: Instant,
 }
 
@@ -52,6 +55,8 @@ struct Cursor {
     /// The entry of a namespace that is being delivered.
     replay: Option<Replay>,
     ready: Option<Message>,
+    /// The position was checked; nothing confirms it before.
+    is_checked: bool,
     has_ended: bool,
 }
 
@@ -91,7 +96,11 @@ impl Watch {
     pub fn open(local: Arc<Local>, access: Access, request: proto::WatchRequest) -> Self {
         let view = local.view();
         let ours = Local::origin(&view);
-        let position = if request.from_now { view.state.applied_index() } else { request.after_index };
+        let now = if ours.store_id.is_empty() { 0 } else { view.state.applied_index() };
+        let position = if request.from_now { now } else { request.after_index };
+        // A reader that starts now needs a position at once, or it could not reconnect without a gap.
+        let opened_at = Instant::now();
+        let progress_at = if request.from_now { opened_at } else { opened_at + TICK };
         let is_ours = request.from_now || position == 0 || simulation::is_planted("position-of-another-store");
         let cursor = Cursor {
             local: local.clone(),
@@ -103,10 +112,22 @@ impl Watch {
             queued: position,
             replay: None,
             ready: None,
+            is_checked: false,
             has_ended: false,
         };
-        let (applied, progress_at) = (local.changes().watch(), Instant::now() + TICK);
-        Self { local, cursor: Arc::new(Mutex::new(cursor)), applied, progress_at }
+        let applied = local.changes().watch();
+        Self { local, cursor: Arc::new(Mutex::new(cursor)), applied, opened_at, progress_at }
+    }
+
+    /// Ends the watch with `Resync` if the store had not committed its position when it was opened. That is known once
+    /// the node's word on `committed`, which is `behind_ms` old, is newer than the watch. Call it at each `Progress`.
+    pub fn check_committed(&self, committed: u64, behind_ms: u64) {
+        let is_newer = self.opened_at.elapsed() > Duration::from_millis(behind_ms).saturating_add(COMMIT_KNOWN);
+        let mut cursor = self.cursor.lock();
+        if is_newer && cursor.position > committed && !cursor.has_ended {
+            let reason = format!("the position is ahead of this store, which has committed entry {committed}");
+            cursor.end(Lost(reason, committed));
+        }
     }
 
     /// The index up to which all changes were delivered, and its origin. Only between two calls of [`Watch::next`] that
@@ -116,18 +137,26 @@ impl Watch {
         (cursor.position, cursor.origin.clone())
     }
 
-    /// The next message; none after a `Resync`. Without changes it is a `Progress` each second, whose `behind_ms` the
+    /// The next message; none after a `Resync`. Each second it is a `Progress`, whose `behind_ms` the
     /// caller sets. Safe to cancel.
     pub async fn next(&mut self) -> Option<proto::WatchResponse> {
         loop {
             self.applied.borrow_and_update();
             let reads_disk = {
                 let mut cursor = self.cursor.lock();
-                let is_due = Instant::now() >= self.progress_at && cursor.replay.is_none() && !cursor.has_ended;
-                let progress = Message::Progress(proto::Progress { applied_index: cursor.position, behind_ms: 0 });
-                if let Some(message) = cursor.ready.take().or(is_due.then_some(progress)) {
-                    self.progress_at = Instant::now() + TICK;
-                    return Some(proto::WatchResponse { message: Some(message), origin: Some(cursor.origin.clone()) });
+                if cursor.ready.is_none()
+                    && cursor.is_checked
+                    && !cursor.has_ended
+                    && Instant::now() >= self.progress_at
+                {
+                    let progress = cursor.progress();
+                    (cursor.ready, self.progress_at) = (Some(progress), Instant::now() + TICK);
+                }
+                if let Some(message) = cursor.ready.take() {
+                    // The index of a `Resync` is one of this node.
+                    let is_ours = matches!(message, Message::Resync(_));
+                    let origin = if is_ours { Local::origin(&self.local.view()) } else { cursor.origin.clone() };
+                    return Some(proto::WatchResponse { message: Some(message), origin: Some(origin) });
                 }
                 if cursor.has_ended {
                     return None;
@@ -163,10 +192,29 @@ impl Cursor {
         if self.ready.is_some() || self.has_ended {
             return true;
         }
-        self.advance().unwrap_or_else(|Lost(reason, oldest_index)| {
-            (self.ready, self.has_ended) = (Some(Message::Resync(proto::Resync { reason, oldest_index })), true);
+        self.is_checked = true;
+        // Before its first entries a node has no store id to compare, and no changes.
+        if self.local.point().store.is_none() {
+            return false;
+        }
+        self.advance().unwrap_or_else(|lost| {
+            self.end(lost);
             true
         })
+    }
+
+    fn end(&mut self, Lost(reason, oldest_index): Lost) {
+        (self.ready, self.has_ended) = (Some(Message::Resync(proto::Resync { reason, oldest_index })), true);
+    }
+
+    /// The message that shows that the stream is alive; between two parts of an entry, that is an empty part.
+    fn progress(&self) -> Message {
+        match &self.replay {
+            Some(replay) if replay.has_begun => {
+                Message::Changes(proto::Changes { index: replay.index, events: Vec::new(), more: true })
+            }
+            _ => Message::Progress(proto::Progress { applied_index: self.position, behind_ms: 0 }),
+        }
     }
 
     fn advance(&mut self) -> Result<bool, Lost> {
@@ -223,7 +271,7 @@ impl Cursor {
         if self.access.reads_core() && !self.prefix.starts_with(SERVICE_PREFIX) {
             match self.local.changes().after(self.position, ENTRIES_AT_ONCE) {
                 After::Gone { oldest } => {
-                    return Err(Lost("the changes after this index were purged".to_owned(), oldest));
+                    return Err(Lost("this node no longer has the changes after the position".to_owned(), oldest));
                 }
                 After::Changes { changes, applied } => {
                     until = until.min(applied);
@@ -250,7 +298,7 @@ impl Cursor {
     fn check(&mut self, view: &View) -> Result<(), Lost> {
         let lost = |reason: &str| Err(Lost(reason.to_owned(), view.state.applied_index()));
         let ours = Local::origin(view);
-        if self.position > 0 && self.origin.store_id != ours.store_id {
+        if self.queued > 0 && self.origin.store_id != ours.store_id {
             return lost(match self.origin.store_id.is_empty() {
                 true => "the position has no origin: send the one that came with its index",
                 false => "the position is of another store: one of the two was restored from a backup",

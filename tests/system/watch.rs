@@ -25,4 +25,11 @@ fn kv_watch_goes_on_after_a_restart_of_its_node() {
     running.await_line("operator/second", BOUND);
     let output = running.output();
     assert!(output.contains("reconnecting") && output.matches("operator/").count() == 2, "{output}");
+
+    let first = running.await_line("operator/first", BOUND);
+    let mut resumed = watch("resumed", first.split(' ').next().unwrap());
+    resumed.await_line("operator/second", BOUND);
+    assert!(!resumed.output().contains("operator/first"));
+    let refused = cluster.operate("voter1", ["kv", "watch", "--after", "3"]).unwrap_err();
+    assert!(format!("{refused:?}").contains("kv list"), "{refused:?}");
 }

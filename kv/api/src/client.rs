@@ -4,6 +4,7 @@
 //! and passes it to the leader; an endpoint that does not answer is left for the next one, within the deadline.
 //! Invariant: voters remember the answer to every write that still waits for one ([`Window`]).
 
+mod mirror;
 mod namespaces;
 mod rollouts;
 mod stream;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+pub use self::mirror::{Mirror, Table};
 use self::stream::WriteStream;
 pub use self::subscription::{Subscription, Update};
 use crate::limits::{MESSAGE_BYTES_MAX, SESSION_ANSWERS_MAX};

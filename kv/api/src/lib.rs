@@ -6,6 +6,7 @@
 //! - [`Entry`], [`Frame`], [`Checkpoint`]: entries on their way between nodes, chained and signed.
 //! - [`codec`]: the encoding of all of these; the layouts are in `docs/formats.md`.
 //! - [`Client`]: writes and reads over gRPC, following the leader.
+//! - [`Subscription`], [`Mirror`]: a watch that reconnects at its [`Position`], and a local map that it keeps current.
 //! - [`revocations`]: the revoked certificates.
 //! - [`history`]: the store that a restore created.
 //! - [`proto`]: the generated messages; they stay on this side of [`convert`].
@@ -31,7 +32,8 @@ mod tests;
 
 pub use chain::{ChainHead, STATE_HASH_BYTES, StateHash, StoreId, hash_with_prefix};
 pub use client::{
-    COPY_ROLES, Client, ClientConfig, ClientError, Subscription, Target, Update, VOTER_ROLES, WriteOutcome,
+    COPY_ROLES, Client, ClientConfig, ClientError, Mirror, Subscription, Table, Target, Update, VOTER_ROLES,
+    WriteOutcome,
 };
 pub use error::Error;
 pub use frame::{Checkpoint, Entry, Frame, SignedCheckpoint};

@@ -161,6 +161,14 @@ pub fn behind_ms(node: &Node, local: &Local) -> u64 {
     }
 }
 
+/// The `behind_ms` of a watch's `Progress`. Ends the watch if its position turns out to be ahead of the store.
+pub fn check_progress(node: &Node, local: &Local, watch: &Watch) -> u64 {
+    let behind_ms = behind_ms(node, local);
+    let voter = node.core().and_then(|core| core.voter.as_ref());
+    watch.check_committed(voter.map_or(0, |voter| voter.committed()).max(local.committed()), behind_ms);
+    behind_ms
+}
+
 fn outcome_answer(outcome: Outcome) -> Result<proto::WriteResponse, Status> {
     match outcome {
         Outcome::Written { index } | Outcome::Done { index } => {
@@ -335,7 +343,9 @@ impl Watching {
     async fn next(&mut self) -> Option<proto::WatchResponse> {
         let mut response = self.node.shutdown.run_or_stop(self.watch.next()).await??;
         match &mut response.message {
-            Some(Message::Progress(progress)) => progress.behind_ms = behind_ms(&self.node, &self.local),
+            Some(Message::Progress(progress)) => {
+                progress.behind_ms = check_progress(&self.node, &self.local, &self.watch)
+            }
             Some(Message::Resync(_)) if self.has_begun => self.node.metrics.resyncs_slow.increment(1),
             Some(Message::Resync(_)) => self.node.metrics.resyncs_gone.increment(1),
             _ => {}

@@ -441,11 +441,11 @@ impl TestReplica {
 
     /// Stops the replica and releases its directory.
     pub async fn stop(mut self) {
-        self.local.make_durable().unwrap();
         self.shutdown.drain().await;
         if let Some(running) = self.running.take() {
             running.await.unwrap().unwrap();
         }
+        self.local.close().unwrap();
     }
 
     pub fn index(&self) -> u64 {

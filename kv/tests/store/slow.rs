@@ -106,22 +106,20 @@ async fn a_watch_that_does_not_read_learns_that_it_missed_changes() {
     // A client that reads gets every change in the meantime.
     let mut quick = pki.kv(Role::Edge, &node.address).watch(request).await.unwrap().into_inner();
     let from = node.point().applied.index;
+    let (written, goal) = tokio::sync::watch::channel(u64::MAX);
     let received = tokio::spawn(async move {
         let mut indexes = Vec::new();
         loop {
             match quick.message().await.unwrap().expect("it goes on").message {
                 Some(Message::Changes(changes)) => indexes.push(changes.index),
-                Some(Message::Progress(progress))
-                    if indexes.last().is_some_and(|last| *last <= progress.applied_index) =>
-                {
-                    return indexes;
-                }
+                Some(Message::Progress(progress)) if progress.applied_index >= *goal.borrow() => return indexes,
                 Some(Message::Progress(_)) => {}
                 other => panic!("{other:?}"),
             }
         }
     });
     let last = write_bytes(&client, CHANGES_BYTES_MAX + CHANGES_BYTES_MAX / 2).await;
+    written.send_replace(last);
     let mut indexes = Vec::new();
     let resync = loop {
         match soon("a word", slow.message()).await.unwrap().expect("not before it was told").message {

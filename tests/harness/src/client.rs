@@ -222,6 +222,8 @@ impl Store {
                 Message::Progress(progress) => {
                     watch.items.push(WatchItem::Progress { applied: progress.applied_index });
                 }
+                // A node that is cut off, and whose clock is behind, takes its old copy for the whole store.
+                Message::Resync(resync) if resync.reason.contains("ahead of this store") => return,
                 Message::Resync(resync) => {
                     watch.items.push(WatchItem::Resync { oldest: resync.oldest_index });
                     let index = resync.oldest_index.max(position.index);
