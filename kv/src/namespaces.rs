@@ -9,7 +9,7 @@ mod history;
 mod maintenance;
 mod scan;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::sync::Arc;
 
