@@ -279,7 +279,7 @@ impl Model {
 }
 
 fn moves() -> impl Strategy<Value = Vec<(u8, Vec<Edit>)>> {
-    let length = prop_oneof![8 => Just(3), 2 => Just(87), 2 => Just(88), 1 => Just(70_000)];
+    let length = prop_oneof![8 => Just(3), 2 => Just(81), 2 => Just(82), 1 => Just(70_000)];
     let value = proptest::option::weighted(0.7, (any::<u8>(), length).prop_map(|(byte, n)| Bytes::from(vec![byte; n])));
     let edit = (0..8, value, proptest::bool::weighted(0.25));
     let edit =
@@ -308,7 +308,7 @@ proptest! {
             store.maintain();
         }
         let live = model.committed.values().filter(|edit| edit.expires_ms == 0);
-        let parts = |bytes: usize| if bytes <= 87 { 0 } else { bytes.div_ceil(state::namespace::PART_BYTES) };
+        let parts = |bytes: usize| if bytes <= 81 { 0 } else { bytes.div_ceil(state::namespace::PART_BYTES) };
         let records: usize = live.map(|edit| 1 + parts(edit.value.as_ref().unwrap().len())).sum();
         prop_assert_eq!(store.stored_keys().len(), records + 2, "{:?}", store.stored_keys());
         prop_assert_eq!(store.space().unwrap().status.history_bytes, 0);

@@ -34,12 +34,12 @@ const LAST_REMOVED: &[u8] = b"service/\0r";
 const FORMAT: u8 = 1;
 /// Bytes of one part of a [`Blob`].
 pub const PART_BYTES: usize = 60 * 1024;
-/// Longest value inside a [`Version`], in bytes. The numbers of a version need at most 40 more.
-const VALUE_INLINE_BYTES_MAX: usize = 87;
+/// Longest value inside a [`Version`], in bytes. The numbers of a version need 46 more.
+const VALUE_INLINE_BYTES_MAX: usize = 81;
 /// Longest list of keys inside a [`Change`], in bytes.
 const KEYS_INLINE_BYTES_MAX: usize = 1024;
 
-const _: () = assert!(VALUE_INLINE_BYTES_MAX + 40 <= INLINE_BYTES_MAX);
+const _: () = assert!(VALUE_INLINE_BYTES_MAX + 46 <= INLINE_BYTES_MAX);
 const _: () =
     assert!(KEY_BYTES_MAX + 18 <= STORED_KEY_BYTES_MAX && STORED_KEY_BYTES_MAX + PART_BYTES < RECORD_BYTES_MAX);
 
