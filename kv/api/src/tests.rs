@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_CONDITIONS_MAX, BATCH_OPS_MAX, CERTIFICATE_BYTES_MAX, COMMAND_BYTES_MAX, FRAME_BYTES_MAX,
     FRAME_BYTES_TARGET, FRAME_ENTRIES_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, RECORD_BYTES_MAX, SIGNATURE_BYTES_MAX,
+    VALUE_BYTES_MAX,
 };
 use crate::*;
 
@@ -166,8 +167,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_bytes_are_refused_or_are_an_encoding(bytes in proptest::collection::vec(any::<u8>(), 0..300), with_format: bool) {
-        let bytes = if with_format { [&[1], &bytes[..]].concat() } else { bytes };
+    fn random_bytes_are_refused_or_are_an_encoding(bytes in proptest::collection::vec(any::<u8>(), 0..300), format in 0..=COMMAND_FORMAT) {
+        let bytes = if format > 0 { [&[format], &bytes[..]].concat() } else { bytes };
         if let Ok(value) = Command::decode(&bytes) {
             prop_assert_eq!(value.encode(), bytes.clone());
         }
@@ -236,7 +237,7 @@ fn encodings_match_the_golden_bytes() {
     ];
     assert_eq!(hex::encode(frame(entries).encode()), FRAME_HEX);
     assert_eq!(hex::encode(history().encode()), HISTORY_HEX);
-    assert_eq!(hex::encode(Command::AllocateNode.encode()), "0102000000");
+    assert_eq!(hex::encode(Command::AllocateNode.encode()), "0202000000");
     assert_eq!(
         ChainHead::GENESIS.next(1, 2, b"payload").to_string(),
         CHAIN_HEX,
@@ -244,7 +245,7 @@ fn encodings_match_the_golden_bytes() {
     );
 }
 
-const COMMAND_HEX: &str = "010000000009090909090909090909090909090909030000000000000002000000000000000100000000000000010000\
+const COMMAND_HEX: &str = "020000000009090909090909090909090909090909030000000000000002000000000000000100000000000000010000\
     000000000063020100000000000002000000000000000000000001000000000000006b050000000000000076616c7565\
     01000000010000000000000064";
 const CHECKPOINT_HEX: &str = "01040000000000000061636d650101010101010101010101010101010102000000000000000300000000000000040000\
@@ -297,6 +298,9 @@ fn writes_hold_their_bounds_at_the_limit_and_not_beyond() {
     bound(Write { conditions: conditions(BATCH_CONDITIONS_MAX + 1), ..write(ops(1)) }, false);
     bound(write(vec![put("k", vec![0; RECORD_BYTES_MAX - 1])]), true);
     bound(write(vec![put("k", vec![0; RECORD_BYTES_MAX])]), false);
+    bound(write(vec![put("service/a/k", vec![0; VALUE_BYTES_MAX])]), true);
+    bound(write(vec![put("service/a/k", vec![0; VALUE_BYTES_MAX + 1])]), false);
+    bound(write(vec![put("service/a/k", vec![0; VALUE_BYTES_MAX]), put("service/a/l", "")]), false);
     // The largest write there is: as many operations and conditions as there may be, and as many bytes.
     let each = BATCH_BYTES_MAX / BATCH_OPS_MAX;
     let mut largest = vec![put([7; KEY_BYTES_MAX], vec![0; each - KEY_BYTES_MAX]); BATCH_OPS_MAX];

@@ -47,14 +47,16 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
         engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body)))]).unwrap();
         engine.make_durable().unwrap();
     };
-    set_format(2);
+    set_format(1);
+    assert!(opened().is_err_and(|error| matches!(error, StoreError::Older { .. }) && !error.is_damage()));
+    set_format(3);
     let before = engine().range(b"", b"", 100).unwrap();
     let other = dir.path().join("state-7");
     std::fs::create_dir(&other).unwrap();
     assert!(is_newer(opened()));
     assert!(other.exists(), "it is the newer version's");
     assert_eq!(engine().range(b"", b"", 100).unwrap(), before);
-    set_format(1);
+    set_format(2);
     // A newer layout of the directory has another kind of name in this file.
     let current = dir.path().join("CURRENT");
     let name = std::fs::read(&current).unwrap();
@@ -73,7 +75,7 @@ fn a_snapshot_of_a_newer_format_is_refused() {
     local.apply(&Tape::default().entries(&[genesis(), write(1, vec![put("a", "1")])])).unwrap();
     local.open_dump(|_| ()).unwrap().0.write(&path, None).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
-    assert_eq!(std::mem::replace(&mut bytes[8], 2), 1);
+    assert_eq!(std::mem::replace(&mut bytes[8], 3), 2);
     std::fs::write(&path, bytes).unwrap();
     let refused = snapshot::read_header(&path).unwrap_err();
     assert!(matches!(refused, SnapshotError::Store(StoreError::Newer { .. })), "{refused}");
