@@ -9,6 +9,7 @@ import { h, render } from './dom.js';
 import { keyGenerations } from './keys.js';
 import { listen } from './live.js';
 import { machineList } from './machines.js';
+import { namespaceList } from './namespaces.js';
 import { overview } from './overview.js';
 import { policyTrial } from './policies.js';
 import { replication } from './replication.js';
@@ -31,6 +32,7 @@ const VIEWS = new Map([
   ['policies', { open: policyTrial, label: 'Try a policy' }],
   ['machines', { open: machineList, label: 'Machines', forOperators: true }],
   ['replication', { open: replication, label: 'Replication', forOperators: true }],
+  ['namespaces', { open: namespaceList, label: 'Namespaces', forOperators: true }],
   ['round-trips', { open: roundTrips, label: 'Round trips', forOperators: true }],
   ['keys', { open: keyGenerations, label: 'Keys', forOperators: true }],
   ['audit', { open: auditLog, label: 'Audit', forOperators: true }],

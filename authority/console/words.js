@@ -16,6 +16,7 @@ const REGIONS = new Map([
   ['WEUR', 'Western Europe'],
   ['WNAM', 'Western North America'],
 ]);
+const UNITS_BYTES = { GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10 };
 const UNITS_MS = { year: 31_557_600_000, day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1000 };
 
 export const number = (value) => NUMBERS.format(value);
@@ -23,6 +24,12 @@ export const number = (value) => NUMBERS.format(value);
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 
 export const ms = (value) => `${number(Math.round(value))}\u00a0ms`;
+
+/** Such as `1.5 MiB`. */
+export function bytes(value) {
+  const [unit, size] = Object.entries(UNITS_BYTES).find(([, each]) => value >= each) ?? ['B', 1];
+  return `${number(Math.round((10 * value) / size) / 10)}\u00a0${unit}`;
+}
 
 /** A difference in milliseconds, with its sign. */
 export function signedMs(value) {

@@ -75,6 +75,15 @@ flow('replication is a tree from the leader down, also if machines name each oth
   );
 });
 
+flow('namespaces show their usage against their quotas', async (page) => {
+  await cinnabar('namespace', 'create', 'usage', '--quota-records', '1');
+  await open(page, 'Namespaces');
+  await shows(row(page, 'Namespaces', 'usage'), /0 of 1\s+0\sB of 1\sGiB/);
+  await cinnabar('kv', 'put', 'service/usage/a', '1');
+  await shows(row(page, 'Namespaces', 'usage'), /full\s+1 of 1\s+16\sB of 1\sGiB/);
+  await inspect(page, 'namespaces');
+});
+
 flow('round trips can be sorted by a column, and slow ones stand out', async (page) => {
   await open(page, 'Round trips');
   for (const direction of [1, -1]) {

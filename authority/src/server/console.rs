@@ -1,10 +1,11 @@
 //! The console's calls: signing in and out here, its [`files`], its [`events`], and the data that only it shows
-//! ([`views`], [`nodes`]). For everything else, the page makes the same calls as the command line.
+//! ([`views`], [`nodes`], [`namespaces`]). For everything else, the page makes the same calls as the command line.
 //!
 //! Invariant: every sign-in makes a new secret, and ends the session that the browser had before.
 
 pub(super) mod events;
 pub(super) mod files;
+pub(super) mod namespaces;
 pub(super) mod nodes;
 pub(super) mod views;
 

@@ -250,6 +250,7 @@ fn console_rows() -> Vec<Route> {
         route("GET", "/v1/map", CALLERS, console::views::map),
         route("GET", "/v1/round_trips", OPERATORS, console::views::round_trips).query(&["after"]),
         route("GET", "/v1/nodes", OPERATORS, console::nodes::list).query(&["after"]),
+        route("GET", "/v1/namespaces", OPERATORS, console::namespaces::list),
         route("GET", "/v1/audit", OPERATORS, console::views::audit),
         route("GET", "/v1/alarms", OPERATORS, watch::alarms),
         route("GET", "/v1/canaries", OPERATORS, watch::canaries),

@@ -204,7 +204,8 @@ fn list(view: &View, access: &Access, name: &str) -> Result<proto::ListNamespace
         return Ok(proto::ListNamespacesResponse { namespaces: vec![describe(view, &space)?] });
     }
     let (all, mut namespaces) = (view.namespaces(), Vec::new());
-    for space in all.under(b"").filter(|space| access.reads(space)) {
+    // The authority reads no records, but its console shows the usage to operators.
+    for space in all.under(b"").filter(|space| *access == Access::Core || access.reads(space)) {
         let mut described = describe(view, space)?;
         // The schemas of all namespaces may not fit into one message.
         described.settings.get_or_insert_default().schema = None;

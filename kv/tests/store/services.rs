@@ -1,6 +1,6 @@
 //! A service that tries to use keys outside its namespace.
 
-use cinnabar_kv_api::proto::{GetRequest, NamespaceSettings, ScanRequest, WatchRequest};
+use cinnabar_kv_api::proto::{GetRequest, ListNamespacesRequest, NamespaceSettings, ScanRequest, WatchRequest};
 use cinnabar_kv_api::{Client, ClientError, Condition, Key, Op};
 use cinnabar_runtime::Role;
 use tonic::Code;
@@ -89,6 +89,9 @@ async fn the_authority_cannot_use_a_services_records_and_an_operator_can_delete_
     assert!(is_denied(authority.get(Client::get_request(own.clone())).await));
     assert!(is_denied(authority.write(Vec::new(), vec![put(&own, "x")]).await));
     assert!(is_denied(authority.write(Vec::new(), vec![delete(&own)]).await));
+    let listed = authority.namespaces(ListNamespacesRequest::default()).await.unwrap().namespaces;
+    assert_eq!((listed.len(), listed[0].records), (1, 1), "the console shows the usage");
+    assert_eq!(listed[0].settings.as_ref().unwrap().schema, None);
     operator.write(Vec::new(), vec![delete(&own)]).await.unwrap();
     assert_eq!(node.local().get(own.as_bytes()).unwrap().record, None);
 }

@@ -36,6 +36,7 @@ pub const FILES: &[(&str, &[u8])] = embedded![
     "machines.js",
     "main.js",
     "map.js",
+    "namespaces.js",
     "overview.js",
     "pem.js",
     "policies.js",

@@ -79,6 +79,7 @@ const MEANT: &[(&str, &str)] = &[
     ("GET /v1/map", "zto"),
     ("GET /v1/round_trips", "to"),
     ("GET /v1/nodes", "to"),
+    ("GET /v1/namespaces", "to"),
     ("GET /v1/audit", "to"),
     ("GET /v1/alarms", "to"),
     ("GET /v1/canaries", "to"),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use cinnabar_authority_api::proto::ReportRequest;
+use cinnabar_kv_api::proto::{Names, Namespace, NamespaceSettings, Publication};
 use cinnabar_runtime::Shutdown;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
@@ -201,6 +202,29 @@ async fn one_lying_machine_neither_moves_a_relay_nor_hides_its_lag() {
     }
     let relay = &world.call("GET", "/v1/nodes", Who::Operator, "").await.json()["nodes"][0];
     assert_eq!(json!([relay["name"], relay["fed_by"], relay["behind_ms"]]), json!(["relay", "voter1", 90_000]));
+}
+
+#[tokio::test]
+async fn namespaces_are_listed_with_their_usage_and_their_last_publish() {
+    let world = World::new().await;
+    let writers = Some(Names { names: vec!["web".to_owned()] });
+    let settings = NamespaceSettings { quota_records: Some(10), quota_bytes: Some(900), writers, ..Default::default() };
+    let (state, author, reason) = ("aborted".to_owned(), "service/web".to_owned(), "unhealthy".to_owned());
+    world.store.0.lock().namespaces.push(Namespace {
+        name: "redirects".to_owned(),
+        settings: Some(settings),
+        records: 3,
+        bytes: 200,
+        history_bytes: 50,
+        publication: Some(Publication { state, author, reason, began_ms: 7, ..Default::default() }),
+        ..Default::default()
+    });
+    let expected = json!({ "namespaces": [{
+        "name": "redirects", "records": 3, "quota_records": 10, "bytes": 200, "quota_bytes": 900,
+        "history_bytes": 50, "writers": ["web"],
+        "publish": { "state": "aborted", "author": "service/web", "began_ms": 7, "reason": "unhealthy" },
+    }] });
+    assert_eq!(world.call("GET", "/v1/namespaces", Who::Operator, "").await.json(), expected);
 }
 
 #[tokio::test]

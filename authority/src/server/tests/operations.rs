@@ -241,6 +241,7 @@ fn console_operations() -> Vec<Operation> {
         operation("GET /v1/map", "getMap", "Lists the places of data centers, and common policies"),
         operation("GET /v1/round_trips", "listRoundTrips", "Lists measured round trips between data centers"),
         operation("GET /v1/nodes", "listNodes", "Lists the nodes of the store with their upstreams and lag"),
+        operation("GET /v1/namespaces", "listNamespaces", "Lists the namespaces of the store with usage and quotas"),
         operation("GET /v1/audit", "getAudit", "Shows the newest lines of the audit log"),
         operation("GET /v1/alarms", "getAlarms", "Alarms about policies in use and machines"),
         operation(

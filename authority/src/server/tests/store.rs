@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv_api::proto::kv_server::{Kv, KvServer};
+use cinnabar_kv_api::proto::namespaces_server::{Namespaces, NamespacesServer};
 use cinnabar_kv_api::proto::*;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 #[derive(Default)]
 pub struct Inner {
@@ -20,6 +21,7 @@ pub struct Inner {
     pub asked: u64,
     /// Every value that was ever sent, also by writes whose conditions failed: the log of a real store has these too.
     pub log: Vec<Bytes>,
+    pub namespaces: Vec<Namespace>,
 }
 
 #[derive(Clone, Default)]
@@ -29,6 +31,7 @@ impl Store {
     pub fn serve(&self, path: &Path) {
         let incoming = UnixListenerStream::new(UnixListener::bind(path).unwrap());
         let server = tonic::transport::Server::builder().add_service(KvServer::new(self.clone()));
+        let server = server.add_service(NamespacesServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming(incoming));
     }
 
@@ -96,5 +99,40 @@ impl Kv for Store {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let voter = Member { name: "v1".to_owned(), voter: true, ..Default::default() };
         Ok(Response::new(StatusResponse { members: vec![voter], ..Default::default() }))
+    }
+}
+
+#[tonic::async_trait]
+impl Namespaces for Store {
+    async fn list(&self, _: Request<ListNamespacesRequest>) -> Result<Response<ListNamespacesResponse>, Status> {
+        Ok(Response::new(ListNamespacesResponse { namespaces: self.0.lock().namespaces.clone() }))
+    }
+
+    async fn create(&self, _: Request<SetNamespaceRequest>) -> Result<Response<Namespace>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn set(&self, _: Request<SetNamespaceRequest>) -> Result<Response<Namespace>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn remove(&self, _: Request<RemoveNamespaceRequest>) -> Result<Response<RemoveNamespaceResponse>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn publish(&self, _: Request<Streaming<PublishRequest>>) -> Result<Response<Publication>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn rollback(&self, _: Request<RollbackRequest>) -> Result<Response<Publication>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn history(&self, _: Request<HistoryOfRequest>) -> Result<Response<HistoryOfResponse>, Status> {
+        Err(Status::permission_denied("not for the authority"))
+    }
+
+    async fn diff(&self, _: Request<DiffRequest>) -> Result<Response<DiffResponse>, Status> {
+        Err(Status::permission_denied("not for the authority"))
     }
 }
