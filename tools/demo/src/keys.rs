@@ -56,10 +56,10 @@ fn shown(world: &World, args: &[&str]) -> Fallible<()> {
     if child.wait()?.success() { Ok(()) } else { Err(format!("`cinnabar {}` failed", args.join(" ")).into()) }
 }
 
-/// Step 7: replaces every key that a stolen machine could open.
+/// Step 8: replaces every key that a stolen machine could open.
 pub fn rotate(world: &World, visitors: &Visitors) -> Fallible<()> {
     let stolen = format!("{LOST}-1");
-    say(format!("\n7  The machine in {LOST} was stolen: its keys are replaced, while visitors come to all others"))?;
+    say(format!("\n8  The machine in {LOST} was stolen: its keys are replaced, while visitors come to all others"))?;
     let mut thief = Thief::new(CLUSTER.parse()?);
     thief.take_key(stolen_key(world, LOST)?);
     let begun = Stopwatch::start();
@@ -123,9 +123,9 @@ fn signs(world: &World, by: &str) -> Fallible<f64> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Step 8: restricts the use of keys in a country, then ends the restriction.
+/// Step 9: restricts the use of keys in a country, then ends the restriction.
 pub fn restrict(world: &World, visitors: &Visitors) -> Fallible<()> {
-    say("\n8  A crisis: from now on no key may be used in one country, whatever the customers' policies say")?;
+    say("\n9  A crisis: from now on no key may be used in one country, whatever the customers' policies say")?;
     shown(world, &["restrict", RESTRICTION, "--acknowledge", "few-holders"])?;
     say(format!(
         "   ✔ {:.1} s later {OTHER} signs for the visitors of {WITHOUT}; no site went offline",

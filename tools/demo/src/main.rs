@@ -2,7 +2,8 @@
 //!
 //! Flow: [`world`] starts everything with the harness; [`customer`] uploads two certificates; [`steps`] visits every
 //! data center, shows refused requests, attacks the key on a machine that must not open it, stops a data center,
-//! revokes a machine; [`keys`] replaces keys and restricts their use while visitors come.
+//! revokes a machine; [`keys`] replaces keys and restricts their use while visitors come; [`table`] publishes a
+//! service's table, and rolls out a bad one.
 //! Invariant: only distance is simulated, and the output says so; every number is measured in the run that prints it.
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe
 
@@ -13,6 +14,7 @@ mod pod;
 mod probe;
 mod proof;
 mod steps;
+mod table;
 mod tickets;
 mod world;
 
@@ -119,6 +121,7 @@ fn up(dir: &Path, curl: bool, check: bool) -> Fallible<()> {
     pod::relay(&world)?;
     steps::mistakes(&world)?;
     proof::cannot_open(&world)?;
+    table::publish(&world)?;
     steps::lose(&mut world, &visitor)?;
     steps::revoke(&world, &visitor)?;
     let visitors = keys::visitors(&world);

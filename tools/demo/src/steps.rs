@@ -149,9 +149,9 @@ pub fn mistakes(world: &World) -> Fallible<()> {
     say("")
 }
 
-/// Step 5: stops a data center.
+/// Step 6: stops a data center.
 pub fn lose(world: &mut World, visitor: &Visitor) -> Fallible<()> {
-    say(format!("5  {LOST} is lost: its processes are killed"))?;
+    say(format!("6  {LOST} is lost: its processes are killed"))?;
     let before = signers(world, visitor, LOST)?;
     world.fixture.edge_mut(LOST).kill_9();
     let lost = |site: &&Site| site.id != LOST;
@@ -218,9 +218,9 @@ fn signers(world: &World, visitor: &Visitor, without: &str) -> Fallible<Vec<Remo
     asked.collect()
 }
 
-/// Step 6: revokes a machine.
+/// Step 7: revokes a machine.
 pub fn revoke(world: &World, visitor: &Visitor) -> Fallible<()> {
-    say(format!("6  A machine is revoked: {REVOKED}-1 may no longer request signatures"))?;
+    say(format!("7  A machine is revoked: {REVOKED}-1 may no longer request signatures"))?;
     say(format!("   $ cinnabar machine revoke {REVOKED}-1 --reason 'left the network'"))?;
     visit(visitor, world.at(REVOKED)).map_err(|problem| format!("{REVOKED} before: {problem}"))?;
     let begun = Stopwatch::start();
