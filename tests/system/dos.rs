@@ -12,6 +12,7 @@ mod flood;
 mod honest;
 
 use std::env;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use cinnabar_harness::deadline::Deadline;
 use cinnabar_harness::disk::Disk;
 use cinnabar_harness::edge::{EdgeFixture, LONG_TIMEOUTS};
 use cinnabar_harness::machine::Watched;
-use cinnabar_harness::ports::Directory;
+use cinnabar_harness::ports::{Directory, free_address};
 use cinnabar_harness::process::skipped;
 use cinnabar_harness::report::{hundredths, table};
 use cinnabar_harness::scale::scale;
@@ -60,6 +61,8 @@ struct DosTest {
     fixture: EdgeFixture,
     /// Small disks of the voters; empty if nothing can be mounted.
     disks: Vec<Disk>,
+    /// Address at which the first voter serves the Redis protocol.
+    redis: SocketAddr,
     /// The latest quiet period.
     quiet: Option<Range<Duration>>,
     /// Duration of an attack.
@@ -76,13 +79,16 @@ impl DosTest {
         let mut cluster = Cluster::prepared(3, Directory::new());
         let disks = cluster.names_of(true).iter().map(|name| Disk::mount(&cluster.node(name).data, DISK)).collect();
         let disks = disks_or_none(disks);
+        let (redis, first) = (free_address(), cluster.names_of(true).remove(0));
+        cluster.set_env(&first, "CINNABAR_RESP_LISTEN", &redis.to_string());
+        cluster.set_env(&first, "CINNABAR_RESP_LISTEN_USER", "nobody");
         cluster.start_all();
         cluster.init();
         let fixture =
             EdgeFixture::tested(cluster, &SITES[..if long { 4 } else { 2 }], if long { "" } else { LONG_TIMEOUTS });
         let turns = if long { 3 } else { 2 } * ATTACKS.len();
         let honest = Honest::begin(&fixture, length * u32::try_from(turns).expect("there are few attacks"));
-        Self { honest, fixture, disks, quiet: None, length, long }
+        Self { honest, fixture, disks, redis, quiet: None, length, long }
     }
 
     /// Process ids of the whole system.

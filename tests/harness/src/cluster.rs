@@ -570,7 +570,10 @@ fn issue(directory: &Directory, role: &str, name: &str, address: Option<IpAddr>)
     if role == "provisioner" {
         command.args(["--data-center", "fra"]);
     }
-    must(&mut command);
+    // An attack that is repeated asks for its certificate again.
+    if !to.with_extension("pem").exists() {
+        must(&mut command);
+    }
     Credentials { ca: ca.join("ca.pem"), cert: to.with_extension("pem"), key: to.with_extension("key") }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -11,22 +12,23 @@ use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::limits::BUDGET_DEFAULT;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
 use cinnabar_kv_api::VOTER_ROLES;
-use cinnabar_kv_api::proto::WriteRequest;
+use cinnabar_kv_api::proto::namespaces_client::NamespacesClient;
 use cinnabar_kv_api::proto::writes_client::WritesClient;
+use cinnabar_kv_api::proto::{PublishRequest, TableRecord, WriteRequest};
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
+use futures::{StreamExt, stream};
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::DosTest;
-use super::flood::{From, attack, drip, flood, say_nothing};
+use super::flood::{AGAIN, From, attack, drip, drip_http, flood, flood_locally, say_nothing};
 use super::honest::{HOST, POLICY, uploads};
 use cinnabar_harness::cluster::{CLUSTER, Credentials};
 use cinnabar_harness::deadline::Deadline;
-use cinnabar_harness::https::{Https, trusting};
+use cinnabar_harness::https::{Https, presenting, trusting};
 
 /// Connections to each terminator: more than its limit of concurrent handshakes.
 const VISITORS: usize = 2_100;
@@ -36,6 +38,15 @@ const PEERS: usize = 300;
 const HALVES: usize = 256;
 /// Connections to a local socket.
 const LOCAL: usize = 2_100;
+/// Slow HTTP/1.1 callers at each store port, and at all local sockets together.
+const HTTP_PEERS: usize = 60;
+const HTTP_LOCAL: usize = 600;
+/// Idle Redis connections: more than one user may have.
+const REDIS: usize = 1_100;
+/// Stalled publishes at each voter: more than one caller may have.
+const STALLED: usize = 8;
+/// Messages of a bulk table, and the records in each.
+const BULK: (usize, usize) = (4, 500);
 /// Streams of writes that are requested from each voter.
 const STREAMS: usize = 500;
 /// Maximum time until a voter accepts the first of them.
@@ -68,7 +79,7 @@ const fn costly(name: &'static str, run: fn(&mut DosTest, Deadline)) -> Attack {
 }
 
 /// All attacks in order; the first one shows the difference between two quiet periods.
-pub const ATTACKS: [Attack; 14] = [
+pub const ATTACKS: [Attack; 16] = [
     free("nobody", |_, until| thread::sleep(until.left())),
     free("silent visitors, one address", |dos, until| silent_visitors(dos, From::One, until)),
     free("silent visitors, many addresses", |dos, until| silent_visitors(dos, From::Many, until)),
@@ -81,11 +92,13 @@ pub const ATTACKS: [Attack; 14] = [
     }),
     free("local sockets", local_sockets),
     free("silent streams of writes", silent_streams),
+    free("slow callers of tables", slow_callers),
     costly("a zone minting policies", policies),
     costly("random server names", random_names),
     costly("a peer asking without end", greedy_peer),
     costly("replicas that join and leave", replicas),
     costly("a disk that fills", full_disk),
+    costly("a service's bulk load", bulk_load),
 ];
 
 fn terminators(dos: &DosTest) -> Vec<SocketAddr> {
@@ -130,20 +143,75 @@ fn half_bodies(dos: &mut DosTest, token: Option<String>, until: Deadline) {
 
 fn local_sockets(dos: &mut DosTest, until: Deadline) {
     let sockets: Vec<_> = dos.fixture.edges.iter().flat_map(|edge| [edge.socket(), edge.dir.join("kv.sock")]).collect();
+    attack(flood_locally(&sockets, LOCAL, until, |stream, _| say_nothing(stream)));
+}
+
+/// Callers that hold every listener for tables, and do next to nothing.
+fn slow_callers(dos: &mut DosTest, until: Deadline) {
+    let (cluster, edges) = (&dos.fixture.core.cluster, &dos.fixture.edges);
+    let env = Env::system();
+    let tls = writer(dos, "slow", &env);
+    let ports: Vec<_> = cluster.voter_addresses().into_iter().chain(edges.iter().map(|edge| edge.store)).collect();
+    let sockets: Vec<_> = edges.iter().map(|edge| edge.dir.join("kv.sock")).collect();
+    let trust = TlsConnector::from(presenting(&cluster.credentials("service", "slow")).unwrap());
+    let remote = flood(&ports, HTTP_PEERS, From::Many, until, move |stream, n| {
+        let trust = trust.clone();
+        async move { drip_http(trust.connect(ServerName::from(stream.peer_addr()?.ip()), stream).await?, n).await }
+    });
+    let local = flood_locally(&sockets, HTTP_LOCAL, until, drip_http);
+    let redis = [dos.redis];
+    let idle = flood(&redis, REDIS, From::One, until, |stream, _| say_nothing(stream));
     attack(async {
-        let mut open = JoinSet::new();
-        for n in 0..LOCAL {
-            let socket = sockets[n % sockets.len()].clone();
-            open.spawn(async move {
+        let mut stalled = JoinSet::new();
+        for voter in cluster.voter_addresses().repeat(STALLED) {
+            let mut client = NamespacesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
+            stalled.spawn(async move {
                 while !until.passed() {
-                    let silent = async { say_nothing(UnixStream::connect(&socket).await?).await };
-                    let _ = timeout(until.left(), silent).await;
-                    sleep(Duration::from_secs(1).min(until.left())).await;
+                    let records = stream::iter([part("slow", 0..1, 0)]).chain(stream::pending());
+                    let _ = timeout(until.left(), client.publish(records)).await;
+                    sleep(AGAIN.min(until.left())).await;
                 }
             });
         }
-        open.join_all().await;
+        futures::future::join4(remote, local, idle, stalled.join_all()).await;
     });
+}
+
+/// A service that replaces all records of its table, again and again.
+fn bulk_load(dos: &mut DosTest, until: Deadline) {
+    let (env, voter) = (Env::system(), dos.fixture.core.cluster.voter_addresses()[0]);
+    let tls = writer(dos, "bulk", &env);
+    attack(async {
+        let mut client = NamespacesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
+        let (first, mut round) = (Deadline::after(FIRST_STREAM_MAX), 0);
+        // Without a committed table nothing was attacked.
+        while round == 0 || !until.passed() {
+            let mut parts: Vec<_> = (0..BULK.0).map(|n| part("bulk", n * BULK.1..(n + 1) * BULK.1, round)).collect();
+            parts.push(PublishRequest { end: true, ..PublishRequest::default() });
+            match timeout(FIRST_STREAM_MAX, client.publish(stream::iter(parts))).await {
+                Ok(Ok(_)) => round += 1,
+                rejection => {
+                    assert!(round > 0 || !first.passed(), "no table was accepted: {rejection:?}");
+                    sleep(FIRST_STREAM_PAUSE).await;
+                }
+            }
+        }
+    });
+}
+
+/// Creates a namespace if it is missing; returns the identity of its service.
+fn writer(dos: &DosTest, name: &str, env: &Env) -> Arc<Tls> {
+    let cluster = &dos.fixture.core.cluster;
+    if let Err(failed) = cluster.operate(&cluster.await_leader(None), ["namespace", "create", name]) {
+        assert!(failed.stderr.contains("namespace-exists"), "{failed}");
+    }
+    tls_of(dos, "service", name, env)
+}
+
+/// Records of a table, with values of 100 bytes that differ in each round.
+fn part(namespace: &str, keys: Range<usize>, round: usize) -> PublishRequest {
+    let record = |n: usize| TableRecord { key: n.to_string().into(), value: format!("{round:0100}").into() };
+    PublishRequest { namespace: namespace.to_owned(), records: keys.map(record).collect(), ..PublishRequest::default() }
 }
 
 /// A service that opens streams of writes to every voter, and sends nothing.
@@ -154,7 +222,7 @@ fn silent_streams(dos: &mut DosTest, until: Deadline) {
         let mut open = Vec::new();
         for voter in voters {
             let mut client = WritesClient::new(tls.channel(&voter.to_string(), VOTER_ROLES, None, env.net.clone()));
-            let silence = futures::stream::pending::<WriteRequest>;
+            let silence = stream::pending::<WriteRequest>;
             // Without a stream nothing is attacked, and the voter may still count those of the round before.
             let first = Deadline::after(FIRST_STREAM_MAX);
             open.push(loop {

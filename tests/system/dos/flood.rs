@@ -3,11 +3,12 @@
 use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::setpriority_process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -75,6 +76,27 @@ pub async fn flood<A: Future<Output = io::Result<()>> + Send + 'static>(
     callers.join_all().await;
 }
 
+/// The same for Unix sockets, with `count` connections to all of them together.
+pub async fn flood_locally<A: Future<Output = io::Result<()>> + Send + 'static>(
+    sockets: &[PathBuf],
+    count: usize,
+    until: Deadline,
+    action: fn(UnixStream, usize) -> A,
+) {
+    let mut callers = JoinSet::new();
+    for n in 0..count {
+        let socket = sockets[n % sockets.len()].clone();
+        callers.spawn(async move {
+            while !until.passed() {
+                let call = async { action(UnixStream::connect(&socket).await?, n).await };
+                let _ = timeout(until.left(), call).await;
+                sleep(AGAIN.min(until.left())).await;
+            }
+        });
+    }
+    callers.join_all().await;
+}
+
 async fn dial(from: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
     assert!(to.ip().is_loopback(), "{to} is not on this machine");
     let socket = TcpSocket::new_v4()?;
@@ -86,6 +108,21 @@ async fn dial(from: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
 pub async fn say_nothing(mut stream: impl AsyncReadExt + Unpin) -> io::Result<()> {
     while stream.read(&mut [0; 64]).await? > 0 {}
     Ok(())
+}
+
+/// By its number, an HTTP/1.1 caller sends nothing, or one byte per second of a head or of a body.
+pub async fn drip_http(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, n: usize) -> io::Result<()> {
+    let beginning = match n % 3 {
+        0 => return say_nothing(stream).await,
+        1 => "GET /v1/kv/slow/key HTTP/1.1\r\nHost: localhost\r\nUser-Agent: ",
+        _ => "PUT /v1/kv/slow/key HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\n\r\n",
+    };
+    stream.write_all(beginning.as_bytes()).await?;
+    loop {
+        stream.write_all(b"x").await?;
+        stream.flush().await?;
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Sends the beginning of a TLS handshake, one byte per second.
