@@ -21,6 +21,7 @@ mod memory;
 mod output;
 mod partition;
 mod production;
+mod redirects;
 mod restart;
 mod restore;
 mod rival_authorities;
