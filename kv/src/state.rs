@@ -290,8 +290,8 @@ impl State {
         self.namespaces.load_full()
     }
 
-    /// Calls `read` so that all its reads see the state after one entry, whose index and namespaces it gets. If a commit
-    /// comes between them, it is called again, and commits wait. Calls must not be nested.
+    /// Calls `read` so that all its reads see the state after one entry, whose index and namespaces it gets. If a
+    /// commit comes between them, it is called again, and commits wait. Calls must not be nested.
     pub(crate) fn at_tip<T>(&self, read: impl Fn(u64, &Namespaces) -> T) -> T {
         let applied_index = self.applied_index();
         let found = read(applied_index, &self.namespaces.load());

@@ -11,9 +11,10 @@ const BOUND: Duration = Duration::from_secs(60);
 fn kv_watch_goes_on_after_a_restart_of_its_node() {
     let mut cluster = Cluster::running(1, 32);
     let socket = cluster.node("voter1").socket.to_str().unwrap().to_owned();
+    let directory = cluster.place("watch").parent().unwrap().to_owned();
     let watch = |name: &str, after: &str| {
         let args = ["kv", "watch", "operator/", "--after", after, "--socket", socket.as_str()];
-        Program::cinnabar(name, args, cluster.place(name).parent().unwrap()).start()
+        Program::cinnabar(name, args, &directory).start()
     };
     let mut running = watch("watch", "0");
     cluster.operate("voter1", ["kv", "put", "operator/first", "1"]).unwrap();

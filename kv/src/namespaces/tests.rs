@@ -281,9 +281,12 @@ impl Model {
 fn moves() -> impl Strategy<Value = Vec<(u8, Vec<Edit>)>> {
     let length = prop_oneof![8 => Just(3), 2 => Just(81), 2 => Just(82), 1 => Just(70_000)];
     let value = proptest::option::weighted(0.7, (any::<u8>(), length).prop_map(|(byte, n)| Bytes::from(vec![byte; n])));
-    let edit = (0..8, value, proptest::bool::weighted(0.25));
-    let edit =
-        edit.prop_map(|(key, value, expires)| Edit { key: key.to_string().into(), value, expires_ms: expires.into() });
+    let edit = (0..8u8, value, proptest::bool::weighted(0.25));
+    let edit = edit.prop_map(|(key, value, expires): (u8, _, bool)| Edit {
+        key: key.to_string().into(),
+        value,
+        expires_ms: expires.into(),
+    });
     proptest::collection::vec((0..11u8, proptest::collection::vec(edit, 1..4)), 1..120)
 }
 

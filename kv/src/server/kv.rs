@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::{
-    AT_LEAST_WAIT_MS_DEFAULT, AT_LEAST_WAIT_MS_MAX, KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX,
+    AT_LEAST_WAIT_MS_DEFAULT, AT_LEAST_WAIT_MS_MAX, KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX, SERVICE_PREFIX,
 };
 use cinnabar_kv_api::namespace::{self, NamespaceCommand};
 use cinnabar_kv_api::proto::kv_server::Kv;
@@ -195,23 +195,31 @@ impl Kv for KvService {
         let started = self.node.env.clock.now();
         let core = self.core()?;
         let (access, request) = (access_of(&request), request.into_inner());
-        if access != Access::All {
-            // The namespace may be newer than this node's copy.
-            self.wait(&core.local, request.at_least, request.wait_ms).await?;
+        // The namespace's readers may be newer than this node's copy.
+        let (key, wait_ms) = (request.key.clone(), request.wait_ms);
+        let check = async |at_least| {
+            if access == Access::All || access.reads_core() && !key.starts_with(SERVICE_PREFIX) {
+                return Ok(());
+            }
+            self.wait(&core.local, at_least, wait_ms).await?;
             core.local.check_serving()?;
-            access.check(&core.local.state().namespaces(), &request.key)?;
-        }
+            Ok::<_, Status>(access.check(&core.local.state().namespaces(), &key)?)
+        };
         if request.linearizable {
             let no_voter = || Status::failed_precondition("linearizable reads need a voter, this is a replica");
             let voter = core.voter.as_ref().ok_or_else(no_voter)?;
             match voter.read_index().await {
                 Ok(()) => {}
                 Err(RaftProblem::NotLeader(Some(_))) => {
-                    return forward_get(&self.node, voter, request).await;
+                    let answer = forward_get(&self.node, voter, request).await;
+                    let stamp = answer.as_ref().ok().and_then(|answer| answer.get_ref().stamp.as_ref());
+                    check(stamp.map_or(0, |stamp| stamp.applied_index)).await?;
+                    return answer;
                 }
                 Err(problem) => return Err(problem.into()),
             }
         }
+        check(request.at_least).await?;
         self.wait(&core.local, request.at_least.max(request.at_index), request.wait_ms).await?;
         let (view, at) = (core.local.view(), at(request.at_index, &request.key)?);
         let found = if namespace::split(&request.key).is_some() && request.key.len() <= KEY_BYTES_MAX {
