@@ -41,7 +41,6 @@ impl Model {
             }
             Ok(_) if !self.named => refused(Rejection::NoGenesis),
             Ok(Command::AllocateNode) => Outcome::Done { index },
-            Ok(Command::Namespace(_)) => unreachable!("namespaces have their own model"),
             Ok(Command::Write(write)) => self.write(index, write.client, write),
             Ok(Command::Namespace(_)) => unreachable!("namespaces have a model of their own"),
         }
