@@ -107,6 +107,7 @@ test-packages: ## install, run, upgrade and remove the packages in a chroot (nee
 
 test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
 	@$(if $(BIN),,$(BUILD))
+	@scripts/setup docs
 	@python3 -B tests/examples $(or $(BIN),target/debug/cinnabar)
 
 .PHONY: test-console

@@ -13,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import demonstration
+import tutorial
 import walkthrough
 from pages import ROOT, Page, check_names
 from shell import Failure, Shell
@@ -46,8 +47,9 @@ def main():
     directory = Path(tempfile.mkdtemp(prefix="cn"))
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+    parts = {"dev": tutorial.run, "walk": walkthrough.run, "demo": demonstration.run, "other": other_pages}
     try:
-        for name, part in {"walk": walkthrough.run, "demo": demonstration.run, "other": other_pages}.items():
+        for name, part in parts.items():
             with closing(Shell(directory / name, programs)) as shell:
                 part(shell, pages, report)
     except Failure as failure:

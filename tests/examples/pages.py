@@ -86,7 +86,7 @@ class Page:
         raise Failure(f"{self.name} has no further line with `{words}`")
 
     def only(self, shell, words, background=None, **options):
-        """Runs one line. `background` names the output file of a command that runs until it is stopped."""
+        """Runs one line; returns its output. `background` names the output file of a command that does not end."""
         line, begun = self.find(words), time.monotonic()
         self.pending.remove(line)
         command = line.command
@@ -96,10 +96,11 @@ class Page:
             shell.write(background, "")
             command = f"{{ {command}\n}} > ~/{background} &"
         try:
-            shell.run(command, **options)
+            output = shell.run(command, **options)
         except Failure as failure:
             raise Failure(f"{line.place}: {failure}") from None
         self.report("passed", f"{line.place}: {line.command.splitlines()[0]} ({time.monotonic() - begun:.1f} s)")
+        return output
 
     def before(self, shell, words):
         """Runs the lines before this one."""
