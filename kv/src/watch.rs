@@ -97,7 +97,8 @@ impl Watch {
         let view = local.view();
         let ours = Local::origin(&view);
         let now = if ours.store_id.is_empty() { 0 } else { view.state.applied_index() };
-        let position = if request.from_now { now } else { request.after_index };
+        let skips = request.prefix.starts_with(SERVICE_PREFIX) && simulation::is_planted("resume-skips-changes");
+        let position = if request.from_now || skips { now } else { request.after_index };
         // A reader that starts now needs a position at once, or it could not reconnect without a gap.
         let opened_at = Instant::now();
         let progress_at = if request.from_now { opened_at } else { opened_at + TICK };

@@ -11,6 +11,7 @@ mod child;
 mod clients;
 mod disk;
 mod entropy;
+mod health;
 mod host;
 mod input;
 mod invariants;
@@ -18,6 +19,7 @@ mod journal;
 mod liar;
 mod liveness;
 mod log;
+mod namespaces;
 mod network;
 mod planted;
 mod run;
@@ -82,10 +84,12 @@ pub struct FaultsArgs {
 }
 
 impl FaultsArgs {
-    /// The history of a seed. It has an authority and edge nodes if the planted defect needs them.
+    /// The history of a seed. It has an authority and edge nodes, or namespaces, if the planted defect needs them.
     fn history(&self, seed: u64, planted: Option<Defect>) -> Input {
         let with_authority = self.with_authority || planted.is_some_and(Defect::is_of_services);
-        if with_authority { Input::with_authority(seed) } else { Input::of(seed) }
+        let mut input = if with_authority { Input::with_authority(seed) } else { Input::of(seed) };
+        input.config.namespaces |= planted.is_some_and(Defect::is_of_namespaces);
+        input
     }
 }
 

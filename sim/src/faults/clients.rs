@@ -186,8 +186,8 @@ impl Clients {
                 let from = [vec![address(node)], voters.clone()].concat();
                 clients.watch(store(&env, &tls, from, LONG_TIMEOUT)?, PREFIXES[number % 2], system.name(node));
             }
-            // The clients must not touch the authority's records.
-            let prefix = if config.edges == 0 { "" } else { PREFIXES[0] };
+            // The clients must not touch the authority's records, or the registry of nodes.
+            let prefix = if config.edges == 0 && !config.namespaces { "" } else { PREFIXES[0] };
             clients.watch(clients.long_wait.clone(), prefix, "any voter");
             Ok(clients)
         })

@@ -63,6 +63,9 @@ pub struct Config {
     /// Number of edge nodes; if there are any, there is an authority, too.
     #[serde(default)]
     pub edges: usize,
+    /// Services publish tables, renew records and watch, in two namespaces.
+    #[serde(default)]
+    pub namespaces: bool,
 }
 
 impl Config {
@@ -263,6 +266,7 @@ fn config(random: &mut Random) -> Config {
         keep_bytes: *random.pick(&[1, 16 * 1024, 64 * 1024, 1024 * 1024]),
         value_bytes: *random.pick(&[16, 100, 1_000, 5_000]),
         edges: 0,
+        namespaces: false,
     }
 }
 
@@ -355,6 +359,7 @@ impl Input {
         let random = &mut random;
         let config = config(random);
         let config = if with_authority { steps::shape(config, seed) } else { config };
+        let config = Config { namespaces: !with_authority && seed.is_multiple_of(4), ..config };
         let mut kinds: Vec<Kind> = Vec::new();
         while kinds.is_empty() {
             let chosen = KINDS.iter().filter(|(kind, _)| random.chance(500) && is_possible(*kind, &config));

@@ -8,6 +8,7 @@ mod acknowledged;
 mod audited;
 mod bounds;
 mod certificates;
+mod expiry;
 mod forward_only;
 mod generations;
 mod held_log;
@@ -17,6 +18,8 @@ mod log_matching;
 mod one_leader;
 mod one_state;
 mod policy_keys;
+mod resumed_watches;
+mod rollouts;
 mod thief;
 mod watches;
 
@@ -29,6 +32,7 @@ use cinnabar_kv::state::Point;
 use cinnabar_kv_api::NodeId;
 
 use super::disk::Free;
+use super::namespaces::seen::Seen;
 use super::network::HostId;
 use super::services::moment::{Closing, Moment};
 
@@ -131,6 +135,14 @@ pub trait Invariant {
         Ok(())
     }
 
+    /// Checks what nodes and watchers have of the namespaces, as often as the nodes.
+    ///
+    /// # Errors
+    /// A description of the violation.
+    fn check_namespaces(&mut self, _seen: &Seen) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Checks the state of the authority and the edge nodes, once a simulated second.
     ///
     /// # Errors
@@ -161,6 +173,9 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<bounds::Bounds>::default(),
         Box::new(linearizable::Linearizable),
         Box::new(watches::Watches),
+        Box::new(rollouts::Rollouts),
+        Box::<expiry::Expiry>::default(),
+        Box::<resumed_watches::ResumedWatches>::default(),
         Box::<generations::Generations>::default(),
         Box::new(policy_keys::PolicyKeys),
         Box::new(holders::Holders),

@@ -21,6 +21,8 @@ use futures::future::BoxFuture;
 
 use connection::{Body, Connection, ConnectionId, Segment, Side, Stream};
 
+use super::health;
+
 /// Position of a host in the simulation.
 pub type HostId = usize;
 
@@ -294,6 +296,9 @@ impl Interface {
 impl Net for Interface {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(async move {
+            if address == health::ADDRESS {
+                return Ok(health::connect());
+            }
             match tokio::time::timeout(DIAL_TIMEOUT, self.connect(address)).await {
                 Ok(connected) => Ok(Box::new(connected?) as BoxIo),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer from {address}"))),

@@ -34,6 +34,14 @@ pub enum Defect {
     UploadAfterRevocation,
     /// Deleted and replaced certificates are missing in the list of exposed keys.
     FormerNotListed,
+    /// Every node serves a rollout as soon as its first stage has begun.
+    StageIgnored,
+    /// A node without a healthy report counts as healthy.
+    SilenceIsHealth,
+    /// A record is deleted at the expiry of a write that was replaced.
+    RenewedRecordExpires,
+    /// A resumed watch of a namespace starts at the node's applied entry, not at its position.
+    ResumeSkipsChanges,
 }
 
 impl Defect {
@@ -52,6 +60,10 @@ impl Defect {
             Self::AndShare => "and-share",
             Self::UploadAfterRevocation => "upload-after-revocation",
             Self::FormerNotListed => "former-not-listed",
+            Self::StageIgnored => "stage-ignored",
+            Self::SilenceIsHealth => "silence-is-health",
+            Self::RenewedRecordExpires => "renewed-record-expires",
+            Self::ResumeSkipsChanges => "resume-skips-changes",
         }
     }
 
@@ -65,6 +77,14 @@ impl Defect {
                 | Self::AndShare
                 | Self::UploadAfterRevocation
                 | Self::FormerNotListed
+        )
+    }
+
+    /// Does the defect need the users of namespaces?
+    pub fn is_of_namespaces(self) -> bool {
+        matches!(
+            self,
+            Self::StageIgnored | Self::SilenceIsHealth | Self::RenewedRecordExpires | Self::ResumeSkipsChanges
         )
     }
 

@@ -19,6 +19,7 @@ use super::clients::{Clients, Command};
 use super::input::{ACTIVE_MS, Action, Input};
 use super::invariants::{self, Invariant, NodeView};
 use super::liveness;
+use super::namespaces::Namespaces;
 use super::network::HostId;
 use super::planted::Defect;
 use super::services::{Services, prepare};
@@ -29,6 +30,8 @@ use super::trace::Trace;
 const BEGIN: Duration = Duration::from_secs(20);
 /// Longest time after the last fault until the system has recovered.
 pub const RECOVERY: Duration = Duration::from_secs(10);
+/// Longest time after the recovery until records have expired and rollouts have ended; a clock was up to 10 s ahead.
+const SETTLE: Duration = Duration::from_secs(40);
 /// Longest time to read everything back.
 const READ_BACK: Duration = Duration::from_secs(60);
 /// Slices of time between two checks of the nodes.
@@ -69,6 +72,8 @@ pub struct Run<'a> {
     input: &'a Input,
     /// The authority and the edge nodes, if there are any.
     services: Option<Services>,
+    /// The users of namespaces, if there are any, once the cluster is ready.
+    namespaces: Option<Namespaces>,
     system: System,
     clients: Clients,
     trace: Trace,
@@ -98,7 +103,8 @@ pub fn run(
     let services = prepared.map(|prepared| Services::new(&system, &input.config, prepared)).transpose()?;
     let (invariants, trace) = (invariants::all(), trace.clone());
     let (ends, faults) = (Ends::default(), BTreeMap::new());
-    let mut run = Run { input, services, system, clients, trace, invariants, ends, slices: 0, faults, panics };
+    let mut run =
+        Run { input, services, namespaces: None, system, clients, trace, invariants, ends, slices: 0, faults, panics };
     let failure = run.live().err();
     if let Some(Failure { invariant, problem, .. }) = &failure {
         run.trace.note(format_args!("broken: {invariant}: {problem}"));
@@ -146,6 +152,10 @@ impl Run<'_> {
         if closely {
             self.system.measure(&mut seen);
             self.note_progress(&seen);
+        }
+        if let Some(namespaces) = &mut self.namespaces {
+            let news = namespaces.look(&self.system, &seen);
+            self.ask_each(|invariant| invariant.check_namespaces(&news))?;
         }
         self.look_at_services(&mut seen, closely)?;
         self.ask_each(|invariant| invariant.check(&seen))
@@ -200,6 +210,12 @@ impl Run<'_> {
             return self.fail("liveness", format!("no cluster within {BEGIN:?}"));
         }
         self.begin_services()?;
+        if self.input.config.namespaces {
+            match Namespaces::start(&self.system, self.input) {
+                Ok(namespaces) => self.namespaces = Some(namespaces),
+                Err(error) => return self.fail("runs", format!("{error:#}")),
+            }
+        }
         Ok(self.system.now_ms())
     }
 
@@ -251,7 +267,23 @@ impl Run<'_> {
         if !whole {
             return self.fail("liveness", format!("{RECOVERY:?} after the last fault {problem}"));
         }
+        self.settle_namespaces()?;
         self.evaluate_services()
+    }
+
+    /// Waits until all records with a time to live are gone, and no rollout is open.
+    fn settle_namespaces(&mut self) -> Step {
+        if self.unfinished().is_some() {
+            self.until(SETTLE, |run| run.unfinished().is_none())?;
+        }
+        match self.unfinished() {
+            Some(problem) => self.fail("liveness", format!("{SETTLE:?} after the recovery {problem}")),
+            None => Ok(()),
+        }
+    }
+
+    fn unfinished(&self) -> Option<&'static str> {
+        self.namespaces.as_ref().and_then(Namespaces::unfinished)
     }
 
     fn evaluate(&mut self) -> Step {

@@ -4,6 +4,7 @@ use cinnabar_authority_api::records::State;
 use cinnabar_kv_api::{ChainHead, StateHash};
 
 use super::*;
+use crate::faults::namespaces::seen::{NodeRecords, table};
 use crate::faults::services::ledger::Signed;
 use crate::faults::services::moment::{Attack, AuditEntry, Follower, Line, Name};
 
@@ -167,6 +168,41 @@ fn a_lost_write_and_a_change_that_no_watcher_got_are_found() {
     broken("acknowledged", &answers);
     tape.invoke(0, "k", Action::Get).end(Outcome::Read { record: None, applied: 9 });
     broken("linearizable", &Answers { history: tape.finish(), ..answers });
+}
+
+// === Namespaces ===
+
+/// Only the second moment may break the invariant.
+fn breaks_namespaces(name: &str, right: &Seen, wrong: &Seen) {
+    let mut invariant = all().into_iter().find(|invariant| invariant.name() == name).expect("it exists");
+    invariant.check_namespaces(right).unwrap();
+    invariant.check_namespaces(wrong).unwrap_err();
+}
+
+fn serving(served: &str, committed: &str, begun: Option<&str>) -> Seen {
+    let (served, committed, begun) = (table(served), table(committed), begun.map(|name| vec![name.to_owned()]));
+    let node = NodeRecords { name: "v1".to_owned(), index: 5, served, committed, begun, ..NodeRecords::default() };
+    Seen { nodes: vec![node], ..Seen::default() }
+}
+
+#[test]
+fn a_table_outside_its_stage_half_a_table_and_a_committed_failure_are_found() {
+    let right = serving("failing-2", "direct-1", Some("v1"));
+    let mut half = right.clone();
+    half.nodes[0].served.remove("z");
+    for wrong in [half, serving("healthy-2", "direct-1", Some("v2")), serving("failing-2", "failing-2", None)] {
+        breaks_namespaces("rollouts", &right, &wrong);
+    }
+}
+
+#[test]
+fn a_record_that_expires_early_and_a_watcher_with_another_table_are_found() {
+    let mut right = serving("direct-2", "direct-2", None);
+    right.nodes[0].leases.insert("l0".to_owned(), 3_000);
+    right.watched.push((5, table("direct-2")));
+    let gone = NodeRecords { index: 6, ..NodeRecords::default() };
+    breaks_namespaces("expiry", &right, &Seen { unix_ms: 2_000, nodes: vec![gone], ..Seen::default() });
+    breaks_namespaces("resumed-watches", &right, &Seen { watched: vec![(5, table("direct-1"))], ..Seen::default() });
 }
 
 // === The authority and the edge nodes ===
