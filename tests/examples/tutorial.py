@@ -16,7 +16,15 @@ GO_ENVIRONMENT = ROOT / "var/tools/go/env"
 def run(shell, pages, report):
     with reserve_ports(shell):
         readme(shell, pages["README.md"])
-        services(shell, pages["docs/services.md"], report)
+        services(shell, pages["docs/services.md"])
+        pages["docs/rollouts.md"].rest(shell)
+        http(shell, pages["docs/http.md"])
+        if GO_ENVIRONMENT.exists():
+            go_example(shell)
+            report("passed", "examples/go")
+        else:
+            report("skipped", "examples/go: Go is missing: run scripts/setup docs")
+        pages["docs/services.md"].rest(shell)
 
 
 def start(shell, page):
@@ -49,31 +57,34 @@ def compared(shell, page, words, **options):
             raise Failure(f"{line.place}: the output lacks `{row.strip()}`\n{output}")
 
 
-def services(shell, page, report):
-    def through(words, **options):
-        while page.find(words) != page.pending[0]:
-            compared(shell, page, "")
-        compared(shell, page, words, **options)
+def through(shell, page, words, **options):
+    while page.find(words) != page.pending[0]:
+        compared(shell, page, "")
+    compared(shell, page, words, **options)
 
+
+def services(shell, page):
+    """Leaves the last line, which stops the store."""
     for name, words in {"table.csv": "key,value", "health.py": "class Health", "plan.toml": "[check]"}.items():
         shell.write(name, page.sample(words))
     start(shell, page)
-    through("/v1/watch/")
+    through(shell, page, "/v1/watch/")
     shell.run("grep -q progress changes", eventually=True)
-    through("grep jobs", eventually=True)
-    through("publish redirects cut.csv", expect=EXIT_POLICY)
+    through(shell, page, "grep jobs", eventually=True)
+    through(shell, page, "publish redirects cut.csv", expect=EXIT_POLICY)
     good = shell.json("cinnabar kv history service/redirects//jobs")["items"][1]["index"]
     page.placeholders |= {f"{flag} 9": f"{flag} {good}" for flag in ("--from", "--to")}
-    through("health.py")
+    through(shell, page, "health.py")
     shell.run("curl -f http://127.0.0.1:7480/healthz", eventually=True)
-    through("bad.jsonl --rollout", expect=1)
-    through("table.csv --rollout")
-    if GO_ENVIRONMENT.exists():
-        go_example(shell)
-        report("passed", "examples/go")
-    else:
-        report("skipped", "examples/go: Go is missing: run scripts/setup docs")
-    page.rest(shell)
+    through(shell, page, "bad.jsonl --rollout", expect=1)
+    through(shell, page, "table.csv --rollout")
+
+
+def http(shell, page):
+    page.placeholders = PORT
+    through(shell, page, "sock http://localhost/v1/kv/")
+    page.only(shell, "?initial", background="initial")
+    wait("the watch has the content", lambda: "https://example.com/new" in shell.read("initial"))
 
 
 def go_example(shell):
