@@ -17,7 +17,7 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_kv_applied_index", &[], "Last applied log index"),
     ("cinnabar_kv_behind_entries", &[], "Committed entries that are not applied here"),
     ("cinnabar_kv_behind_seconds", &[], "Age of the newest verified checkpoint"),
-    ("cinnabar_kv_records", &[], "Live records"),
+    ("cinnabar_kv_records", &[], "Stored records, including the history of namespaces"),
     ("cinnabar_kv_reads_total", &[("api", &["grpc", "resp"])], "Reads answered"),
     ("cinnabar_kv_read_duration_seconds", &[("api", &["grpc", "resp"])], "Read latency inside the server"),
     ("cinnabar_kv_writes_total", &[("result", &["written", "unmet", "refused", "failed"])], "Writes by result"),
