@@ -14,6 +14,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io"
 	"log"
 	"os"
 	"time"
@@ -112,7 +113,8 @@ func watch(client kv.KvClient, prefix []byte) error {
 	request := &kv.WatchRequest{Prefix: prefix, FromNow: true}
 	for ; ; time.Sleep(time.Second) {
 		err := follow(client, request)
-		if status.Code(err) != codes.Unavailable {
+		// A node that stops ends its streams without an error.
+		if err != io.EOF && status.Code(err) != codes.Unavailable {
 			return err
 		}
 		log.Println("connecting again:", err)

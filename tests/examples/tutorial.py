@@ -45,14 +45,15 @@ def readme(shell, page):
 
 
 def compared(shell, page, words, **options):
-    """Runs a line. Its output must have the lines that the page prints below it; `...` stands for any text."""
+    """Runs a line. Its output must have the lines below it, where `...` and a leading index stand for any text."""
     line = page.find(words)
     below = page.text.splitlines()[int(line.place.rpartition(":")[2]):]
     output = page.only(shell, words, **options)
     for row in below:
         if not re.match(r"    [^$]", row):
             break
-        pattern = " *" + ".*".join(re.escape(part) for part in row.strip().split("..."))
+        parts = re.split(r" *\.\.\. *|^\d+ *", row.strip())
+        pattern = ".*".join(re.escape(part) for part in parts)
         if not any(re.fullmatch(pattern, printed) for printed in output.splitlines()):
             raise Failure(f"{line.place}: the output lacks `{row.strip()}`\n{output}")
 

@@ -182,6 +182,8 @@ fn report(name: &NodeName, publication: &Publication, format: Format) -> Result<
     match format {
         _ if *id == 0 => {}
         Format::Json => report["undo_index"] = (*id).into(),
+        // A rollback is refused until the rollout has ended.
+        Format::Text if state != "committed" => {}
         Format::Text => report["undo"] = format!("cinnabar kv rollback {name} --to {id}").into(),
     }
     print(format, &report, None)
