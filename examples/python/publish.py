@@ -8,6 +8,7 @@ It reads CINNABAR_SERVER (a voter), CINNABAR_CA, CINNABAR_CERT and CINNABAR_KEY,
 
 import csv
 import itertools
+import logging
 import os
 import sys
 from pathlib import Path
@@ -30,6 +31,8 @@ def requests(namespace, file):
     yield messages.PublishRequest(end=True)
 
 
+# grpcio only logs an exception in `requests`.
+logging.basicConfig()
 namespace, path = sys.argv[1:]
 ca, key, cert = (Path(os.environ[f"CINNABAR_{name}"]).read_bytes() for name in ("CA", "KEY", "CERT"))
 channel = grpc.secure_channel(os.environ["CINNABAR_SERVER"], grpc.ssl_channel_credentials(ca, key, cert))
