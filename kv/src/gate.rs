@@ -187,7 +187,7 @@ impl Gate {
         if self.clock.now() < now + wait {
             sleep_until(now + wait).await;
         }
-        if is_service && matches!(command.action, Action::Write { .. } | Action::Begin { rollback_to: 0 }) {
+        if is_service && matches!(command.action, Action::Write { .. } | Action::Begin { .. }) {
             let behind = |_| limited(&space, "has more than twice its history_bytes, and is being trimmed");
             timeout_at(deadline, trimmed(local, &space.name)).await.map_err(behind)?;
         }

@@ -239,6 +239,25 @@ async fn a_writer_over_its_rate_delays_no_operator_and_no_other_namespace() {
     write(&other, &key("a"), "1").await;
 }
 
+/// The history is not trimmed during a rollback, so it must be trimmed between two.
+#[tokio::test]
+async fn rollbacks_of_a_service_do_not_grow_the_history_without_limit() {
+    const MIB: u64 = 1024 * 1024;
+    let pki = Pki::new();
+    let node = voter(&pki, "v1").await;
+    let (service, _) = prepare(&pki, &node, NamespaceSettings { history_bytes: Some(MIB), ..Default::default() }).await;
+    let large = |letter: &str| whole(&format!("k={}", letter.repeat(400_000)));
+    let mut to_index = publish(&service, large("a")).await.unwrap().index;
+    let mut newest = publish(&service, large("b")).await.unwrap().index;
+    for _ in 0..12 {
+        let request = RollbackRequest { namespace: NAME.to_owned(), to_index, dry_run: false };
+        to_index = newest;
+        newest = service.rollback(request).await.unwrap().index;
+        let bytes = node.local().view().namespaces().of(PREFIX.as_bytes()).unwrap().status.history_bytes;
+        assert!(bytes < 2 * MIB + 500_000, "the history has {bytes} bytes");
+    }
+}
+
 #[tokio::test]
 async fn the_leader_expires_records_and_purges_a_removed_namespace() {
     let (counted, pki) = (Counted::here(), Pki::new());
