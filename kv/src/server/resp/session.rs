@@ -349,7 +349,11 @@ impl<S: Source> Session<S> {
         match self.read_with_expiry(key)? {
             (Read { record: None, .. }, _) => reply.negative(2),
             (_, 0) => reply.negative(1),
-            (_, at_ms) => reply.integer(at_ms.saturating_sub(self.source.clock().unix_ms()).div_ceil(unit_ms)),
+            (_, at_ms) => {
+                // Clients refuse an integer that does not fit into 64 bits with a sign.
+                let left_ms = at_ms.saturating_sub(self.source.clock().unix_ms()).min(i64::MAX.unsigned_abs());
+                reply.integer(left_ms.div_ceil(unit_ms));
+            }
         }
         Ok(())
     }

@@ -100,7 +100,9 @@ async fn the_time_to_live_is_that_of_the_record() {
     let expires_ms = node.source.clock.unix_ms() + 1_000_000_000;
     write(&mut node, "ours", Edit { expires_ms, ..edit("later", "v") });
     write(&mut node, "ours", Edit { expires_ms: 1, ..edit("due", "v") });
+    write(&mut node, "ours", Edit { expires_ms: u64::MAX, ..edit("last", "v") });
     let mut client = connect(&node.source, READER);
+    assert_eq!(ask(&mut client, "PTTL service/ours/last").await, format!(":{} ", i64::MAX));
     assert_eq!(ask(&mut client, "TTL service/ours/k\r\nPTTL service/ours/due").await, ":-1 :0 ");
     let seconds: u64 = ask(&mut client, "TTL service/ours/later").await[1..].trim().parse().unwrap();
     assert!((900_000..=1_000_000).contains(&seconds));
