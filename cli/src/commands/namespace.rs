@@ -187,7 +187,10 @@ fn report(namespace: &proto::Namespace, format: Format) -> Value {
     };
     let names = |list: &Option<Names>| list.clone().unwrap_or_default().names;
     let settings = namespace.settings.clone().unwrap_or_default();
-    let publication = namespace.publication.as_ref().map(|it| json!({ "id": it.id, "state": it.state }));
+    let publication = namespace.publication.as_ref().map(|it| match it.reason.as_str() {
+        "" => json!({ "id": it.id, "state": it.state }),
+        reason => json!({ "id": it.id, "state": it.state, "reason": reason }),
+    });
     // On one line, whatever the layout of its file.
     let schema = serde_json::from_str::<Value>(settings.schema()).ok().map(|schema| schema.to_string());
     json!({
@@ -211,4 +214,16 @@ fn report(namespace: &proto::Namespace, format: Format) -> Value {
         "changed_index": namespace.changed_index,
         "publication": publication,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_aborted_publish_is_shown_with_its_reason() {
+        let aborted = proto::Publication { reason: "the client disconnected".to_owned(), ..Default::default() };
+        let namespace = proto::Namespace { publication: Some(aborted), ..Default::default() };
+        assert_eq!(report(&namespace, Format::Json)["publication"]["reason"], "the client disconnected");
+    }
 }
