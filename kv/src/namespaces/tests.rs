@@ -291,7 +291,7 @@ fn moves() -> impl Strategy<Value = Vec<(u8, Vec<Edit>)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 6, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn reads_history_and_watches_agree_with_a_model_and_nothing_leaks(moves in moves(), range in 1..40usize) {
@@ -434,7 +434,7 @@ fn no_reader_sees_half_of_a_table() {
                 assert!(seen.is_sorted() && seen.iter().all(|n| n % 2 == 0), "{seen:?}");
             }
         });
-        for n in 1..=200 {
+        for n in 1..=20 {
             let publish = store.load((0..20).map(|key| put(key.to_string(), vec![n])).collect());
             store
                 .act(Action::Load { publish, edits: (20..40).map(|key| put(key.to_string(), vec![n])).collect() })

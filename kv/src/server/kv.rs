@@ -312,8 +312,16 @@ impl Kv for KvService {
         let watch = Watch::open(core.local.clone(), access, request);
         let (node, local) = (self.node.clone(), core.local.clone());
         let state = Watching { node, local, watch, has_begun: false, _permit: permit };
-        Ok(Response::new(Box::pin(futures::stream::unfold(state, |mut state| async move {
-            Some((Ok(state.next().await?), state))
+        Ok(Response::new(Box::pin(futures::stream::unfold(Some(state), |state| async move {
+            let mut state = state?;
+            match state.next().await {
+                Some(response) => Some((Ok(response), Some(state))),
+                // Stock clients take `OK` for a complete stream, and do not reconnect.
+                None if state.node.shutdown.is_triggered() => {
+                    Some((Err(Status::unavailable("this node is stopping: resume the watch at its position")), None))
+                }
+                None => None,
+            }
         }))))
     }
 

@@ -241,8 +241,7 @@ async fn a_call_that_is_not_in_the_table_is_refused_to_everybody() {
         "/cinnabar.kv.v1.Kv/%47et",
         "/x/../cinnabar.kv.v1.Kv/Get",
         "/cinnabar.kv.v2.Kv/Get",
-        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-        "/grpc.health.v1.Health/Check",
+        "/grpc.channelz.v1.Channelz/GetServers",
     ];
     for role in Role::MEMBERS {
         let channel = outsider::channel(&node.address, Some(&pki.issue(role, "x")));

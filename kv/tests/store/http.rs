@@ -267,7 +267,7 @@ async fn only_a_complete_table_is_published_and_its_export_is_the_same_table() {
 }
 
 #[tokio::test]
-async fn a_watch_resumes_only_between_whole_entries_of_its_own_store() {
+async fn a_watch_resumes_only_between_whole_entries_of_one_store() {
     let store = Store::start(NamespaceSettings::default()).await;
     let mut from_now = store.watch("", &[]);
     let (name, start, _) = from_now.next().await;

@@ -216,6 +216,11 @@ impl Table {
     }
 
     async fn delete_unseen(&self, job: &mut Job) -> Result<(), Status> {
+        // A write during the comparison may be the only difference.
+        job.author.catch_up().await?;
+        if job.author.namespace(&job.space.name)?.1.status.changed > job.base {
+            self.begin(job).await?;
+        }
         let mut position = Some(Bytes::new());
         while let Some(after) = position {
             let (view, prefix, at) = (job.author.view(), job.space.key(&self.prefix), At::Committed(job.base));

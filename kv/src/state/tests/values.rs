@@ -183,6 +183,8 @@ fn a_damaged_file_serves_no_wrong_value_and_does_not_stop_cleaning() {
         let dir = tempfile::tempdir().unwrap();
         let mut scene = Scene::open(sled(dir.path()));
         scene.waste();
+        // No file has fewer live values now, so the first one is cleaned first.
+        scene.commit([(4, None)]);
         let first = dir.path().join("0000000001.values");
         let mut bytes = fs::read(&first).unwrap();
         bytes[at] ^= 0x40;
