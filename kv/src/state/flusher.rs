@@ -95,6 +95,8 @@ struct Shared {
     flushed: AtomicU64,
     durable: AtomicU64,
     failed: AtomicBool,
+    /// It failed because of damaged bytes. After any other failure, the state on disk is still right.
+    found_damage: AtomicBool,
 }
 
 /// Handle through which the state uses the flusher.
@@ -111,10 +113,6 @@ impl Drop for Flusher {
         self.shared.queue.lock().stop = true;
         self.shared.more.notify_all();
     }
-}
-
-fn failed() -> StoreError {
-    StoreError::Damaged { what: "state", problem: "an earlier batch could not be written".to_owned() }
 }
 
 impl Flusher {
@@ -144,7 +142,7 @@ impl Flusher {
             self.shared.more.notify_one();
         }
         self.wait(&mut queue, |queue| !has_room() && (queue.busy || !queue.ranges.is_empty()));
-        if self.failed() { Err(failed()) } else { Ok(()) }
+        if self.failed() { Err(self.shared.failure()) } else { Ok(()) }
     }
 
     /// Queues copies of damaged records, and waits until they are stored or refused.
@@ -152,7 +150,7 @@ impl Flusher {
         let mut queue = self.shared.queue.lock();
         queue.repairs.extend(copies);
         self.wait(&mut queue, |queue| !queue.repairs.is_empty());
-        if self.failed() { Err(failed()) } else { Ok(()) }
+        if self.failed() { Err(self.shared.failure()) } else { Ok(()) }
     }
 
     /// Waits until the engine has everything up to an applied index.
@@ -179,11 +177,11 @@ impl Flusher {
 
     pub(super) fn make_durable(&self, records: &Records) -> Result<u64, StoreError> {
         if self.failed() {
-            return Err(failed());
+            return Err(self.shared.failure());
         }
         let flushed = self.shared.flushed.load(Ordering::Acquire);
         if let Err(error) = records.make_durable() {
-            self.shared.failed.store(true, Ordering::Release);
+            self.shared.fail(&error);
             return Err(error);
         }
         self.shared.durable.fetch_max(flushed, Ordering::AcqRel);
@@ -220,6 +218,19 @@ impl Queue {
 }
 
 impl Shared {
+    fn fail(&self, error: &StoreError) {
+        self.found_damage.fetch_or(error.is_damage(), Ordering::AcqRel);
+        self.failed.store(true, Ordering::Release);
+    }
+
+    fn failure(&self) -> StoreError {
+        let problem = "an earlier batch could not be written".to_owned();
+        match self.found_damage.load(Ordering::Acquire) {
+            true => StoreError::Damaged { what: "state", problem },
+            false => std::io::Error::other(problem).into(),
+        }
+    }
+
     /// Waits for ranges, unless there is other work; and after the first range for some more.
     fn gather(&self, queue: &mut MutexGuard<'_, Queue>, has_work: bool) {
         while queue.ranges.is_empty() && queue.repairs.is_empty() && !queue.stop && !has_work {
@@ -267,7 +278,7 @@ impl Shared {
             }
             Err(error) => {
                 tracing::error!(%error, "the state cannot be written; this process must exit");
-                self.failed.store(true, Ordering::Release);
+                self.fail(&error);
                 self.end_batch();
                 Turn::Ended
             }

@@ -316,7 +316,8 @@ fn these_are_all_calls_of_sessions() {
                  listAllCertificates listFormerCertificates listRequests getRequest listSecrets getSecret \
                  cloudflareList cloudflareGet \
                  cloudflareVerifyToken listMachines listDataCenters getSchema rotationStatus caStatus getRestriction \
-                 listExposedKeys getSession events getMap listRoundTrips listNodes getAudit getAlarms getCanaries";
+                 listExposedKeys getSession events getMap listRoundTrips listNodes listNamespaces getAudit \
+                 getAlarms getCanaries";
     assert_eq!(allowed(true), reads);
 }
 
