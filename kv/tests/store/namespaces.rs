@@ -235,7 +235,9 @@ async fn a_writer_over_its_rate_delays_no_operator_and_no_other_namespace() {
     let index = greedy.write(batch(1)).await.unwrap().into_inner().index;
     let refused = greedy.write(batch(2)).await.unwrap_err();
     assert!(refused.code() == Code::ResourceExhausted && refused.message().starts_with("rate-limited: "), "{refused}");
-    assert_eq!(write(&operator, "service/slow/0", "good").await, index + 1, "the refused write entered the log");
+    write(&operator, "service/slow/0", "good").await;
+    let record = node.local().get(b"service/slow/1").unwrap().record.unwrap();
+    assert_eq!(record.mod_index, index, "the refused write was applied");
     write(&other, &key("a"), "1").await;
 }
 
