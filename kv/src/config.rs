@@ -1,11 +1,12 @@
 //! Configuration of a voter and of a replica: one TOML file each, every key documented here, unknown keys refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use cinnabar_kv_api::StoreId;
+use cinnabar_kv_api::limits::NAMESPACES_MAX;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::local::{SlotLimits, SlotMetrics, Slots};
@@ -14,9 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{
     CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOCAL_CONNECTIONS_DEFAULT, LOCAL_CONNECTIONS_PER_USER_DEFAULT,
-    LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX,
+    LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT,
 };
 use crate::metrics::Metrics;
+use crate::state::Selection;
 
 macro_rules! node_config {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
@@ -154,6 +156,15 @@ node_config! {
         /// on or fetches are in `data_dir` all the same. For tests and experiments.
         #[serde(default)]
         in_memory: bool,
+        /// Namespaces whose records this node stores. Default: all.
+        #[serde(default)]
+        keep_namespaces: Option<Vec<NodeName>>,
+        /// Namespaces whose long values this node fetches on demand. It stores their keys and short values.
+        #[serde(default)]
+        cache_namespaces: Vec<NodeName>,
+        /// Bytes of disk for the fetched values of those namespaces.
+        #[serde(default = "value_cache_bytes")]
+        value_cache_bytes: Bytes,
     }
 }
 
@@ -312,6 +323,10 @@ fn engine_cache_bytes() -> Bytes {
     Bytes(ENGINE_CACHE_BYTES_DEFAULT)
 }
 
+fn value_cache_bytes() -> Bytes {
+    Bytes(VALUE_CACHE_BYTES_DEFAULT)
+}
+
 fn log_keep_bytes() -> Bytes {
     Bytes(LOG_KEEP_BYTES_DEFAULT)
 }
@@ -363,6 +378,20 @@ impl VoterConfig {
 }
 
 impl ReplicaConfig {
+    /// The namespaces that this node keeps. A cached namespace is kept, whether or not `keep_namespaces` lists it.
+    ///
+    /// # Errors
+    /// If the lists have more names than a store has namespaces.
+    pub fn selection(&self) -> Result<Selection, Invalid> {
+        let checked = |field, names: BTreeSet<NodeName>| match names.len() {
+            0..=NAMESPACES_MAX => Ok(names),
+            count => Err(Invalid { field, problem: format!("selects {count} namespaces, at most {NAMESPACES_MAX}") }),
+        };
+        let cached = checked("cache_namespaces", self.cache_namespaces.iter().cloned().collect())?;
+        let kept = self.keep_namespaces.as_ref().map(|names| names.iter().chain(&cached).cloned().collect());
+        Ok(Selection { kept: kept.map(|names| checked("keep_namespaces", names)).transpose()?, cached })
+    }
+
     /// The store to follow, if the operator names one.
     ///
     /// # Errors

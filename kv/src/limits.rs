@@ -70,6 +70,8 @@ pub const BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub const GATHER_MS: u64 = 100;
 /// Keys that are read from the engine at once while all are read.
 pub const ENGINE_PAGE_KEYS: usize = 512;
+/// Bytes of disk for the fetched values of namespaces in cache mode.
+pub const VALUE_CACHE_BYTES_DEFAULT: u64 = 1024 * 1024 * 1024;
 /// Bytes of the read cache.
 pub const CACHE_BYTES_DEFAULT: u64 = 512 * 1024 * 1024;
 /// Largest value that a write puts into the read cache before anybody has read its key, in bytes.

@@ -26,7 +26,7 @@ use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGI
 use crate::log::LogEntry;
 use crate::namespaces::{At, Found, View, ViewError, Viewer};
 use crate::snapshot::{self, Dump, Header, SnapshotError};
-use crate::state::{Outcome, Point, Read, State, StateWriter};
+use crate::state::{Outcome, Point, Read, Selection, State, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
 
 pub(crate) const CURRENT_FILE: &str = "CURRENT";
@@ -67,6 +67,8 @@ pub enum ReadError {
 pub struct LocalOptions {
     /// Directory of the copy; without one, everything is in memory.
     pub dir: Option<PathBuf>,
+    /// The namespaces that a new state keeps. An existing state keeps those that it was built with.
+    pub selection: Selection,
     /// Bytes of the read cache.
     pub cache_bytes: u64,
     /// Bytes that the engine may keep in memory.
@@ -76,7 +78,7 @@ pub struct LocalOptions {
 impl Default for LocalOptions {
     fn default() -> Self {
         let (cache_bytes, engine_cache_bytes) = (CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT);
-        Self { dir: None, cache_bytes, engine_cache_bytes }
+        Self { dir: None, selection: Selection::default(), cache_bytes, engine_cache_bytes }
     }
 }
 
@@ -245,6 +247,11 @@ impl Local {
     /// The directory, if it has one.
     pub fn dir(&self) -> Option<&Path> {
         self.options.dir.as_deref()
+    }
+
+    /// The configured selection of namespaces. The state has another one until a snapshot replaces it.
+    pub fn selection(&self) -> &Selection {
+        &self.options.selection
     }
 
     /// The state that is served now.

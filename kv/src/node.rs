@@ -222,6 +222,7 @@ impl Node {
             dir: (!params.in_memory).then(|| params.data_dir.join("state")),
             cache_bytes: params.cache_bytes,
             engine_cache_bytes: params.engine_cache_bytes,
+            ..LocalOptions::default()
         };
         let attributes = MachineAttributes::open((!params.in_memory).then(|| params.data_dir.clone()))
             .map_err(|error| NodeError::Directory { path: params.data_dir.clone(), error })?;

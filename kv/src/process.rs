@@ -25,7 +25,7 @@ use crate::directory;
 use crate::files::unless_missing;
 use crate::formats::Build;
 use crate::limits::{FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
-use crate::local::{CheckpointFile, Local};
+use crate::local::{CheckpointFile, Local, LocalOptions};
 use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
 use crate::milestones::Milestones;
@@ -33,6 +33,7 @@ use crate::node::{Core, EXIT_DISK, Node, NodeParams, log_options};
 use crate::replica::{Replica, ReplicaParams, TailEnd};
 use crate::server;
 use crate::snapshot_files::{SnapshotFiles, Source};
+use crate::state::Selection;
 use crate::upgrade;
 
 /// Longest wait for another voter to take over during a shutdown.
@@ -403,9 +404,15 @@ fn announce(node: &Node, listening: SocketAddr) {
 /// Opens a replica's copy and log. After a power cut, the engine may be unable to read its state, because it orders its
 /// writes by the kernel's cache and not by the disk. Other nodes have the same data, so the replica then starts with an
 /// empty copy.
-fn open_copy(node: &Node, data_dir: &Path, log_dir: &Path) -> Result<(Arc<Local>, Log), ProcessError> {
+fn open_copy(
+    node: &Node,
+    selection: Selection,
+    data_dir: &Path,
+    log_dir: &Path,
+) -> Result<(Arc<Local>, Log), ProcessError> {
     let state_dir = data_dir.join("state");
-    let open = || Local::open_as(node.local_options(), node.formats.clone());
+    let options = LocalOptions { selection, ..node.local_options() };
+    let open = || Local::open_as(options.clone(), node.formats.clone());
     let local = match open() {
         Err(error) if error.is_damage() => {
             let path = state_dir.display();
@@ -467,13 +474,14 @@ impl EmbeddedReplica {
         more_checks: impl FnOnce(&Health),
     ) -> Result<Self, ProcessError> {
         let follow = conf.follow().map_err(config)?;
+        let selection = conf.selection().map_err(config)?;
         let common = conf.node();
         let expected = Expected { roles: &[Role::Replica, Role::Edge], authorities: believed };
         let timing = RaftConfig::default();
         let started = start(env, expected, &common, build.into(), conf.in_memory, timing, more_checks).await?;
         let node = started.node.clone();
         let log_dir = common.data_dir.join("log");
-        let (local, log) = open_copy(&node, &common.data_dir, &log_dir)?;
+        let (local, log) = open_copy(&node, selection, &common.data_dir, &log_dir)?;
         let milestones = Arc::new(Milestones::open(Some(&log_dir), log.last().index).map_err(failed)?);
         let checkpoint_dir = (!conf.in_memory).then(|| common.data_dir.clone());
         let replica = Replica::open(ReplicaParams {

@@ -20,6 +20,7 @@ mod record;
 mod record_writer;
 mod repair;
 pub mod scan;
+mod selection;
 mod sessions;
 mod values;
 
@@ -50,6 +51,7 @@ use namespace::Namespaces;
 pub use record::Record;
 use record::{Head, Records};
 use record_writer::RecordWriter;
+pub use selection::Selection;
 pub use sessions::session_of;
 pub use values::Item;
 

@@ -18,6 +18,11 @@ const RECORD_DOMAIN: &str = "cinnabar 2026 kv state record v1";
 const EXPAND_DOMAIN: &str = "cinnabar 2026 kv state expand v1";
 const SUM_DOMAIN: &str = "cinnabar 2026 kv state sum v1";
 
+/// Name of the partition with the records outside of namespaces, and the settings of all namespaces.
+pub const CORE: &[u8] = b"/core";
+/// Name of the partition with the sessions.
+pub const SESSIONS: &[u8] = b"/sessions";
+
 /// Digest of one record.
 pub type Digest = [u8; 32];
 

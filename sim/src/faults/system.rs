@@ -226,6 +226,9 @@ impl System {
             upstreams: member.upstreams.clone(),
             follow_store: None,
             in_memory: false,
+            keep_namespaces: None,
+            cache_namespaces: Vec::new(),
+            value_cache_bytes: Bytes(1 << 20),
         }
     }
 

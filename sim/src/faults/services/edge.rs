@@ -103,6 +103,9 @@ impl Edge {
             upstreams: upstreams(config, host),
             follow_store: None,
             in_memory: false,
+            keep_namespaces: None,
+            cache_namespaces: Vec::new(),
+            value_cache_bytes: Bytes(1 << 20),
         };
         let conf = EdgeConfig {
             trace_collector: None,

@@ -184,6 +184,7 @@ impl Copy {
             dir: on_disk.then(|| directory.join("state")),
             cache_bytes: open.cache_bytes,
             engine_cache_bytes: ENGINE_CACHE_BYTES_DEFAULT,
+            ..LocalOptions::default()
         })?;
         let log_dir = directory.join("log");
         let log = Log::open(&log_dir, log_options(&metrics, false))?;

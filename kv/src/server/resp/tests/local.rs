@@ -25,7 +25,7 @@ pub(super) struct Written {
 
 impl Written {
     pub(super) fn new() -> Self {
-        let local = Local::open(LocalOptions { dir: None, cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 }).unwrap();
+        let local = Local::open(LocalOptions { cache_bytes: 1 << 20, ..LocalOptions::default() }).unwrap();
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let behind_ms = {
             let (local, clock) = (local.clone(), clock.clone());

@@ -1,0 +1,46 @@
+//! The part of the store that a node keeps.
+//!
+//! Invariant: records outside of namespaces, and the settings of all namespaces, are part of every selection.
+
+use std::collections::BTreeSet;
+
+use cinnabar_runtime::NodeName;
+use serde::{Deserialize, Serialize};
+
+use super::hash::{CORE, SESSIONS};
+
+/// The namespaces that a node keeps. The default is everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    /// Namespaces whose records are stored, including the cached ones; none means all.
+    pub kept: Option<BTreeSet<NodeName>>,
+    /// Namespaces whose long values are fetched on demand: only their lengths and hashes are stored.
+    pub cached: BTreeSet<NodeName>,
+}
+
+/// A namespace's name is compared as bytes, so that a read needs no allocation.
+fn contains(names: &BTreeSet<NodeName>, name: &[u8]) -> bool {
+    names.iter().any(|listed| listed.as_str().as_bytes() == name)
+}
+
+impl Selection {
+    /// Does the node store every record, with its value?
+    pub fn is_whole(&self) -> bool {
+        self.kept.is_none() && self.cached.is_empty()
+    }
+
+    /// Does the node store the records of the namespace with this name?
+    pub fn keeps(&self, name: &[u8]) -> bool {
+        self.kept.as_ref().is_none_or(|kept| contains(kept, name))
+    }
+
+    /// Is the namespace with this name in cache mode?
+    pub fn caches(&self, name: &[u8]) -> bool {
+        contains(&self.cached, name)
+    }
+
+    /// Is the node's hash of this partition exact? Sessions contain the results of writes to all namespaces.
+    pub fn verifies(&self, partition: &[u8]) -> bool {
+        self.kept.is_none() || partition == CORE || (partition != SESSIONS && self.keeps(partition))
+    }
+}
