@@ -1,8 +1,10 @@
 //! Namespaces on real voters: whole tables, guards, rates, history and expiry.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv::state::namespace::Namespace;
 use cinnabar_kv_api::proto::{
     DiffRequest, HistoryOfRequest, ListNamespacesRequest, Names, NamespaceSettings, Publication, PublishRequest,
     RollbackRequest, ScanRequest, SetNamespaceRequest, TableRecord, WriteRequest,
@@ -58,6 +60,10 @@ async fn table(client: &Client) -> String {
     pairs.collect::<Vec<_>>().join(" ")
 }
 
+fn space(node: &TestNode) -> Arc<Namespace> {
+    node.local().view().namespaces().of(PREFIX.as_bytes()).unwrap().clone()
+}
+
 fn is_open(node: &TestNode) -> bool {
     node.local().view().namespaces().of(PREFIX.as_bytes()).is_some_and(|space| space.status.open.is_some())
 }
@@ -83,10 +89,12 @@ async fn a_publish_logs_only_its_difference_and_a_rollback_undoes_it() {
     let (service, operator) = prepare(&pki, &node, NamespaceSettings::default()).await;
     let good = publish(&service, whole("b=2 a=1 c=3")).await.unwrap();
     assert_eq!(summary(&good), ("committed", 3, 0, 0));
+    // Not the applied index: the voter registers itself in the background.
+    let status = space(&node).status.clone();
     assert_eq!(summary(&publish(&service, whole("a=1 b=2 c=3")).await.unwrap()), ("unchanged", 0, 0, 0));
     let dry = publish(&service, PublishRequest { dry_run: true, ..whole("a=1 b=x d=4") }).await.unwrap();
     assert_eq!(summary(&dry), ("dry-run", 1, 1, 1));
-    assert_eq!(node.point().applied.index, good.index, "they left a trace");
+    assert_eq!(space(&node).status, status, "they left a trace");
 
     let bad = publish(&service, whole("a=1 b=x d=4")).await.unwrap();
     assert_eq!((summary(&bad), table(&service).await.as_str()), (("committed", 1, 1, 1), "a=1 b=x d=4"));
@@ -158,10 +166,10 @@ async fn a_publish_at_a_follower_survives_a_change_of_the_leader_and_is_never_ha
     until("a leader", || nodes.iter().any(leads)).await;
     let (leader, follower) = (nodes.iter().find(|it| leads(it)).unwrap(), nodes.iter().find(|it| !leads(it)).unwrap());
     let (service, _) = prepare(&pki, follower, NamespaceSettings::default()).await;
-    let first = publish(&service, whole("old=1")).await.unwrap();
+    publish(&service, whole("old=1")).await.unwrap();
     let (sender, published) = start(&service);
     sender.unbounded_send(part(&(0..1_100).map(|n| format!("{n}=v")).collect::<Vec<_>>().join(" "))).unwrap();
-    until("a load", || follower.point().applied.index >= first.index + 2).await;
+    until("a load", || space(follower).status.open.as_ref().is_some_and(|open| open.last_load != 0)).await;
     leader.node.core().unwrap().voter.as_ref().unwrap().transfer_leader(None, TIMEOUT).await.unwrap();
     assert_eq!(table(&service).await, "old=1");
     sender.unbounded_send(whole("last=1")).unwrap();
@@ -255,7 +263,7 @@ async fn rollbacks_of_a_service_do_not_grow_the_history_without_limit() {
         let request = RollbackRequest { namespace: NAME.to_owned(), to_index, dry_run: false };
         to_index = newest;
         newest = service.rollback(request).await.unwrap().index;
-        let bytes = node.local().view().namespaces().of(PREFIX.as_bytes()).unwrap().status.history_bytes;
+        let bytes = space(&node).status.history_bytes;
         assert!(bytes < 2 * MIB + 500_000, "the history has {bytes} bytes");
     }
 }
