@@ -102,7 +102,7 @@ impl Watch {
         // A reader that starts now needs a position at once, or it could not reconnect without a gap.
         let opened_at = Instant::now();
         let progress_at = if request.from_now { opened_at } else { opened_at + TICK };
-        let is_ours = request.from_now || position == 0 || simulation::is_planted("position-of-another-store");
+        let is_ours = request.from_now || position == 0;
         let cursor = Cursor {
             local: local.clone(),
             access,

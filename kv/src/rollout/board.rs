@@ -31,7 +31,7 @@ impl Evidence {
         match verdict {
             Verdict::Healthy => (self.healthy_ms, self.problem) = (self.healthy_ms.max(unix_ms), None),
             Verdict::Unknown(problem) => self.problem = Some(printable(problem)),
-            Verdict::Failed(_) if self.failure.is_some() || simulation::is_planted("failure-ignored") => {}
+            Verdict::Failed(_) if self.failure.is_some() => {}
             Verdict::Failed(problem) => self.failure = Some(printable(problem)),
         }
     }
