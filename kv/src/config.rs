@@ -10,12 +10,13 @@ use cinnabar_kv_api::limits::NAMESPACES_MAX;
 pub use cinnabar_runtime::config::Invalid;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::local::{SlotLimits, SlotMetrics, Slots};
-use cinnabar_runtime::{ClusterId, LogFormat, NodeName, TlsFiles, users};
+use cinnabar_runtime::{ClusterId, LogFormat, MemberLimits, NodeName, TlsFiles, users};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
-    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, LOCAL_CONNECTIONS_DEFAULT, LOCAL_CONNECTIONS_PER_USER_DEFAULT,
-    LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT,
+    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, HTTP_REQUESTS, LOCAL_CONNECTIONS_DEFAULT,
+    LOCAL_CONNECTIONS_PER_USER_DEFAULT, LOCAL_REQUESTS, LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT,
+    UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT, WATCHES,
 };
 use crate::metrics::Metrics;
 use crate::state::Selection;
@@ -47,6 +48,9 @@ macro_rules! node_config {
             /// Permissions and limits of both sockets.
             #[serde(default)]
             pub sockets: SocketsConfig,
+            /// Watches and requests that one caller may have open.
+            #[serde(default)]
+            pub callers: CallersConfig,
             /// Loopback address for local readers, RESP. Needs `resp_listen_user`.
             #[serde(default)]
             pub resp_listen: Option<SocketAddr>,
@@ -110,6 +114,7 @@ macro_rules! node_config {
                     socket: self.socket.clone(),
                     resp_socket: self.resp_socket.clone(),
                     sockets: self.sockets.clone(),
+                    callers: self.callers,
                     resp_listen: self.resp_listen,
                     resp_listen_user: self.resp_listen_user.clone(),
                     resp_tracked_keys_max: self.resp_tracked_keys_max,
@@ -180,6 +185,7 @@ pub struct NodeConfig {
     pub socket: Option<PathBuf>,
     pub resp_socket: Option<PathBuf>,
     pub sockets: SocketsConfig,
+    pub callers: CallersConfig,
     pub resp_listen: Option<SocketAddr>,
     pub resp_listen_user: Option<String>,
     pub resp_tracked_keys_max: usize,
@@ -264,6 +270,53 @@ impl SocketsConfig {
             SlotLimits { total_max, per_user_max },
             SlotMetrics { open: metrics.local_open.clone(), evicted, refused },
         )
+    }
+}
+
+/// The share of one caller, which is a certificate's identity or a local user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct CallersConfig {
+    /// Open watches, over gRPC and HTTP.
+    pub watches_max: NonZeroUsize,
+    /// HTTP requests in progress at `listen`, including watches.
+    pub http_requests_max: NonZeroUsize,
+    /// Requests in progress at `socket`, including watches.
+    pub local_requests_max: NonZeroUsize,
+}
+
+impl Default for CallersConfig {
+    fn default() -> Self {
+        let share = |limits: MemberLimits| NonZeroUsize::new(limits.per_caller_max).expect("no default is 0");
+        Self {
+            watches_max: share(WATCHES),
+            http_requests_max: share(HTTP_REQUESTS),
+            local_requests_max: share(LOCAL_REQUESTS),
+        }
+    }
+}
+
+impl CallersConfig {
+    pub(crate) fn watches(self) -> MemberLimits {
+        with_share(WATCHES, self.watches_max)
+    }
+
+    pub(crate) fn http_requests(self) -> MemberLimits {
+        with_share(HTTP_REQUESTS, self.http_requests_max)
+    }
+
+    pub(crate) fn local_requests(self) -> MemberLimits {
+        with_share(LOCAL_REQUESTS, self.local_requests_max)
+    }
+}
+
+/// The totals grow with the share, so that one caller never gets a larger part of them than by default.
+fn with_share(default: MemberLimits, share: NonZeroUsize) -> MemberLimits {
+    let factor = share.get().div_ceil(default.per_caller_max);
+    MemberLimits {
+        others_max: default.others_max.saturating_mul(factor),
+        core_max: default.core_max.saturating_mul(factor),
+        per_caller_max: share.get(),
     }
 }
 

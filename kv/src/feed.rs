@@ -24,7 +24,7 @@ use crate::limits::{
     SIMULATED_RING_BYTES, TICK_MS,
 };
 use crate::log::{Log, LogError};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, count_limited};
 use crate::milestones::{Milestone, Milestones};
 
 /// Reason why a downstream gets no frames from this node.
@@ -308,7 +308,7 @@ impl Feed {
         if after > 0 && head != Some(point.head) {
             return Err(FeedError::Forked { index: after });
         }
-        let permit = self.downstreams.try_admit(caller)?;
+        let permit = self.downstreams.try_admit(caller).inspect_err(|_| count_limited("downstreams"))?;
         self.metrics.downstreams.increment(1.0);
         let (beat, shipped) = (self.beats.load(Ordering::Acquire), self.shipped.subscribe());
         Ok(Downstream { feed: self.clone(), store_id: ours, next_after: after, beat, shipped, _permit: permit })

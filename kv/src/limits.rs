@@ -109,9 +109,9 @@ pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const LOCAL_CONNECTIONS_DEFAULT: usize = 4096;
 /// Simultaneous connections to them by one user of this machine.
 pub const LOCAL_CONNECTIONS_PER_USER_DEFAULT: usize = 1024;
-/// Requests in progress on the local socket, including watches.
+/// Requests in progress on the local socket, including watches, by default.
 pub const LOCAL_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core_max: 1, per_caller_max: 4096 };
-/// HTTP requests in progress on one node's port, including watches.
+/// HTTP requests in progress on one node's port, including watches, by default.
 pub const HTTP_REQUESTS: MemberLimits = MemberLimits { others_max: 16_384, core_max: 2048, per_caller_max: 1024 };
 /// Those of them that have a body. Each holds a value in memory, or has a thread that parses a table.
 pub const HTTP_UPLOADS: MemberLimits = MemberLimits { others_max: 256, core_max: 64, per_caller_max: 32 };
@@ -125,7 +125,7 @@ pub const HTTP_BATCH_RECORDS: usize = 1024;
 pub const HTTP_BATCH_BYTES: usize = 256 * 1024;
 /// Bytes of a gRPC request on the local socket, or to a standard service. None of them has a value.
 pub const READ_REQUEST_BYTES_MAX: usize = 16 * 1024;
-/// Simultaneous watches on one node's port, and as many on its local socket.
+/// Simultaneous watches on one node's port, and as many on its local socket, by default.
 pub const WATCHES: MemberLimits = MemberLimits { others_max: 4096, core_max: 512, per_caller_max: 512 };
 /// Watches that read the history of a namespace at the same time; the others wait for their turn.
 pub const REPLAYS_MAX: usize = 2;

@@ -7,6 +7,19 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// Codes of refused commands of namespaces that are counted.
 const REFUSALS: &[&str] = &["no-namespace", "denied", "quota-exceeded", "guard-failed", "publish-open", "rate-limited"];
+/// Limits on the resources that callers hold at the same time.
+const LIMITS: &[&str] = &[
+    "watches",
+    "http_requests",
+    "local_requests",
+    "http_uploads",
+    "scans",
+    "history_reads",
+    "publishes",
+    "write_streams",
+    "downstreams",
+    "snapshots",
+];
 
 /// Every metric of the store.
 pub const METRICS: &[MetricSpec] = &[
@@ -36,6 +49,7 @@ pub const METRICS: &[MetricSpec] = &[
         &[("role", &["none", "voter", "replica", "edge", "authority", "operator", "service"])],
         "Calls refused by the access table",
     ),
+    ("cinnabar_kv_limit_refusals_total", &[("limit", LIMITS)], "Requests refused because too many were open"),
     ("cinnabar_kv_local_connections", &[], "Open connections to the local sockets"),
     (
         "cinnabar_kv_local_connections_closed_total",
@@ -123,6 +137,12 @@ cinnabar_runtime::metric_handles! {
     snapshots_installed: Counter = counter!("cinnabar_replica_snapshots_total", "result" => "installed"),
     snapshots_failed: Counter = counter!("cinnabar_replica_snapshots_total", "result" => "failed"),
     alarm: Gauge = gauge!("cinnabar_replica_alarm"),
+}
+
+/// Counts a request that found no room under a limit, which is one of `LIMITS`.
+pub(crate) fn count_limited(limit: &'static str) {
+    debug_assert!(LIMITS.contains(&limit), "{limit} is not listed");
+    counter!("cinnabar_kv_limit_refusals_total", "limit" => limit).increment(1);
 }
 
 impl Metrics {

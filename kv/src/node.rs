@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 
 use crate::budget::Budget;
-use crate::config::RaftConfig;
+use crate::config::{CallersConfig, RaftConfig};
 use crate::directory::{self, ASSIGNMENT_FILE, ASSIGNMENT_FORMAT, Assignment, REPLACE};
 use crate::disk::Disk;
 use crate::feed::{Checkpoints, Feed};
@@ -129,6 +129,8 @@ pub struct Node {
     pub writes: Budget,
     /// The same for services, so that they cannot use up the room of the others.
     pub service_writes: Budget,
+    /// Limits of each caller. A server reads them when it starts.
+    pub callers: parking_lot::Mutex<CallersConfig>,
     /// Admission of namespaces' commands, while this node is the leader.
     pub gate: Gate,
     /// Allows one change of membership at a time.
@@ -240,6 +242,7 @@ impl Node {
             data_dir: params.data_dir,
             writes: Budget::new(WRITE_BYTES_MAX, CALLER_WRITE_BYTES_MAX),
             service_writes: Budget::new(WRITE_BYTES_MAX, SERVICE_WRITE_BYTES_MAX),
+            callers: parking_lot::Mutex::default(),
             membership: Arc::default(),
             disk_full: AtomicBool::new(false),
             scrub_bytes_per_second: AtomicU64::new(SCRUB_BYTES_PER_SECOND_DEFAULT),

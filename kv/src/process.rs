@@ -108,6 +108,7 @@ async fn start(
     })
     .map_err(failed)?;
     node.scrub_bytes_per_second.store(conf.scrub_bytes_per_second, Ordering::Relaxed);
+    *node.callers.lock() = conf.callers;
     node.configure_attributes(conf.attributes().map_err(config)?);
     if !in_memory {
         directory::claim(&conf.data_dir, tls.identity()).map_err(config)?;

@@ -88,9 +88,10 @@ pub async fn serve_tcp(
     let incoming = Acceptor::with_http1(listener, node.tls.clone(), AcceptorLimits::default());
     let kv = Arc::new(kv::KvService::new(node.clone()));
     let spaces = Arc::new(NamespacesService::new(node.clone()));
+    let api = http::router(kv.clone(), spaces.clone());
     grpc::server()
         .accept_http1(true)
-        .layer(DispatchLayer::new(http::router(kv.clone(), spaces.clone()), standard::routes(health, shutdown.clone())))
+        .layer(DispatchLayer::new(&node, api, standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
@@ -117,9 +118,10 @@ pub async fn serve_unix(
     let incoming = socket::connections(listener, slots);
     let kv = Arc::new(kv::KvService::new(node.clone()));
     let spaces = Arc::new(NamespacesService::new(node.clone()));
+    let api = http::router(kv.clone(), spaces.clone());
     grpc::server()
         .accept_http1(true)
-        .layer(DispatchLayer::new(http::router(kv.clone(), spaces.clone()), standard::routes(health, shutdown.clone())))
+        .layer(DispatchLayer::new(&node, api, standard::routes(health, shutdown.clone())))
         .layer(AccessLayer::new(ACCESS, refuse(node.metrics.clone())))
         .add_service(
             NamespacesServer::from_arc(spaces)

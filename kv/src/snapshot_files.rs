@@ -30,6 +30,7 @@ use crate::limits::{
 };
 use crate::local::Local;
 use crate::log::{Held, Log};
+use crate::metrics::count_limited;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::Point;
 
@@ -176,7 +177,8 @@ impl SnapshotFiles {
     ) -> Result<Serving, Status> {
         // Not `RESOURCE_EXHAUSTED`: the caller would then delete what it has fetched.
         let busy = |full| Status::unavailable(format!("snapshots: {full}"));
-        let permit = self.readers.try_admit(Caller::Member(caller.clone())).map_err(busy)?;
+        let permit = self.readers.try_admit(Caller::Member(caller.clone()));
+        let permit = permit.inspect_err(|_| count_limited("snapshots")).map_err(busy)?;
         let serving = self.open_file(permit, caller.role, index, at_least).await?;
         // Up to the whole file is read.
         let skipped = blocking(move || serving.skip(offset));

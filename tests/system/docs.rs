@@ -14,7 +14,7 @@ use cinnabar_edge::config::{
     AuthorityConfig, EdgeConfig, KeylessConfig, LocalConfig, MachineConfig, RouterConfig, SignerConfig, StalenessConfig,
 };
 use cinnabar_edge_api::rejection;
-use cinnabar_kv::config::{LogConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig};
+use cinnabar_kv::config::{CallersConfig, LogConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig};
 use cinnabar_kv::metrics::METRICS;
 use cinnabar_runtime::TlsFiles;
 use cinnabar_runtime::config::{self, ENV_PREFIX};
@@ -197,6 +197,7 @@ fn keys<T: DeserializeOwned + Serialize>(sample: &T) -> BTreeSet<String> {
         ("tls", fields::<TlsFiles>()),
         ("log", fields::<LogConfig>()),
         ("sockets", fields::<SocketsConfig>()),
+        ("callers", fields::<CallersConfig>()),
         ("raft", fields::<RaftConfig>()),
         ("limits", fields::<LimitsConfig>()),
         ("signer", fields::<SignerConfig>()),

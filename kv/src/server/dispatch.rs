@@ -19,7 +19,8 @@ use tonic::service::Routes;
 use tower::{Layer, Service};
 
 use super::socket::LocalClient;
-use crate::limits::LOCAL_REQUESTS;
+use crate::metrics::count_limited;
+use crate::node::Node;
 
 /// Services that every caller of a listener may use. They return no records.
 const STANDARD: [&str; 3] =
@@ -44,9 +45,10 @@ pub struct Dispatch<S> {
 
 impl DispatchLayer {
     /// Creates the layer of one listener.
-    pub fn new(http: axum::Router, standard: Routes) -> Self {
+    pub fn new(node: &Node, http: axum::Router, standard: Routes) -> Self {
         let (http, standard) = (Routes::from(http).prepare(), standard.prepare());
-        Self(Arc::new(Targets { http, standard, local_requests: Members::new(LOCAL_REQUESTS) }))
+        let local_requests = Members::new(node.callers.lock().local_requests());
+        Self(Arc::new(Targets { http, standard, local_requests }))
     }
 }
 
@@ -106,6 +108,8 @@ fn holding(body: Body, held: impl Send + 'static) -> Body {
 }
 
 fn too_many(full: Full, is_grpc: bool) -> Response<Body> {
-    let status = Status::resource_exhausted(format!("local requests in progress: {full}; try again later"));
+    count_limited("local_requests");
+    let problem = format!("local requests in progress: {full}; try again later, or raise callers.local_requests_max");
+    let status = Status::resource_exhausted(problem);
     if is_grpc { status.into_http() } else { super::http::refusal(status).map(Body::new) }
 }

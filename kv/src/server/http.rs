@@ -20,6 +20,7 @@ use axum::http::header::{ALLOW, CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderValue, Method, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
+use cinnabar_runtime::admission::Full;
 use cinnabar_runtime::grpc::allowed;
 use cinnabar_runtime::{Caller, Members, NodeName, PeerInfo, Permit, Role};
 use futures::StreamExt;
@@ -32,7 +33,8 @@ use self::session::Session;
 use super::access::ACCESS;
 use super::kv::KvService;
 use super::namespaces::NamespacesService;
-use crate::limits::{HTTP_LINGER_MS, HTTP_REQUESTS, HTTP_UPLOADS};
+use crate::limits::{HTTP_LINGER_MS, HTTP_UPLOADS};
+use crate::metrics::count_limited;
 
 /// The services of one listener.
 struct Api {
@@ -91,7 +93,7 @@ impl Operation {
 
 /// The routes under `/v1/`. One handler takes all paths, because a key may contain any of them.
 pub fn router(kv: Arc<KvService>, namespaces: Arc<NamespacesService>) -> axum::Router {
-    let (requests, uploads) = (Members::new(HTTP_REQUESTS), Members::new(HTTP_UPLOADS));
+    let (requests, uploads) = (Members::new(kv.node.callers.lock().http_requests()), Members::new(HTTP_UPLOADS));
     let api = Arc::new(Api { kv, namespaces, session: Session::default(), requests, uploads });
     axum::Router::new().fallback(serve).with_state(api)
 }
@@ -104,9 +106,12 @@ pub fn refusal(status: Status) -> Response {
 async fn serve(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     // Local requests are counted together with those of gRPC (`dispatch.rs`).
-    let permit = match admit(&api.requests, &head.extensions, "requests") {
+    let permit = match admit(&api.requests, &head.extensions, "http_requests") {
         Ok(permit) => permit.map(Arc::new),
-        Err(failure) => return failure.into_response(),
+        Err(full) => {
+            let problem = format!("requests in progress: {full}; try again later, or raise callers.http_requests_max");
+            return refusal(Status::resource_exhausted(problem));
+        }
     };
     let (is_put, mut body) = (head.method == Method::PUT, body.into_data_stream());
     let mut response = api.answer(head, &mut body).await.unwrap_or_else(IntoResponse::into_response);
@@ -131,10 +136,10 @@ async fn serve(State(api): State<Arc<Api>>, request: Request) -> Response {
 }
 
 /// A permit for a caller with a certificate; none for a local one.
-fn admit(members: &Members, extensions: &Extensions, what: &str) -> Result<Option<Permit<Caller>>, Failure> {
+fn admit(members: &Members, extensions: &Extensions, limit: &'static str) -> Result<Option<Permit<Caller>>, Full> {
     let identity = extensions.get::<PeerInfo>().and_then(|peer| peer.identity.clone());
     let permit = identity.map(|identity| members.try_admit(Caller::Member(identity))).transpose();
-    permit.map_err(|full| Status::resource_exhausted(format!("{what} in progress: {full}; try again later")).into())
+    permit.inspect_err(|_| count_limited(limit))
 }
 
 /// Splits `/v1/RESOURCE/NAMESPACE` or `/v1/kv/NAMESPACE/KEY`.
@@ -163,7 +168,9 @@ impl Api {
         let no_name = |error| Failure::new(StatusCode::NOT_FOUND, "no-namespace", format!("namespace: {error}"));
         let name = name.parse::<NodeName>().map_err(no_name)?;
         let query = Query::parse(uri.query().unwrap_or_default(), parameters)?;
-        let _upload = if method == Method::PUT { admit(&self.uploads, &extensions, "uploads")? } else { None };
+        let upload = if method == Method::PUT { admit(&self.uploads, &extensions, "http_uploads") } else { Ok(None) };
+        let busy = |full| Status::resource_exhausted(format!("uploads in progress: {full}; try again later"));
+        let _upload = upload.map_err(busy)?;
         let call = Call { kv: self.kv.clone(), name, query, headers, extensions };
         match operation {
             Operation::Get => records::get(&call, key).await,

@@ -22,8 +22,8 @@ use tonic::{Request, Response, Status};
 use super::access::{access_of, caller, check_keys, visible_status};
 use super::leader::{command_as, forward_get, write_as};
 use super::unassigned;
-use crate::limits::WATCHES;
 use crate::local::Local;
+use crate::metrics::count_limited;
 use crate::namespaces::{Access, At, Found, PageRequest, View, ViewError};
 use crate::node::{Core, Node};
 use crate::raft::{RaftProblem, Voter};
@@ -57,7 +57,8 @@ impl KvService {
     /// Creates the service for this node.
     pub fn new(node: Arc<Node>) -> Self {
         let started = node.env.clock.unix_ms();
-        Self { node, started, watches: Members::new(WATCHES) }
+        let watches = Members::new(node.callers.lock().watches());
+        Self { node, started, watches }
     }
 
     fn core(&self) -> Result<&Arc<Core>, Status> {
@@ -306,8 +307,8 @@ impl Kv for KvService {
         check_prefix(&request.prefix)?;
         core.local.check_serving()?;
         access.check_prefix(&core.local.state().namespaces(), &request.prefix)?;
-        let busy = |full| Status::resource_exhausted(format!("watches: {full}"));
-        let permit = self.watches.try_admit(caller).map_err(busy)?;
+        let busy = |full| Status::resource_exhausted(format!("watches: {full}; end one, or raise callers.watches_max"));
+        let permit = self.watches.try_admit(caller).inspect_err(|_| count_limited("watches")).map_err(busy)?;
         self.node.metrics.watchers.increment(1.0);
         let watch = Watch::open(core.local.clone(), access, request);
         let (node, local) = (self.node.clone(), core.local.clone());
@@ -334,7 +335,10 @@ impl From<ScanError> for Status {
     fn from(error: ScanError) -> Self {
         match error {
             ScanError::Lost => Self::aborted(error.to_string()),
-            ScanError::TooMany(_) => Self::resource_exhausted(error.to_string()),
+            ScanError::TooMany(_) => {
+                count_limited("scans");
+                Self::resource_exhausted(error.to_string())
+            }
             ScanError::Store(_) => Self::data_loss(error.to_string()),
         }
     }

@@ -27,6 +27,7 @@ use super::unassigned;
 use crate::budget::Budget;
 use crate::gate::Schema;
 use crate::limits::{CALLER_PUBLISH_KEY_BYTES_MAX, HISTORY_READS, PUBLISH_KEY_BYTES_MAX, PUBLISHES};
+use crate::metrics::count_limited;
 use crate::namespaces::{Access, View};
 use crate::node::Node;
 use crate::state::namespace::{End, Namespace, Publish};
@@ -67,7 +68,8 @@ impl NamespacesService {
         publish: impl Future<Output = Result<proto::Publication, Status>> + Send + 'static,
     ) -> Result<proto::Publication, Status> {
         let busy = |full| Status::resource_exhausted(format!("server busy; nothing was changed: publishes, {full}"));
-        let permit = self.publishes.try_admit(Caller::Member(caller.clone())).map_err(busy)?;
+        let permit = self.publishes.try_admit(Caller::Member(caller.clone()));
+        let permit = permit.inspect_err(|_| count_limited("publishes")).map_err(busy)?;
         let task = self.node.shutdown.spawn(async move {
             let _permit = permit;
             publish.await
@@ -86,7 +88,8 @@ impl NamespacesService {
         local.wait_for(at_least, Duration::from_millis(AT_LEAST_WAIT_MS_DEFAULT.into())).await?;
         local.check_serving()?;
         let busy = |full| Status::resource_exhausted(format!("reads of namespaces' history: {full}"));
-        let (permit, view) = (self.reads.try_admit(caller).map_err(busy)?, local.view());
+        let permit = self.reads.try_admit(caller).inspect_err(|_| count_limited("history_reads")).map_err(busy)?;
+        let view = local.view();
         off_thread(move || {
             let _permit = permit;
             read(&view).map(Response::new)

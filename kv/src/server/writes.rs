@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access::caller;
 use super::kv::KvService;
 use crate::limits::WRITE_STREAMS;
+use crate::metrics::count_limited;
 
 /// gRPC service for streams of writes.
 pub struct WritesService {
@@ -37,7 +38,8 @@ impl Writes for WritesService {
     async fn stream(&self, request: Request<Streaming<WriteRequest>>) -> Result<Response<Self::StreamStream>, Status> {
         // Not `RESOURCE_EXHAUSTED`: a client would wait and ask again, although single calls work.
         let refused = |full| Status::failed_precondition(format!("streams of writes: {full}; use Kv/Write"));
-        let permit = self.streams.try_admit(Caller::of(&request)).map_err(refused)?;
+        let permit = self.streams.try_admit(Caller::of(&request));
+        let permit = permit.inspect_err(|_| count_limited("write_streams")).map_err(refused)?;
         let shared = Arc::new((self.kv.clone(), caller(&request)?.clone(), permit));
         // A stream that stayed open would prevent this server from ending.
         let stop = self.kv.node.shutdown.clone();

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cinnabar_kv::config::SocketsConfig;
+use cinnabar_kv::config::{CallersConfig, SocketsConfig};
 use cinnabar_kv::server;
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::proto::{StatusRequest, WatchRequest};
@@ -85,6 +85,28 @@ async fn an_idle_connection_makes_way_before_an_older_watch() {
     let _ = soon("the end of the idle connection", idle.read_to_end(&mut Vec::new())).await;
     assert_eq!(counted.value("cinnabar_kv_local_connections_closed_total{reason=\"evicted\"}"), 1.0);
     assert_eq!(counted.value("cinnabar_kv_watchers"), 1.0);
+}
+
+#[tokio::test]
+async fn the_configured_share_of_a_caller_holds_and_refusals_are_counted() {
+    let (counted, pki) = (Counted::here(), Pki::new());
+    let node = voter(&pki, "v1").await;
+    let (one, defaults) = (NonZeroUsize::MIN, CallersConfig::default());
+    for (limit, callers) in [
+        ("watches", CallersConfig { watches_max: one, ..defaults }),
+        ("local_requests", CallersConfig { local_requests_max: one, ..defaults }),
+    ] {
+        *node.node.callers.lock() = callers;
+        let _ = std::fs::remove_file(node.dir.join("small.sock"));
+        let socket = serve_socket(&node, Health::new(node.node.shutdown.clone()));
+        let mut client = KvClient::new(outsider::local(&socket));
+        let request = WatchRequest { from_now: true, ..WatchRequest::default() };
+        let _watch = client.watch(request.clone()).await.unwrap();
+        let refused = client.watch(request).await.unwrap_err();
+        assert_eq!(refused.code(), Code::ResourceExhausted);
+        assert!(refused.message().contains(&format!("callers.{limit}_max")), "{refused}");
+        assert_eq!(counted.value(&format!("cinnabar_kv_limit_refusals_total{{limit=\"{limit}\"}}")), 1.0);
+    }
 }
 
 #[tokio::test]

@@ -84,6 +84,7 @@ impl Edge {
             socket: None,
             resp_socket: None,
             sockets: Default::default(),
+            callers: Default::default(),
             resp_listen: None,
             resp_listen_user: None,
             resp_tracked_keys_max: 0,
