@@ -26,6 +26,7 @@ mod restart;
 mod restore;
 mod rival_authorities;
 mod rolling;
+mod rollout;
 mod rotation;
 mod run;
 mod simulator;

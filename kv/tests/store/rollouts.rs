@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
+use cinnabar_kv::limits::PUBLISH_DEAD_MS;
 use cinnabar_kv::rollout::report::{Report, Verdict};
 use cinnabar_kv::rollout::{plan, prometheus, registry};
 use cinnabar_kv::state::Outcome;
@@ -205,6 +206,33 @@ async fn a_new_leader_and_a_restarted_node_continue_the_stage() {
     network.operator.steer_rollout(promote.clone()).await.unwrap();
     assert!(network.operator.steer_rollout(promote).await.is_err(), "a retry skipped a stage");
     assert_eq!(network.end(id).await.state, "committed");
+}
+
+/// Lets time pass in steps, between which the nodes work.
+async fn skip(ms: u64) {
+    const STEPS: u64 = 20;
+    for _ in 0..STEPS {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_millis(ms / STEPS)).await;
+        tokio::time::resume();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_publish_is_aborted_once_its_author_has_been_silent_for_a_minute() {
+    let network = Network::start(&["v1"]).await;
+    let local = network.voters[0].local();
+    let is_open = || local.view().namespaces().of(KEY.as_bytes()).unwrap().status.open.is_some();
+    let publish = network.apply(Action::Begin { rollback_to: 0 }).await;
+    skip(PUBLISH_DEAD_MS * 2 / 3).await;
+    network.apply(Action::Load { publish, edits: edits("new") }).await;
+    skip(PUBLISH_DEAD_MS * 2 / 3).await;
+    assert!(is_open(), "the minute begins again with each load");
+    skip(PUBLISH_DEAD_MS * 2 / 3).await;
+    until("the abort", || !is_open()).await;
+    assert_eq!(network.end(publish).await.reason, "the voter that received it sent nothing for 60 s");
+    assert_eq!(local.get(KEY.as_bytes()).unwrap().record.unwrap().value, "old");
 }
 
 /// A report that the edge node `ghost` is healthy, signed by anybody.

@@ -85,7 +85,7 @@ pub struct Node {
     voter: bool,
     copy: LocalCopy,
     /// Address of the administrative interface; in a network of namespaces it is reachable only inside the node's own.
-    admin: SocketAddr,
+    pub admin: SocketAddr,
     program: Program,
     child: Option<Child>,
 }
