@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use cinnabar_harness::authority::COMMAND_MAX;
 use cinnabar_harness::client::{Store, StoreRequest};
-use cinnabar_harness::deadline::{Stopwatch, poll};
+use cinnabar_harness::deadline::{Stopwatch, eventually, poll};
 use cinnabar_harness::edge::EdgeFixture;
 use cinnabar_harness::history::Outcome;
 use cinnabar_harness::https::{Https, trusting};
@@ -30,6 +30,8 @@ pub const HOST: &str = "shop.example";
 pub const POLICY: &str = "region: EU and (not country: FR)";
 /// The zone of the uploads, and its domain.
 const ZONE: (&str, &str) = ("honest", "honest.example");
+/// The namespace that local services read, and its record.
+const TABLE: (&str, &str) = ("honest", "service/honest/page");
 /// Number of visitors at each data center.
 const VISITORS: usize = 2;
 /// Time between two visits, and between two reads.
@@ -48,7 +50,7 @@ pub enum Kind {
     Visit,
     /// A new certificate.
     Upload,
-    /// A read of an edge node's copy of the store.
+    /// Two reads of an edge node's copy of the store, one of them in a namespace.
     Read,
     /// A data center drained or taken back.
     Operate,
@@ -133,6 +135,9 @@ impl Honest {
     pub fn begin(fixture: &EdgeFixture, length: Duration) -> Self {
         fixture.upload("visited", &[HOST], false, POLICY);
         fixture.await_served(HOST);
+        let (cluster, voter) = (&fixture.core.cluster, fixture.core.cluster.await_leader(None));
+        cluster.operate(&voter, ["namespace", "create", TABLE.0]).unwrap();
+        cluster.operate(&voter, ["kv", "put", TABLE.1, "1"]).unwrap();
         let mut all =
             Self { clock: Stopwatch::start(), actions: Arc::default(), over: Arc::default(), users: Vec::new() };
         for edge in &fixture.edges {
@@ -142,12 +147,15 @@ impl Honest {
             }
             let (runtime, socket) = (runtime(), edge.dir.join("kv.sock"));
             let store = runtime.block_on(async { Store::over_socket(&socket, ANSWER_MAX) });
-            all.employ(Kind::Read, VISIT_INTERVAL, move || {
-                match runtime.block_on(store.ask("cert/", &StoreRequest::GetLocal { copy: 0 })) {
-                    Outcome::Read { .. } => Ok(()),
+            let read = move || {
+                let get = |key: &str| runtime.block_on(store.ask(key, &StoreRequest::GetLocal { copy: 0 }));
+                match (get("cert/"), get(TABLE.1)) {
+                    (Outcome::Read { .. }, Outcome::Read { record: Some(_), .. }) => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
-            });
+            };
+            eventually(ANSWER_MAX, "the namespace at an edge node", || read().ok());
+            all.employ(Kind::Read, VISIT_INTERVAL, read);
         }
         let token = fixture.core.zone(ZONE.0, ZONE.1, &["--keys-max", "100000", "--changes-per-minute", "100000"]);
         // A longer DoS test repeats the uploads, for the same names.
