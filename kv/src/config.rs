@@ -14,11 +14,12 @@ use cinnabar_runtime::{ClusterId, LogFormat, MemberLimits, NodeName, TlsFiles, u
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
-    CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, HTTP_REQUESTS, LOCAL_CONNECTIONS_DEFAULT,
-    LOCAL_CONNECTIONS_PER_USER_DEFAULT, LOCAL_REQUESTS, LOG_KEEP_BYTES_DEFAULT, SCRUB_BYTES_PER_SECOND_DEFAULT,
-    UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT, WATCHES,
+    CACHE_BYTES_DEFAULT, DOWNSTREAMS, ENGINE_CACHE_BYTES_DEFAULT, HTTP_REQUESTS, LOCAL_CONNECTIONS_DEFAULT,
+    LOCAL_CONNECTIONS_PER_USER_DEFAULT, LOCAL_REQUESTS, LOG_KEEP_BYTES_DEFAULT, RELAY_FAN_OUT_DEFAULT, RELAY_TIER_MAX,
+    SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT, WATCHES,
 };
 use crate::metrics::Metrics;
+use crate::relays::{self, Discovery};
 use crate::state::Selection;
 
 macro_rules! node_config {
@@ -152,8 +153,18 @@ node_config! {
 node_config! {
     /// Configuration of `cinnabar replica`.
     ReplicaConfig {
-        /// Upstreams to follow, `host:port`, the preferred one first; 1 to 16.
+        /// Upstreams to follow, `host:port`, the preferred one first; 1 to 16. Registered relays come before them.
         upstreams: Vec<String>,
+        /// Follows no relay that `upstreams` does not list.
+        #[serde(default)]
+        pin_upstreams: bool,
+        /// Registers this node as a relay of this tier, 1 to 8; 0 for none. It then follows only voters and relays of a
+        /// lower tier.
+        #[serde(default)]
+        relay_tier: u32,
+        /// Replicas and edge nodes that this node feeds as a relay.
+        #[serde(default = "relay_fan_out")]
+        relay_fan_out: usize,
         /// Store to follow from now on, whichever was followed before. Set it after a restore, then remove it again.
         #[serde(default)]
         follow_store: Option<String>,
@@ -380,6 +391,10 @@ fn value_cache_bytes() -> Bytes {
     Bytes(VALUE_CACHE_BYTES_DEFAULT)
 }
 
+fn relay_fan_out() -> usize {
+    RELAY_FAN_OUT_DEFAULT
+}
+
 fn log_keep_bytes() -> Bytes {
     Bytes(LOG_KEEP_BYTES_DEFAULT)
 }
@@ -443,6 +458,31 @@ impl ReplicaConfig {
         let cached = checked("cache_namespaces", self.cache_namespaces.iter().cloned().collect())?;
         let kept = self.keep_namespaces.as_ref().map(|names| names.iter().chain(&cached).cloned().collect());
         Ok(Selection { kept: kept.map(|names| checked("keep_namespaces", names)).transpose()?, cached })
+    }
+
+    /// This node's part in discovery.
+    ///
+    /// # Errors
+    /// If a number is out of range, or a relay lacks a whole copy or an address that others can dial.
+    pub fn discovery(&self) -> Result<Discovery, Invalid> {
+        let (tier, fan_out, fan_out_max) = (self.relay_tier, self.relay_fan_out, DOWNSTREAMS.others_max);
+        if tier > RELAY_TIER_MAX {
+            return Err(Invalid::new("relay_tier", format!("is {tier}, must be 0 (no relay) to {RELAY_TIER_MAX}")));
+        }
+        if !(1..=fan_out_max).contains(&fan_out) {
+            return Err(Invalid::new("relay_fan_out", format!("is {fan_out}, must be 1 to {fan_out_max}")));
+        }
+        if tier > 0 && !self.selection()?.is_whole() {
+            let problem = "a relay needs a whole copy: remove this key, or keep_namespaces and cache_namespaces";
+            return Err(Invalid::new("relay_tier", problem));
+        }
+        let address = self.node().advertise;
+        let is_wildcard = address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified() || it.port() == 0);
+        if tier > 0 && (is_wildcard || !relays::is_address(&address)) {
+            let problem = format!("a relay cannot register `{address}`: set the host:port at which others reach it");
+            return Err(Invalid::new("advertise", problem));
+        }
+        Ok(Discovery { is_pinned: self.pin_upstreams, tier, fan_out })
     }
 
     /// The store to follow, if the operator names one.

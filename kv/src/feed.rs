@@ -15,12 +15,12 @@ use bytes::Bytes;
 use cinnabar_kv_api::limits::{FRAME_BYTES_TARGET, FRAME_ENTRIES_MAX};
 use cinnabar_kv_api::{ChainHead, Entry, Frame, SignedCheckpoint, StoreId};
 use cinnabar_runtime::admission::Full;
-use cinnabar_runtime::{Caller, Clock, Members, Permit, Shutdown, simulation};
+use cinnabar_runtime::{Caller, Clock, MemberLimits, Members, Permit, Shutdown, simulation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::limits::{
-    DOWNSTREAMS, DOWNSTREAMS_AT_ONCE, DOWNSTREAMS_PER_GAP_MS, FEED_BYTES_MAX, FRAME_GAP_MS_MAX, FRAME_GAP_MS_MIN,
+    DOWNSTREAMS_AT_ONCE, DOWNSTREAMS_PER_GAP_MS, FEED_BYTES_MAX, FRAME_GAP_MS_MAX, FRAME_GAP_MS_MIN,
     SIMULATED_RING_BYTES, TICK_MS,
 };
 use crate::log::{Log, LogError};
@@ -137,7 +137,14 @@ impl Drop for Downstream {
 
 impl Feed {
     /// Creates a feed of this log.
-    pub fn new(log: Log, milestones: Arc<Milestones>, checkpoints: impl Checkpoints, metrics: Metrics) -> Arc<Self> {
+    pub fn new(
+        log: Log,
+        milestones: Arc<Milestones>,
+        checkpoints: impl Checkpoints,
+        downstreams: MemberLimits,
+        metrics: Metrics,
+    ) -> Arc<Self> {
+        metrics.downstreams_max.set(downstreams.others_max as f64);
         Arc::new(Self {
             log,
             milestones,
@@ -146,7 +153,7 @@ impl Feed {
             ring_bytes_max: if simulation::is_on() { SIMULATED_RING_BYTES } else { FEED_BYTES_MAX },
             shipped: watch::Sender::new(0),
             beats: AtomicU64::new(0),
-            downstreams: Members::new(DOWNSTREAMS),
+            downstreams: Members::new(downstreams),
             metrics,
         })
     }

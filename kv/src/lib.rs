@@ -28,6 +28,7 @@ pub mod namespaces;
 pub mod node;
 pub mod process;
 pub mod raft;
+pub mod relays;
 mod repair;
 pub mod replica;
 pub mod restore;

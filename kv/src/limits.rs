@@ -177,6 +177,14 @@ pub const VOTERS_LEARNT_MAX: usize = 2 * VOTERS_MAX;
 /// Time without news from a configured upstream after which a node asks the cluster's voters, in milliseconds, for each
 /// node between a voter and this one. Longer than a restart: otherwise every node below a relay would go to the voters.
 pub const VOTERS_AFTER_MS: u64 = 30_000;
+/// Highest tier of a relay.
+pub const RELAY_TIER_MAX: u32 = 8;
+/// Replicas and edge nodes that a relay feeds.
+pub const RELAY_FAN_OUT_DEFAULT: usize = 64;
+/// Bytes of a relay's address, and of the name of its data center.
+pub const RELAY_TEXT_BYTES_MAX: usize = 260;
+/// Longest download of a snapshot from a relay that was found in the registry, in milliseconds.
+pub const RELAY_SNAPSHOT_MS_MAX: u64 = 5 * 60 * 1000;
 /// Age of the newest checkpoint above which a node reports that it is cut off, in milliseconds.
 pub const STALE_MS: u64 = 5 * 60 * 1000;
 

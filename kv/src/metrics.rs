@@ -77,6 +77,7 @@ pub const METRICS: &[MetricSpec] = &[
     ("cinnabar_kv_rollout_nodes", &[], "Nodes in the registry of rollouts, on the leader"),
     ("cinnabar_kv_rollout_reports_refused_total", &[], "Reports of nodes that failed verification"),
     ("cinnabar_feed_downstreams", &[], "Connected downstream nodes"),
+    ("cinnabar_feed_downstreams_max", &[], "Replicas and edge nodes that this node feeds at most"),
     ("cinnabar_feed_frames_total", &[], "Frames made"),
     ("cinnabar_feed_cut_total", &[], "Downstreams disconnected for being too slow"),
     (
@@ -131,6 +132,7 @@ cinnabar_runtime::metric_handles! {
     rollout_nodes: Gauge = gauge!("cinnabar_kv_rollout_nodes"),
     reports_refused: Counter = counter!("cinnabar_kv_rollout_reports_refused_total"),
     downstreams: Gauge = gauge!("cinnabar_feed_downstreams"),
+    downstreams_max: Gauge = gauge!("cinnabar_feed_downstreams_max"),
     frames: Counter = counter!("cinnabar_feed_frames_total"),
     cut: Counter = counter!("cinnabar_feed_cut_total"),
     upstream_changes: Counter = counter!("cinnabar_replica_upstream_changes_total"),

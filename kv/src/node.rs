@@ -28,7 +28,9 @@ use crate::feed::{Checkpoints, Feed};
 use crate::files::{create_dir, read_if_there};
 use crate::formats::{Build, Formats};
 use crate::gate::Gate;
-use crate::limits::{CALLER_WRITE_BYTES_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT, SERVICE_WRITE_BYTES_MAX, WRITE_BYTES_MAX};
+use crate::limits::{
+    CALLER_WRITE_BYTES_MAX, DOWNSTREAMS, SCRUB_BYTES_PER_SECOND_DEFAULT, SERVICE_WRITE_BYTES_MAX, WRITE_BYTES_MAX,
+};
 use crate::local::{Local, LocalOptions};
 use crate::log::{Log, LogOptions, completion};
 use crate::machine::{Attributes, MachineAttributes};
@@ -380,7 +382,7 @@ impl Node {
             tls: self.tls.clone(),
             env: self.env.clone(),
         });
-        let feed = Feed::new(log.clone(), milestones, signer.clone(), self.metrics.clone());
+        let feed = Feed::new(log.clone(), milestones, signer.clone(), DOWNSTREAMS, self.metrics.clone());
         let running = feed.clone().run(local.watch_applied(), self.env.clock.clone(), self.shutdown.clone());
         self.shutdown.spawn(running);
         let witness = Box::new(move |point: &Point| signer.sign(point));

@@ -475,6 +475,7 @@ impl EmbeddedReplica {
         more_checks: impl FnOnce(&Health),
     ) -> Result<Self, ProcessError> {
         let follow = conf.follow().map_err(config)?;
+        let discovery = conf.discovery().map_err(config)?;
         let selection = conf.selection().map_err(config)?;
         let common = conf.node();
         let expected = Expected { roles: &[Role::Replica, Role::Edge], authorities: believed };
@@ -493,6 +494,7 @@ impl EmbeddedReplica {
             checkpoint_file: CheckpointFile::new(checkpoint_dir),
             follow,
             upstreams: conf.upstreams.clone(),
+            discovery,
             env: node.env.clone(),
             tls: node.tls.clone(),
             metrics: node.metrics.clone(),

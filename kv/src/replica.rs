@@ -6,6 +6,7 @@
 //! one store, and changes to another only by an operator's command or a history that the authority signed
 //! (`replica/history.rs`).
 
+mod discovery;
 mod history;
 mod join;
 pub mod upstream;
@@ -21,9 +22,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::{MESSAGE_BYTES_MAX, SCAN_BYTES_MAX};
-use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
-use cinnabar_kv_api::{COPY_ROLES, Checkpoint, Frame, SignedCheckpoint, StoreId, VOTER_ROLES};
+use cinnabar_kv_api::proto::{self, TailRequest};
+use cinnabar_kv_api::{Checkpoint, Frame, SignedCheckpoint, StoreId};
 use cinnabar_runtime::mtls::{certificate_rejection, is_same_fault};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Backoff, Clock, Env, NodeName, Shutdown, Tls, fs};
@@ -36,21 +37,23 @@ use tonic::{Code, Status};
 
 use crate::feed::{Checkpoints, Feed};
 use crate::limits::{
-    SNAPSHOT_REFUSED_MS, TICK_MS, UPSTREAM_BEHIND_MS_MAX, UPSTREAM_SILENT_MS_MAX, UPSTREAM_STILL_MS_MAX,
-    VOTERS_AFTER_MS, VOTERS_LEARNT_MAX,
+    RELAY_SNAPSHOT_MS_MAX, SNAPSHOT_REFUSED_MS, TICK_MS, UPSTREAM_BEHIND_MS_MAX, UPSTREAM_SILENT_MS_MAX,
+    UPSTREAM_STILL_MS_MAX, VOTERS_AFTER_MS, VOTERS_LEARNT_MAX,
 };
 use crate::local::{CheckpointFile, Local, ReadError};
 use crate::log::{Log, LogPoint};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
 use crate::raft::stored_membership;
+use crate::relays::Discovery;
+use crate::relays::choice::Candidates;
 use crate::snapshot;
 use crate::snapshot_files::{Fetch, client};
 use crate::state::scan::ScanError;
 use crate::state::{Point, Read, Record};
 use crate::store::StoreError;
 use history::Histories;
-use upstream::Upstreams;
+use upstream::{Expected, Upstreams};
 use verify::{Rejection, Verifier};
 
 /// Records that an in-process scan reads at once.
@@ -92,6 +95,9 @@ pub enum TailEnd {
     /// A better upstream answers again.
     #[error("returning to a preferred upstream")]
     Better,
+    /// A registered relay is a better upstream.
+    #[error("changing to a relay that is nearer or more current")]
+    BetterRelay,
     /// A snapshot was unusable.
     #[error(transparent)]
     Snapshot(#[from] snapshot::SnapshotError),
@@ -104,6 +110,16 @@ pub enum TailEnd {
 }
 
 impl TailEnd {
+    /// Would a new attempt soon end in the same way, and cost much?
+    fn is_refusal(&self) -> bool {
+        match self {
+            Self::Upstream(status) => status.code() == Code::ResourceExhausted,
+            // The next snapshot will have the same format, and each costs a complete transfer.
+            Self::Snapshot(snapshot::SnapshotError::Store(StoreError::Newer { .. })) => true,
+            _ => false,
+        }
+    }
+
     /// Does the upstream follow another store than this node?
     fn is_of_another_store(&self) -> bool {
         match self {
@@ -155,6 +171,8 @@ pub struct ReplicaParams {
     pub follow: Option<StoreId>,
     /// `host:port`, the preferred one first.
     pub upstreams: Vec<String>,
+    /// Its part in discovery.
+    pub discovery: Discovery,
     /// Clocks and dialing.
     pub env: Env,
     /// Identity, certificate and key.
@@ -178,6 +196,8 @@ pub struct Replica {
     feed: Arc<Feed>,
     passed: watch::Sender<u64>,
     upstreams: Upstreams,
+    discovery: Discovery,
+    relays: Mutex<Candidates>,
     path: Mutex<Vec<String>>,
     /// Address of the upstream that is followed or tried, and the connection to it.
     connected: Mutex<Option<(String, Channel)>>,
@@ -304,10 +324,14 @@ impl Replica {
             }
         }
         let passed = FeedCheckpoints { latest: latest.clone(), verifier: verifier.clone(), tls: params.tls.clone() };
-        let feed = Feed::new(params.log.clone(), params.milestones.clone(), passed, params.metrics.clone());
+        let downstreams = params.discovery.downstreams();
+        let feed =
+            Feed::new(params.log.clone(), params.milestones.clone(), passed, downstreams, params.metrics.clone());
         let replica = Arc::new(Self {
             passed: watch::Sender::new(point.applied.index),
             upstreams: Upstreams::new(params.upstreams),
+            discovery: params.discovery,
+            relays: Mutex::new(Candidates::new(params.tls.identity().clone(), params.discovery.below_tier(true))),
             path: Mutex::default(),
             connected: Mutex::default(),
             frames: Mutex::new(()),
@@ -346,6 +370,16 @@ impl Replica {
         &self.upstreams
     }
 
+    /// The relays that it has measured last, except the one that it follows.
+    pub fn other_relays(&self) -> Vec<proto::Upstream> {
+        self.relays.lock().describe()
+    }
+
+    /// Its part in discovery.
+    pub fn discovery(&self) -> Discovery {
+        self.discovery
+    }
+
     /// Names of the nodes between a voter and this one, the voter first.
     pub fn path(&self) -> Vec<String> {
         self.path.lock().clone()
@@ -367,21 +401,25 @@ impl Replica {
         latest.as_ref().filter(|(index, _)| *index == point.applied.index).map(|(_, signed)| signed.clone())
     }
 
-    /// Addresses of its upstreams and then of the other voters, with channels that connect at their first request.
+    /// Addresses of the nearest relays, then of its upstreams and of the other voters, with channels that connect at
+    /// their first request.
     pub(crate) fn peers(&self) -> Vec<(String, Channel)> {
-        let upstreams = self.upstreams.describe().into_iter().enumerate();
-        let mut peers: Vec<_> = upstreams.map(|(n, upstream)| (self.upstreams.voter(n), upstream.address)).collect();
-        for (name, address) in voters(&self.local.point(), &self.tls.identity().name) {
+        let nearest = self.relays.lock().nearest(self.env.clock.now());
+        let mut peers: Vec<_> =
+            nearest.into_iter().map(|(node, address)| (Some(Expected::of(&node)), address)).collect();
+        let voters = voters(&self.local.point(), &self.tls.identity().name);
+        let voters = voters.into_iter().map(|(name, address)| (Some(Expected::voter(name)), address));
+        for (expected, address) in self.upstreams.addresses().into_iter().chain(voters) {
             if peers.iter().all(|(_, known)| *known != address) {
-                peers.push((Some(name), address));
+                peers.push((expected, address));
             }
         }
-        peers.into_iter().map(|(voter, address)| (address.clone(), self.channel(&address, voter))).collect()
+        peers.into_iter().map(|(expected, address)| (address.clone(), self.channel(&address, expected))).collect()
     }
 
-    fn channel(&self, address: &str, voter: Option<NodeName>) -> Channel {
-        let roles = if voter.is_some() { VOTER_ROLES } else { COPY_ROLES };
-        self.tls.channel(address, roles, voter, self.env.net.clone())
+    fn channel(&self, address: &str, expected: Option<Expected>) -> Channel {
+        let roles = Expected::roles(expected.as_ref());
+        self.tls.channel(address, roles, expected.map(|expected| expected.name), self.env.net.clone())
     }
 
     /// Replaces a damaged state by a snapshot. The old state is served until then, marked stale.
@@ -397,14 +435,16 @@ impl Replica {
         let feed = self.feed.clone().run(self.passed.subscribe(), self.env.clock.clone(), shutdown.clone());
         shutdown.spawn(feed);
         shutdown.spawn(self.clone().probe(shutdown.clone()));
+        if !self.discovery.is_pinned {
+            shutdown.spawn(self.clone().discover(shutdown.clone()));
+        }
         let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MAX, self.env.rng.clone());
         let (mut last, mut certificate) = (String::new(), None);
         let mut refused = false;
         // Set when the log needs a newer version: only an upgrade helps.
         let mut newer = None;
         while !shutdown.is_triggered() {
-            self.learn_voters();
-            let (chosen, address) = self.upstreams.choose();
+            let (chosen, address) = self.choose();
             let reached = self.local.applied_index();
             let Some(end) = shutdown.run_or_stop(self.follow(chosen, &address, newer.is_some())).await else {
                 return Ok(());
@@ -412,12 +452,9 @@ impl Replica {
             if let TailEnd::Newer(problem) = &end {
                 newer = Some(problem.clone());
             }
-            refused |= match &end {
-                TailEnd::Upstream(status) => status.code() == Code::ResourceExhausted,
-                // The next snapshot will have the same format, and each costs a complete transfer.
-                TailEnd::Snapshot(snapshot::SnapshotError::Store(StoreError::Newer { .. })) => true,
-                _ => false,
-            };
+            // A relay that refuses is avoided, and delays no other upstream.
+            refused |= end.is_refusal() && !self.follows_relay();
+            let is_failure = !matches!(end, TailEnd::BetterRelay);
             certificate = match &end {
                 // The rejection came before the request, which may only see that the connection has ended.
                 TailEnd::Upstream(status) if status.code() == Code::Cancelled => {
@@ -437,8 +474,7 @@ impl Replica {
                 tracing::warn!(upstream = %address, %problem, "left an upstream");
                 last.clone_from(&problem);
             }
-            self.upstreams.left(chosen, problem);
-            self.metrics.upstream_changes.increment(1);
+            self.leave(chosen, problem, is_failure);
             // Every upstream is tried once without a pause; then there is a pause. If an upgrade is needed, no upstream
             // can help.
             if newer.is_some() || self.upstreams.tried_all() {
@@ -455,10 +491,29 @@ impl Replica {
         Ok(())
     }
 
+    /// Position and address of the next upstream: the best relay, or else the next one in the list.
+    fn choose(&self) -> (usize, String) {
+        self.learn_voters();
+        let relay = self.relays.lock().choose(self.env.clock.now());
+        match relay {
+            Some((node, address)) => (self.upstreams.add_relay(&node, address.clone()), address),
+            None => self.upstreams.choose(),
+        }
+    }
+
+    fn leave(&self, chosen: usize, problem: String, is_failure: bool) {
+        self.relays.lock().left(is_failure.then_some(problem.as_str()), self.env.clock.now());
+        self.upstreams.left(chosen, problem);
+        if !is_failure {
+            self.upstreams.rewind();
+        }
+        self.metrics.upstream_changes.increment(1);
+    }
+
     /// Follows one upstream until an error or a better upstream ends it. `newer`: the log continues in a format that
     /// this version cannot read.
     async fn follow(&self, chosen: usize, address: &str, newer: bool) -> TailEnd {
-        let channel = self.channel(address, self.upstreams.voter(chosen));
+        let channel = self.channel(address, self.upstreams.expected(chosen));
         *self.connected.lock() = Some((address.to_owned(), channel.clone()));
         let mut client = client(channel);
         loop {
@@ -488,6 +543,8 @@ impl Replica {
         }
         // After another snapshot, the log would continue in the same format, and soon be purged again.
         fetched |= newer;
+        // Any replica can register as a relay. It must not send a node that is current into a snapshot.
+        fetched |= self.follows_relay() && self.local.behind_ms(self.env.clock.unix_ms()) <= UPSTREAM_BEHIND_MS_MAX;
         loop {
             match self.tail(chosen, client).await {
                 // The log is purged there, or one of the two logs is wrong: fetch the whole state, then follow the log.
@@ -511,7 +568,8 @@ impl Replica {
         let applied = self.local.point().applied;
         let store_id = self.verifier.store_id().map_or(Bytes::new(), |id| id.to_bytes());
         let chain_head = if applied.index > 0 { applied.head.to_bytes() } else { Bytes::new() };
-        let request = TailRequest { store_id, after_index: applied.index, chain_head };
+        let below_tier = self.discovery.below_tier(self.follows_relay());
+        let request = TailRequest { store_id, after_index: applied.index, chain_head, below_tier };
         let silent = Duration::from_millis(UPSTREAM_SILENT_MS_MAX);
         let frames = match tokio::time::timeout(silent, client.tail(request)).await {
             Ok(Ok(frames)) => frames.into_inner(),
@@ -558,6 +616,10 @@ impl Replica {
             }
             if self.upstreams.better_than(chosen) {
                 return TailEnd::Better;
+            }
+            // This node catches up first: relays that fail must not take all of its time.
+            if (settled || self.local.applied_index() >= self.local.committed()) && self.has_better_relay() {
+                return TailEnd::BetterRelay;
             }
         }
     }
@@ -695,13 +757,9 @@ impl Replica {
                     return;
                 }
                 let connected = self.connected.lock().clone().filter(|(connected, _)| *connected == address);
-                let channel = connected.map_or_else(
-                    || self.tls.channel(&address, COPY_ROLES, None, self.env.net.clone()),
-                    |(_, channel)| channel,
-                );
-                let client = cinnabar_kv_api::proto::kv_client::KvClient::new(channel)
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX);
-                self.upstreams.probe(n, &address, client, &self.env).await;
+                let channel = connected.map_or_else(|| self.channel(&address, None), |(_, channel)| channel);
+                let client = proto::kv_client::KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                self.upstreams.probe(n, &address, client, self.discovery.tier, &self.env).await;
             }
             let Some(()) = shutdown.run_or_stop(tokio::time::sleep(upstream::PROBE_INTERVAL)).await else { return };
         }
@@ -742,7 +800,13 @@ impl Replica {
 
     async fn fetch_and_install(&self, client: &mut ReplicationClient<Channel>) -> Result<(), TailEnd> {
         let mut fetch = Fetch::for_install(&self.fetch_dir, self.oldest_believed()).map_err(own)?;
-        let path = fetch.run(client, self.verifier.store_id()).await?;
+        let download = fetch.run(client, self.verifier.store_id());
+        let path = if self.follows_relay() {
+            let late = |_| Status::deadline_exceeded(format!("no whole snapshot within {RELAY_SNAPSHOT_MS_MAX} ms"));
+            tokio::time::timeout(Duration::from_millis(RELAY_SNAPSHOT_MS_MAX), download).await.map_err(late)??
+        } else {
+            download.await?
+        };
         let result = self.install(&path).await;
         let _ = fs::remove_file(&path);
         result

@@ -1371,6 +1371,12 @@ pub struct StatusResponse {
     /// Newest format of log entries that the node reads; 0 is 1.
     #[prost(uint32, tag = "22")]
     pub newest_format: u32,
+    /// 0 if the node is no relay.
+    #[prost(uint32, tag = "23")]
+    pub relay_tier: u32,
+    /// The node is a replica that takes no further downstream.
+    #[prost(bool, tag = "24")]
+    pub is_full: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
@@ -3357,6 +3363,9 @@ pub struct TailRequest {
     /// Chain head at after_index, 32 bytes; empty when after_index is 0.
     #[prost(bytes = "bytes", tag = "3")]
     pub chain_head: ::prost::bytes::Bytes,
+    /// Unless 0: only a voter, or a relay of a lower tier than this, may feed the caller. Others answer UNAVAILABLE.
+    #[prost(uint32, tag = "4")]
+    pub below_tier: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TailResponse {

@@ -1,16 +1,18 @@
 //! The ordered list of upstreams: which one is followed, and the distance and delay of each. Configured upstreams come
-//! first, then the voters found in the node's own copy (`voters`), if they are needed.
+//! first, then the voters found in the node's own copy (`voters`), if they are needed. A relay that was found in the
+//! registry is at the end, only while it is tried or followed.
 
 use std::time::Duration;
 
-use cinnabar_kv_api::proto;
 use cinnabar_kv_api::proto::kv_client::KvClient;
-use cinnabar_runtime::{Env, NodeName};
+use cinnabar_kv_api::{COPY_ROLES, VOTER_ROLES, proto};
+use cinnabar_runtime::{Env, Identity, NodeName, Role};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::limits::{UPSTREAM_BEHIND_MS_MAX, UPSTREAMS_MAX};
+use crate::relays::may_feed;
 
 /// Interval between two measurements of the followed upstream and of those before it in the list.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,17 +20,48 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// list the same node last, and each measurement is a new connection to it.
 pub const PROBE_LATER_INTERVAL: Duration = Duration::from_secs(600);
 /// Longest wait for the answer to a measurement.
-const PROBE_WAIT: Duration = Duration::from_secs(2);
+pub const PROBE_WAIT: Duration = Duration::from_secs(2);
 /// Successful measurements in a row after which this node returns to a better upstream.
 const GOOD_PROBES: u32 = 2;
 /// Time for which a new upstream may be behind before it is left, in milliseconds.
 const SETTLE_MS: u64 = 5_000;
 
+/// The node that must answer at an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expected {
+    /// Its role.
+    pub role: Role,
+    /// Its name.
+    pub name: NodeName,
+}
+
+impl Expected {
+    /// A node of this cluster.
+    pub fn of(node: &Identity) -> Self {
+        Self { role: node.role, name: node.name.clone() }
+    }
+
+    /// A voter.
+    pub fn voter(name: NodeName) -> Self {
+        Self { role: Role::Voter, name }
+    }
+
+    /// The roles that a connection accepts: that of the expected node, or else all that have a copy.
+    pub fn roles(expected: Option<&Self>) -> &'static [Role] {
+        match expected.map(|expected| expected.role) {
+            None => COPY_ROLES,
+            Some(Role::Voter) => VOTER_ROLES,
+            Some(Role::Edge) => &[Role::Edge],
+            Some(_) => &[Role::Replica],
+        }
+    }
+}
+
 #[derive(Debug, Clone, Default)]
 struct Upstream {
     address: String,
-    /// The voter that must answer at the address; none for a configured upstream, which may be any node with a copy.
-    voter: Option<NodeName>,
+    /// None for a configured upstream, which may be any node with a copy.
+    expected: Option<Expected>,
     name: String,
     round_trip_us: u64,
     behind_ms: u64,
@@ -42,7 +75,7 @@ struct Inner {
     list: Vec<Upstream>,
     /// Number of configured upstreams.
     configured: usize,
-    /// Time at which a configured upstream last sent something new; none before the first check.
+    /// Time at which a configured upstream or a relay last sent something new; none before the first check.
     new_at: Option<Instant>,
     current: Option<usize>,
     next: usize,
@@ -61,7 +94,7 @@ impl Upstreams {
         Self(Mutex::new(Inner { configured: list.len(), list, ..Inner::default() }))
     }
 
-    /// Time since a configured upstream last sent something new.
+    /// Time since a configured upstream or a relay last sent something new.
     pub fn still_for(&self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.0.lock().new_at.get_or_insert(now))
     }
@@ -69,7 +102,7 @@ impl Upstreams {
     /// Notes that upstream `n` sent something new.
     pub fn brought(&self, n: usize, now: Instant) {
         let mut inner = self.0.lock();
-        if n < inner.configured {
+        if n < inner.configured || inner.list[n].is_relay() {
             inner.new_at = Some(now);
         }
     }
@@ -83,22 +116,26 @@ impl Upstreams {
         }
         let is_new = |address: &String| inner.list[..configured].iter().all(|known| known.address != *address);
         let voters: Vec<_> = voters.into_iter().filter(|(_, address)| is_new(address)).collect();
-        let known = inner.list[configured..].iter().map(|known| (known.voter.as_ref(), &known.address));
+        let known = inner.list[configured..]
+            .iter()
+            .map(|known| (known.expected.as_ref().map(|voter| &voter.name), &known.address));
         if known.eq(voters.iter().map(|(name, address)| (Some(name), address))) {
             return;
         }
         inner.list.truncate(configured);
-        let upstream = |(name, address)| Upstream { address, voter: Some(name), ..Upstream::default() };
+        let upstream =
+            |(name, address)| Upstream { address, expected: Some(Expected::voter(name)), ..Upstream::default() };
         inner.list.extend(voters.into_iter().map(upstream));
         inner.next = if inner.next < inner.list.len() { inner.next } else { 0 };
     }
 
     /// Upstreams to measure now, by position: all configured ones, or only the one that is followed or tried and those
-    /// before it. A voter from the node's copy is measured only while it is followed.
+    /// before it. A voter from the node's copy is measured only while it is followed. No upstream is before a relay.
     pub fn to_probe(&self, all: bool) -> Vec<(usize, String)> {
         let inner = self.0.lock();
         let last = if all { inner.list.len() } else { inner.current.unwrap_or(inner.next) };
-        let is_due = |n: usize| n <= last && (n < inner.configured || inner.current == Some(n));
+        let configured = if all || !inner.list.last().is_some_and(Upstream::is_relay) { inner.configured } else { 0 };
+        let is_due = |n: usize| n <= last && (n < configured || inner.current == Some(n));
         let addresses = inner.list.iter().map(|upstream| upstream.address.clone()).enumerate();
         addresses.filter(|(n, _)| is_due(*n)).collect()
     }
@@ -110,9 +147,27 @@ impl Upstreams {
         (n, inner.list.get(n).map(|upstream| upstream.address.clone()).unwrap_or_default())
     }
 
-    /// The voter that must answer at this address; none if any node with a copy may.
-    pub fn voter(&self, n: usize) -> Option<NodeName> {
-        self.0.lock().list.get(n).and_then(|upstream| upstream.voter.clone())
+    /// Lists a relay until it is left; returns its position.
+    pub fn add_relay(&self, node: &Identity, address: String) -> usize {
+        let mut inner = self.0.lock();
+        inner.list.push(Upstream { address, expected: Some(Expected::of(node)), ..Upstream::default() });
+        inner.list.len() - 1
+    }
+
+    /// Makes the first upstream the next one to try.
+    pub fn rewind(&self) {
+        let mut inner = self.0.lock();
+        (inner.next, inner.failures) = (0, 0);
+    }
+
+    /// The node that must answer at this address; none if any node with a copy may.
+    pub fn expected(&self, n: usize) -> Option<Expected> {
+        self.0.lock().list.get(n).and_then(|upstream| upstream.expected.clone())
+    }
+
+    /// All addresses, each with the node that must answer there.
+    pub fn addresses(&self) -> Vec<(Option<Expected>, String)> {
+        self.0.lock().list.iter().map(|upstream| (upstream.expected.clone(), upstream.address.clone())).collect()
     }
 
     /// Notes that upstream `n` is followed.
@@ -128,6 +183,10 @@ impl Upstreams {
     pub fn left(&self, n: usize, problem: String) {
         let mut inner = self.0.lock();
         inner.current = None;
+        if inner.list[n].is_relay() {
+            inner.list.truncate(n);
+            return;
+        }
         inner.failures += 1;
         let better = inner.list[..n].iter().position(Upstream::is_good);
         inner.next = better.unwrap_or((n + 1) % inner.list.len());
@@ -166,7 +225,8 @@ impl Upstreams {
 
     /// Does an upstream before this one answer well again?
     pub fn better_than(&self, n: usize) -> bool {
-        self.0.lock().list[..n].iter().any(Upstream::is_good)
+        let inner = self.0.lock();
+        !inner.list[n].is_relay() && inner.list[..n].iter().any(Upstream::is_good)
     }
 
     /// Name of the followed upstream.
@@ -177,7 +237,7 @@ impl Upstreams {
     }
 
     /// Measures one upstream, unless another has replaced it in the meantime.
-    pub async fn probe(&self, n: usize, address: &str, mut client: KvClient<Channel>, env: &Env) {
+    pub async fn probe(&self, n: usize, address: &str, mut client: KvClient<Channel>, below_tier: u32, env: &Env) {
         let started = env.clock.now();
         let answer = tokio::time::timeout(PROBE_WAIT, client.status(proto::StatusRequest {})).await;
         let took = env.clock.now().duration_since(started);
@@ -189,7 +249,8 @@ impl Upstreams {
                 let status = status.into_inner();
                 upstream.round_trip_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
                 upstream.behind_ms = status.behind_ms;
-                upstream.good_probes = if can_feed(&status) { upstream.good_probes.saturating_add(1) } else { 0 };
+                let is_good = can_feed(&status) && has_tier(&status, below_tier) && !status.is_full;
+                upstream.good_probes = if is_good { upstream.good_probes.saturating_add(1) } else { 0 };
             }
             Ok(Err(status)) => upstream.fail(status.message().to_owned(), current == Some(n)),
             Err(_) => upstream.fail(format!("no answer within {} ms", PROBE_WAIT.as_millis()), current == Some(n)),
@@ -211,13 +272,22 @@ impl Upstreams {
 }
 
 /// Is a node with this status worth following? Not if it was removed, or has lost the cluster.
-fn can_feed(status: &proto::StatusResponse) -> bool {
+pub(super) fn can_feed(status: &proto::StatusResponse) -> bool {
     let is_out = matches!(status.role.as_str(), "unassigned" | "learner" | "removed");
     let is_cut_off = matches!(status.health.as_str(), "no-leader" | "no-state" | "damaged");
     !is_out && !is_cut_off && status.behind_ms <= UPSTREAM_BEHIND_MS_MAX
 }
 
+/// Does a node with this status accept a caller that sends this `below_tier`?
+pub(super) fn has_tier(status: &proto::StatusResponse, below_tier: u32) -> bool {
+    matches!(status.role.as_str(), "leader" | "voter") || may_feed(status.relay_tier, below_tier)
+}
+
 impl Upstream {
+    fn is_relay(&self) -> bool {
+        self.expected.as_ref().is_some_and(|expected| expected.role != Role::Voter)
+    }
+
     fn is_good(&self) -> bool {
         self.good_probes >= GOOD_PROBES
     }
@@ -261,7 +331,7 @@ mod tests {
                 assert!(!upstreams.tried_all());
                 let (n, address) = upstreams.choose();
                 assert_eq!(address, expected);
-                assert_eq!(upstreams.voter(n).map(|name| format!("{name}:1")), (n > 1).then_some(address));
+                assert_eq!(upstreams.expected(n).map(|voter| format!("{}:1", voter.name)), (n > 1).then_some(address));
                 upstreams.left(n, "gone".to_owned());
             }
             assert!(upstreams.tried_all());
@@ -288,5 +358,10 @@ mod tests {
         assert_eq!(probed(true), [0, 1, 2]);
         upstreams.left(1, "gone".to_owned());
         assert_eq!(probed(false), [0, 1, 2], "the next one is tried");
+        let relay = upstreams.add_relay(&"spiffe://prod/replica/r1".parse().unwrap(), "r1:1".to_owned());
+        upstreams.following(relay);
+        assert_eq!(probed(false), [relay]);
+        upstreams.left(relay, "gone".to_owned());
+        assert_eq!((upstreams.describe().len(), upstreams.choose().0), (3, 2));
     }
 }

@@ -188,13 +188,14 @@ mod tests {
     }
 
     fn board(names: &[&str], since_s: u64) -> Board {
-        let known = Registration { machine: Machine::default(), unix_ms: 0, certificate: Bytes::new() };
+        let known = Registration { machine: Machine::default(), relay: None, unix_ms: 0, certificate: Bytes::new() };
         Board::new(names.iter().map(|name| (node(name), known.clone())).collect(), since_s * 1000)
     }
 
     fn say(board: &mut Board, name: &str, verdict: Verdict, at_s: u64) {
         let (unix_ms, verdicts) = (at_s * 1000, vec![(7, verdict)]);
-        let report = Report { store_id: StoreId::default(), unix_ms, machine: Machine::default(), verdicts };
+        let report =
+            Report { store_id: StoreId::default(), unix_ms, machine: Machine::default(), relay: None, verdicts };
         board.note_reports(&[7], &[Verified { node: node(name), report, signed: Default::default() }], unix_ms);
     }
 

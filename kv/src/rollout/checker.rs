@@ -13,6 +13,7 @@ use hyper::Request;
 use super::report::{Inbox, Report, Verdict, printable};
 use super::{Open, plan, registry};
 use crate::node::{Core, Node};
+use crate::relays::{self, Relay};
 
 /// Interval between two checks, in milliseconds; also their timeout.
 const CHECK_MS: u64 = 1_000;
@@ -86,15 +87,25 @@ impl Checker {
         let mut served: Vec<Open<'_>> = Open::all(&namespaces).into_iter().map(|(_, open)| open).collect();
         served.retain(|open| open.publish.is_served(Some(machine), u64::MAX));
         self.watched.retain(|id, _| served.iter().any(|open| open.id() == *id));
-        // A store without namespaces gets no registry.
-        namespaces.stored().next()?;
+        let tier = core.replica.as_ref().map_or(0, |replica| replica.discovery().tier);
+        let relay = (tier > 0).then(|| Relay {
+            tier,
+            address: node.advertise.clone(),
+            data_center: relays::data_center(machine),
+        });
+        let known = registry::get(&core.local, node.tls.identity());
+        // In a store without namespaces, only relays register, and those that have stopped being one.
+        let was_relay = known.as_ref().is_some_and(|known| known.relay.is_some());
+        if namespaces.stored().next().is_none() && relay.is_none() && !was_relay {
+            return None;
+        }
         let unix_ms = match &core.voter {
             Some(voter) => voter.in_touch_at(node.env.clock.unix_ms()),
             None => core.local.checkpoint_ms(),
         };
         let waited_ms = unix_ms.abs_diff(self.reported_ms);
         let mut is_due =
-            waited_ms >= REGISTER_MS && !registry::is_registered(&core.local, node.tls.identity(), machine, unix_ms);
+            waited_ms >= REGISTER_MS && known.is_none_or(|known| !known.is_current(machine, relay.as_ref(), unix_ms));
         let checks: Vec<_> = served.iter().map(|open| check(node, *open, machine)).collect();
         let results = join_all(checks).await;
         let mut verdicts = Vec::new();
@@ -108,7 +119,7 @@ impl Checker {
         }
         let store_id = core.local.point().store_id().filter(|_| is_due)?;
         self.reported_ms = unix_ms;
-        Some(Report { store_id, unix_ms, machine: machine.clone(), verdicts })
+        Some(Report { store_id, unix_ms, machine: machine.clone(), relay, verdicts })
     }
 }
 

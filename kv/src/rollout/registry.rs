@@ -1,6 +1,7 @@
 //! The registry of nodes, `cluster/nodes/ROLE/NAME`: the leader must know a stage's nodes to notice their silence.
 //!
-//! Invariant: only the leader adds a record, from the node's own signed report, and only once a namespace exists.
+//! Invariant: only the leader adds a record, from the node's own signed report. Until a namespace exists, only
+//! relays report. A relay has a second, short record (`relays.rs`), which changes together with the first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use super::plan;
 use super::report::Verified;
 use crate::local::Local;
 use crate::node::Node;
+use crate::relays::{self, Relay};
 
 /// Prefix of the records.
 pub const PREFIX: &str = "cluster/nodes/";
@@ -43,6 +45,8 @@ pub type Registry = BTreeMap<Identity, Registration>;
 pub struct Registration {
     /// Its name and attributes.
     pub machine: Machine,
+    /// Set if it is a relay.
+    pub relay: Option<Relay>,
     /// Time of the report, in milliseconds since 1970.
     pub unix_ms: u64,
     /// The certificate that signed the report, DER: a revocation of it removes the record.
@@ -65,15 +69,15 @@ fn decode(value: &[u8]) -> Option<Registration> {
 }
 
 impl Registration {
-    fn is_current(&self, machine: &Machine, now_ms: u64) -> bool {
-        self.machine == *machine && now_ms.saturating_sub(self.unix_ms) < REFRESH_MS
+    /// Does it have these values, and need no renewal yet?
+    pub fn is_current(&self, machine: &Machine, relay: Option<&Relay>, now_ms: u64) -> bool {
+        self.machine == *machine && self.relay.as_ref() == relay && now_ms.saturating_sub(self.unix_ms) < REFRESH_MS
     }
 }
 
-/// Does a copy have a current record of this node?
-pub fn is_registered(local: &Local, node: &Identity, machine: &Machine, now_ms: u64) -> bool {
-    let record = local.get(key(node).as_bytes()).ok().and_then(|read| read.record);
-    record.and_then(|record| decode(&record.value)).is_some_and(|known| known.is_current(machine, now_ms))
+/// The record of a node in a copy.
+pub fn get(local: &Local, node: &Identity) -> Option<Registration> {
+    decode(&local.get(key(node).as_bytes()).ok()?.record?.value)
 }
 
 /// Reads the registry in a node's copy.
@@ -90,20 +94,30 @@ pub async fn read(node: &Node, local: &Arc<Local>) -> Result<Registry, String> {
     Ok(records.into_iter().filter_map(entry).collect())
 }
 
-/// The writes that these reports call for.
+/// The writes that these reports call for. A node's own record comes last: if the list is cut, the node reports again.
 pub fn additions(registry: &Registry, reports: &[Verified], now_ms: u64) -> Vec<Op> {
     let put = |Verified { node, report, signed }: &Verified| {
         let unix_ms = report.unix_ms.min(now_ms);
         let is_due = |known: &Registration| {
-            !known.is_current(&report.machine, unix_ms) && unix_ms.saturating_sub(known.unix_ms) >= CHANGE_MS_MIN
+            !known.is_current(&report.machine, report.relay.as_ref(), unix_ms)
+                && unix_ms.saturating_sub(known.unix_ms) >= CHANGE_MS_MIN
         };
         (now_ms - unix_ms <= REPORT_AGE_MS_MAX && registry.get(node).is_none_or(is_due)).then(|| {
-            let new =
-                Registration { machine: report.machine.clone(), unix_ms, certificate: signed.certificate.clone() };
-            Op::Put { key: key(node), value: codec::encode(FORMAT, &new).into() }
+            let listing = match &report.relay {
+                Some(relay) => Some(Op::Put { key: relays::key(node), value: relay.encode().into() }),
+                None => registry.get(node).and_then(|known| unlist(node, known)),
+            };
+            let (machine, relay) = (report.machine.clone(), report.relay.clone());
+            let new = Registration { machine, relay, unix_ms, certificate: signed.certificate.clone() };
+            listing.into_iter().chain([Op::Put { key: key(node), value: codec::encode(FORMAT, &new).into() }])
         })
     };
-    reports.iter().filter_map(put).collect()
+    reports.iter().filter_map(put).flatten().collect()
+}
+
+/// The deletion of a node's record as a relay, if it has one.
+fn unlist(node: &Identity, known: &Registration) -> Option<Op> {
+    known.relay.is_some().then(|| Op::Delete { key: relays::key(node) })
 }
 
 /// The deletions of nodes that are revoked, or have not renewed their records.
@@ -112,7 +126,7 @@ pub fn removals(registry: &Registry, revocations: &Revocations, now_ms: u64) -> 
         now_ms.saturating_sub(known.unix_ms) > EXPIRY_MS || revocations.check(node, &known.certificate).is_err()
     };
     let left = registry.iter().filter(|(node, known)| has_left(node, known));
-    left.map(|(node, _)| Op::Delete { key: key(node) }).collect()
+    left.flat_map(|(node, known)| unlist(node, known).into_iter().chain([Op::Delete { key: key(node) }])).collect()
 }
 
 /// Refuses a plan that cannot succeed with the nodes that this voter knows.

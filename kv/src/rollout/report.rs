@@ -13,6 +13,8 @@ use cinnabar_runtime::{Identity, Tls, TlsError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::relays::Relay;
+
 const FORMAT: u8 = 1;
 /// Prefix of the signed bytes.
 const CONTEXT: &[u8] = b"cinnabar 2026 kv rollout report v1\0";
@@ -42,6 +44,8 @@ pub struct Report {
     pub unix_ms: u64,
     /// The node.
     pub machine: Machine,
+    /// Set if it is a relay.
+    pub relay: Option<Relay>,
     /// The open rollouts that it serves, by id.
     pub verdicts: Vec<(u64, Verdict)>,
 }
@@ -83,6 +87,9 @@ impl Report {
     pub fn verify(signed: SignedReport, store_id: StoreId, tls: &Tls) -> Option<Verified> {
         let report = codec::decode::<Self, REPORT_BYTES_MAX>("report", FORMAT, &signed.body).ok()?;
         report.machine.check().ok()?;
+        if report.relay.as_ref().is_some_and(|relay| !relay.is_valid()) {
+            return None;
+        }
         if report.store_id != store_id || signed.certificate.len() > CERTIFICATE_BYTES_MAX {
             return None;
         }

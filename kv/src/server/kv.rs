@@ -407,6 +407,9 @@ pub fn describe(node: &Arc<Node>) -> proto::StatusResponse {
         status.role = if edge { "edge" } else { "replica" }.to_owned();
         status.fed_by = replica.upstreams().current_name().unwrap_or_default();
         status.upstreams = replica.upstreams().describe();
+        status.upstreams.extend(replica.other_relays());
+        status.relay_tier = replica.discovery().tier;
+        status.is_full = core.feed.downstreams() >= replica.discovery().downstreams().others_max;
     }
     status
 }

@@ -19,6 +19,7 @@ use crate::feed::{Downstream, FeedError};
 use crate::limits::STORED_KEY_BYTES_MAX;
 use crate::local::ReadError;
 use crate::node::{Core, Node};
+use crate::relays::may_feed;
 
 /// gRPC service for tails and snapshots.
 pub struct ReplicationService {
@@ -64,6 +65,16 @@ fn check_votes(core: &Core) -> Result<(), Status> {
     }
 }
 
+/// Refuses a caller that this replica might follow, directly or through others.
+fn check_tier(core: &Core, below_tier: u32) -> Result<(), Status> {
+    match core.replica.as_ref().map(|replica| replica.discovery().tier) {
+        Some(tier) if !may_feed(tier, below_tier) => Err(Status::unavailable(format!(
+            "this node's relay_tier is {tier}: follow a voter, or a relay of a tier below {below_tier}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 struct Tailing {
     node: Arc<Node>,
     core: Arc<Core>,
@@ -94,6 +105,7 @@ impl Replication for ReplicationService {
         let head = optional(&request.chain_head, |bytes| ChainHead::try_from(bytes))?;
         core.local.check_serving()?;
         check_votes(&core)?;
+        check_tier(&core, request.below_tier)?;
         let downstream = core.feed.subscribe(caller, store_id, request.after_index, head)?;
         let tailing = Tailing { node: self.node.clone(), core, downstream };
         // Frames are pulled, never pushed: those for a slow reader wait in the log, not in memory.

@@ -22,6 +22,7 @@ use crate::budget::Budget;
 use crate::local::ReadError;
 use crate::node::{Core, Node};
 use crate::raft::Voter;
+use crate::relays;
 use crate::rollout::board::{Board, StageHealth};
 use crate::rollout::report::{Inbox, Report};
 use crate::rollout::{Open, checker, registry};
@@ -42,7 +43,7 @@ pub struct RolloutService {
     inbox: Inbox,
     /// Bytes of the reports that are being verified.
     verifying: Budget,
-    /// Set while this node leads and a namespace exists.
+    /// Set while this node leads, once a namespace exists or a report has arrived.
     board: Mutex<Option<Board>>,
 }
 
@@ -182,6 +183,10 @@ impl Rollouts for RolloutService {
         if core.local.get(key.as_bytes())?.record.is_none() {
             let (node, prefix) = (request.node, registry::PREFIX);
             return Err(Status::not_found(format!("{node} is not registered: see `cinnabar kv list {prefix}`")));
+        }
+        let relay = relays::key(&subject);
+        if core.local.get(relay.as_bytes())?.record.is_some() {
+            revoke::write(&self.node, core, voter, &caller, Vec::new(), Op::Delete { key: relay }).await?;
         }
         let index = revoke::write(&self.node, core, voter, &caller, Vec::new(), Op::Delete { key }).await?;
         tracing::info!(%subject, %caller, "a node was removed from the registry of rollouts");

@@ -16,6 +16,7 @@ use cinnabar_kv::log::{Log, LogOptions, LogPoint};
 use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::milestones::Milestones;
 use cinnabar_kv::node::{Core, Node, NodeParams};
+use cinnabar_kv::relays::Discovery;
 use cinnabar_kv::replica::{Replica, ReplicaParams, TailEnd};
 use cinnabar_kv::server;
 use cinnabar_kv::snapshot_files::{SnapshotFiles, Source};
@@ -394,7 +395,7 @@ impl TestReplica {
     ) -> Self {
         // A store that was just closed releases its directory when its last thread has ended.
         for _ in 0..500 {
-            match Self::try_open(pki, name, dir, keeps, upstreams, follow) {
+            match Self::try_open(pki, name, dir, keeps, upstreams, follow, Discovery::default()) {
                 Ok(replica) => return replica,
                 Err(error) if error.to_string().contains("lock") => std::thread::sleep(Duration::from_millis(10)),
                 Err(error) => panic!("{error}"),
@@ -403,13 +404,14 @@ impl TestReplica {
         panic!("the directory stays locked");
     }
 
-    fn try_open(
+    pub fn try_open(
         pki: &Pki,
         name: &str,
         dir: &Path,
         keeps: Storage,
         upstreams: &[&str],
         follow: Option<StoreId>,
+        discovery: Discovery,
     ) -> std::io::Result<Self> {
         let metrics = Metrics::new();
         let on_disk = keeps == Storage::OnDisk;
@@ -427,6 +429,7 @@ impl TestReplica {
             checkpoint_file: CheckpointFile::new(on_disk.then(|| dir.to_owned())),
             follow,
             upstreams: upstreams.iter().map(ToString::to_string).collect(),
+            discovery,
             env: pki.env.clone(),
             tls: tls.clone(),
             metrics,

@@ -5,8 +5,9 @@
 //! that alters what it passes on (`frames`, `relays`, `snapshots`, `fetches`), a wrong state (`integrity`), an old
 //! state (`rollback`), a restored store (`restores`), a caller that asks for too much (`limits`, `slow`, `streams`),
 //! certificates that are replaced (`reload`) or revoked (`revoked`), nodes that join (`joining`), and bytes that follow
-//! no format (`fuzzed`), and a service that leaves its prefix (`services`). `fixture`, `outsider`, `forge` and
-//! `hostile` are their tools. Invariant: a refused request leaves no trace.
+//! no format (`fuzzed`), a service that leaves its prefix (`services`), and relays that are full, dead or falsely
+//! registered (`discovery`). `fixture`, `outsider`, `forge` and `hostile` are their tools.
+//! Invariant: a refused request leaves no trace.
 //!
 //! `memory` and `simulation` are no attacks. They measure a whole process, so each test runs in a `child`.
 
@@ -15,6 +16,7 @@ mod access;
 mod bodies;
 mod child;
 mod damage;
+mod discovery;
 mod fetches;
 mod fixture;
 mod forge;

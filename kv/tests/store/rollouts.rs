@@ -239,7 +239,10 @@ async fn a_publish_is_aborted_once_its_author_has_been_silent_for_a_minute() {
 fn of_ghost(signer: &Tls, store_id: StoreId, unix_ms: u64, id: u64) -> SignedReport {
     let attributes = [("role", "edge"), ("region", "EU")].map(|(label, value)| (label.to_owned(), value.to_owned()));
     let machine = Machine { name: "ghost".to_owned(), attributes: attributes.into() };
-    Report { store_id, unix_ms, machine, verdicts: vec![(id, Verdict::Healthy)] }.sign(signer).unwrap().signed
+    Report { store_id, unix_ms, machine, relay: None, verdicts: vec![(id, Verdict::Healthy)] }
+        .sign(signer)
+        .unwrap()
+        .signed
 }
 
 #[tokio::test]

@@ -66,6 +66,9 @@ pub struct Config {
     /// Services publish tables, renew records and watch, in two namespaces.
     #[serde(default)]
     pub namespaces: bool,
+    /// The relays register, each in another tier, and nodes find them. Otherwise all upstreams are pinned.
+    #[serde(default)]
+    pub discovery: bool,
 }
 
 impl Config {
@@ -267,6 +270,7 @@ fn config(random: &mut Random) -> Config {
         value_bytes: *random.pick(&[16, 100, 1_000, 5_000]),
         edges: 0,
         namespaces: false,
+        discovery: false,
     }
 }
 
@@ -360,6 +364,7 @@ impl Input {
         let config = config(random);
         let config = if with_authority { steps::shape(config, seed) } else { config };
         let config = Config { namespaces: !with_authority && seed.is_multiple_of(4), ..config };
+        let config = Config { discovery: !with_authority && seed % 8 == 5, ..config };
         let mut kinds: Vec<Kind> = Vec::new();
         while kinds.is_empty() {
             let chosen = KINDS.iter().filter(|(kind, _)| random.chance(500) && is_possible(*kind, &config));

@@ -49,6 +49,8 @@ struct Member {
     role: Role,
     tls: TlsFiles,
     upstreams: Vec<String>,
+    /// Its tier as a relay, or 0; none if its upstreams are pinned.
+    tier: Option<u32>,
     process: Arc<Mutex<Process>>,
     copy: LocalCopy,
     /// Time of the next start, in milliseconds of simulated time.
@@ -120,11 +122,13 @@ impl System {
         let member = |(host, name): (HostId, &String)| {
             let role = if host < config.all_voters() { Role::Voter } else { Role::Replica };
             let number = u32::try_from(host)?;
+            let tier = (host + 1).checked_sub(config.all_voters()).filter(|tier| *tier <= config.relays).unwrap_or(0);
             Ok(Member {
                 name: name.clone(),
                 role,
                 tls: certificates.issue(role, name)?,
                 upstreams: if role == Role::Voter { Vec::new() } else { upstreams(config, host) },
+                tier: config.discovery.then_some(u32::try_from(tier)?),
                 process: Arc::default(),
                 copy: LocalCopy::new(PathBuf::new(), number),
                 restart_ms: None,
@@ -226,6 +230,9 @@ impl System {
             log_keep_bytes: voter.log_keep_bytes,
             scrub_bytes_per_second: voter.scrub_bytes_per_second,
             upstreams: member.upstreams.clone(),
+            pin_upstreams: member.tier.is_none(),
+            relay_tier: member.tier.unwrap_or(0),
+            relay_fan_out: 2,
             follow_store: None,
             in_memory: false,
             keep_namespaces: None,

@@ -59,7 +59,9 @@ pub async fn run(service: &RolloutService) {
         let Some(core) = node.core() else { continue };
         let reports = service.inbox.take();
         let has_namespaces = core.local.view().namespaces().stored().next().is_some();
-        let voter = core.voter.as_ref().filter(|voter| has_namespaces && voter.leads());
+        // Relays register also in a store without namespaces.
+        let has_work = has_namespaces || leading.is_some() || !reports.is_empty();
+        let voter = core.voter.as_ref().filter(|voter| has_work && voter.leads());
         let now = node.env.clock.now();
         if leading.take_if(|leading| voter.is_none() || now.duration_since(leading.turned) > FROZEN).is_some() {
             *service.board.lock() = None;

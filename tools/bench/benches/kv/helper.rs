@@ -197,6 +197,7 @@ impl Copy {
             checkpoint_file: CheckpointFile::new(on_disk.then(|| directory.to_owned())),
             follow: None,
             upstreams,
+            discovery: Default::default(),
             env: env.clone(),
             tls: tls.clone(),
             metrics,
