@@ -152,7 +152,7 @@ bench: ## benchmark the encryption: a summary (ARGS="--runs 40 --json"), then cr
 	$(CARGO) bench --locked -p cinnabar-bench --bench abe -- $(ARGS)
 	$(CARGO) bench --locked -p cinnabar-bench --bench tkn20
 
-bench-kv: ## compare the store with etcd and Redis; make bench-kv ARGS="--quick --parts puts"
+bench-kv: ## compare the store with Valkey and etcd; make bench-kv ARGS="--quick --parts small,puts"
 	@scripts/bench-kv $(ARGS)
 
 .PHONY: bench-puts

@@ -209,19 +209,17 @@ impl Copy {
         Ok(Self { reader: Reader::new(local.clone(), env.clock.clone()), local })
     }
 
-    /// Reads every key twice, to fill the cache.
+    /// Reads every key, so that its page is in memory.
     fn fill(&self, keys: u64) -> Fallible<()> {
-        for n in (0..keys).chain(0..keys) {
+        for n in 0..keys {
             self.reader.get(key(n).as_bytes())?;
         }
         Ok(())
     }
 
-    /// Reads random keys one after the other, and checks every value. Each seed gives different keys; otherwise a small
-    /// cache would still contain the keys of an earlier run.
+    /// Reads random keys one after the other, and checks every value. Each seed gives different keys.
     fn read_for(&self, keys: u64, seed: u64, length: Duration, what: &Value) -> Fallible<Value> {
         let (mut times, mut n) = (histogram(), 0u64);
-        let missed = self.local.state().cache_misses();
         let (start, cpu) = (Instant::now(), thread_ns());
         while start.elapsed() < length {
             let record = scatter((seed << 40) + n) % keys;
@@ -235,12 +233,10 @@ impl Copy {
             n += 1;
         }
         let cpu = (thread_ns() - cpu) as f64 / 1e3 / n as f64;
-        let missed = self.local.state().cache_misses() - missed;
         let more = json!({
             "clients": 1,
             "value_bytes": VALUE_BYTES,
             "cpu_us_per_op": hundredths(cpu),
-            "hit_ratio": (1e4 * (1.0 - missed as f64 / n as f64)).round() / 1e4,
             "rss_mib": rss_mib(std::process::id()),
         });
         Ok(row(what, &times, &more))

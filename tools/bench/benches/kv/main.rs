@@ -6,15 +6,14 @@
 
 mod data;
 mod disk;
-mod engines;
 mod etcd;
 mod fanout;
 mod helper;
+mod overwrites;
 mod propagation;
 mod puts;
 mod reads;
 mod resp;
-mod restart;
 mod tables;
 mod world;
 
@@ -76,7 +75,6 @@ enum Part {
     Resp,
     Propagation,
     Fanout,
-    Restart,
     Disk,
     Overwrites,
 }
@@ -94,8 +92,8 @@ struct Plan {
     sizes: Vec<usize>,
     /// Path of etcd, if it is installed.
     etcd: Option<PathBuf>,
-    /// Path of Redis, if it is installed.
-    redis: Option<PathBuf>,
+    /// Path of Valkey, if it is installed.
+    valkey: Option<PathBuf>,
 }
 
 impl Plan {
@@ -125,7 +123,7 @@ fn run(args: &Args) -> Fallible<()> {
         overwrites: OVERWRITES,
         sizes: args.sizes.clone(),
         etcd: installed("etcd"),
-        redis: installed("redis-server"),
+        valkey: installed("valkey-server"),
     };
     let parent = args.out.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(parent)?;
@@ -138,7 +136,7 @@ fn run(args: &Args) -> Fallible<()> {
     report["commit"] = machine::commit()?.into();
     report["quick"] = plan.quick.into();
     report["etcd"] = plan.etcd.as_deref().map(etcd::Etcd::version).transpose()?.into();
-    report["redis"] = plan.redis.as_deref().map(resp::version).transpose()?.into();
+    report["valkey"] = plan.valkey.as_deref().map(resp::version).transpose()?.into();
     println!("{}, {} processors, commit {}", machine::cpu_model(), machine::cpus(), machine::commit()?);
     let mut done = |part: &str, rows: Vec<Value>| -> Fallible<()> {
         print!("{}", tables::part(part, &plan, &report, &rows));
@@ -171,42 +169,18 @@ async fn parts(
     if wanted(Part::Disk) {
         done("disk", disk::run(plan, directory).await?)?;
     }
-    if ![Part::Reads, Part::Resp, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
+    if ![Part::Reads, Part::Resp, Part::Overwrites].into_iter().any(wanted) {
         return Ok(());
     }
     let mut world = World::start(plan, directory).await?;
-    let mut reads = if wanted(Part::Reads) { reads::run(plan, &world).await? } else { Vec::new() };
+    if wanted(Part::Reads) {
+        done("reads", reads::run(plan, &world).await?)?;
+    }
     if wanted(Part::Resp) {
         done("resp", resp::run(plan, &mut world).await?)?;
     }
-    let (mut restart, mut disk) = (Vec::new(), Vec::new());
-    if wanted(Part::Restart) {
-        restart = restart::run(plan, &mut world).await?;
-    }
     if wanted(Part::Overwrites) {
-        disk = restart::overwrite(plan, &mut world).await?;
-    }
-    // The engines without our store come last, when nothing else runs.
-    drop(world);
-    let mut alone = Vec::new();
-    if [Part::Reads, Part::Restart, Part::Overwrites].into_iter().any(wanted) {
-        let overwrites = if wanted(Part::Restart) || wanted(Part::Overwrites) { plan.overwrites } else { 0 };
-        alone = reads::alone(plan, directory, overwrites).await?;
-    }
-    for rows in alone {
-        reads.extend(rows.reads);
-        if let Some((again, overwritten)) = rows.rest {
-            restart.push(again);
-            disk.push(overwritten);
-        }
-    }
-    reads::compare(&mut reads);
-    for (part, name, rows) in
-        [(Part::Reads, "reads", reads), (Part::Restart, "restart", restart), (Part::Overwrites, "overwrites", disk)]
-    {
-        if wanted(part) {
-            done(name, rows)?;
-        }
+        done("overwrites", overwrites::run(plan, &mut world).await?)?;
     }
     Ok(())
 }

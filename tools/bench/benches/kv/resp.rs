@@ -1,4 +1,4 @@
-//! `GET` over a Unix socket: a replica's Redis endpoint compared with Redis, with the same records and the same small
+//! `GET` over a Unix socket: a replica's Redis endpoint compared with Valkey, with the same records and the same small
 //! client.
 //!
 //! The client blocks on a separate thread, so it adds only two system calls; with several concurrent requests it sends
@@ -28,7 +28,7 @@ const LOADS: [(usize, usize); 3] = [(1, 1), (8, 1), (1, 16)];
 const P50_US_MAX: f64 = 17.0;
 /// Number of concurrent requests while a server is filled or warmed up.
 const FILL_DEPTH: u64 = 100;
-/// Maximum wait until Redis listens.
+/// Maximum wait until Valkey listens.
 const START_MAX: Duration = Duration::from_secs(10);
 
 struct Server {
@@ -71,7 +71,7 @@ impl Connection {
         let mut answers = vec![0; records.len() * b"+OK\r\n".len()];
         self.0.read_exact(&mut answers)?;
         if answers != b"+OK\r\n".repeat(records.len()) {
-            return Err("Redis did not take the records".into());
+            return Err("Valkey did not take the records".into());
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ fn request(records: &[u64]) -> Vec<u8> {
         .collect()
 }
 
-/// Version of Redis, as the program prints it.
+/// Version of Valkey, as the program prints it.
 pub fn version(program: &Path) -> Fallible<String> {
     let text = process::run(Command::new(program).arg("--version"), START_MAX)?;
     Ok(text.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default().to_owned())
@@ -95,12 +95,12 @@ pub async fn run(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
     world.replica("resp").await;
     let socket = world.cluster.node("resp").resp_socket.clone();
     let mut servers = vec![Server { name: "cinnabar", socket, pid: world.cluster.pid("resp") }];
-    let redis = match &plan.redis {
-        Some(program) => Some(start_redis(program, &world.directory, world.keys).await?),
+    let valkey = match &plan.valkey {
+        Some(program) => Some(start_valkey(program, &world.directory, world.keys).await?),
         None => None,
     };
-    servers.extend(redis.as_ref().map(|(child, socket)| Server {
-        name: "redis",
+    servers.extend(valkey.as_ref().map(|(child, socket)| Server {
+        name: "valkey",
         socket: socket.clone(),
         pid: child.id(),
     }));
@@ -134,19 +134,19 @@ pub async fn run(plan: &Plan, world: &mut World) -> Fallible<Vec<Value>> {
 }
 
 /// Requests every record once.
-pub fn get_all(socket: &Path, keys: u64) -> Fallible<()> {
+fn get_all(socket: &Path, keys: u64) -> Fallible<()> {
     for_all(socket, keys, |connection, records, buffer| connection.get(records, buffer))
 }
 
-async fn start_redis(program: &Path, directory: &Path, keys: u64) -> Fallible<(Child, PathBuf)> {
-    let socket = directory.join("redis.sock");
+async fn start_valkey(program: &Path, directory: &Path, keys: u64) -> Fallible<(Child, PathBuf)> {
+    let socket = directory.join("valkey.sock");
     let (at, dir) = (socket.display().to_string(), directory.display().to_string());
     let args = ["--port", "0", "--unixsocket", &at, "--save", "", "--appendonly", "no", "--dir", &dir];
-    let child = Program::other(program, args, directory.join("redis.log")).start();
+    let child = Program::other(program, args, directory.join("valkey.log")).start();
     let until = Instant::now() + START_MAX;
     while UnixStream::connect(&socket).is_err() {
         if Instant::now() > until {
-            return Err(format!("Redis does not listen: {}", child.tail()).into());
+            return Err(format!("Valkey does not listen: {}", child.tail()).into());
         }
         sleep(Duration::from_millis(20)).await;
     }

@@ -18,18 +18,8 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
     let (title, own): (String, &[Column]) = match name {
         "puts" => return puts(plan, report, rows),
         "reads" => (
-            format!(
-                "Reads in process: 1 thread, uniform over {} keys with values of {VALUE_BYTES} B; versus bare stores",
-                plan.keys
-            ),
-            &[
-                ("system", "system"),
-                ("cache_mib", "cache MiB"),
-                ("load", "load"),
-                ("hit_ratio", "hits"),
-                ("p99_over_sled", "p99/sled's"),
-                ("rss_mib", "RSS MiB"),
-            ],
+            format!("Reads in process: 1 thread, uniform over {} keys with values of {VALUE_BYTES} B", plan.keys),
+            &[("load", "load"), ("rss_mib", "RSS MiB")],
         ),
         "resp" => (
             format!("GET over a Unix socket: {} keys with values of {VALUE_BYTES} B", plan.keys),
@@ -57,10 +47,6 @@ pub fn part(name: &str, plan: &Plan, report: &Value, rows: &[Value]) -> String {
                 ("replicas_share", "replicas' share"),
                 ("others_share", "others' share"),
             ],
-        ),
-        "restart" => (
-            "Bulk load and restart".to_owned(),
-            &[("system", "system"), ("what", "what"), ("keys", "keys"), ("seconds", "seconds"), ("rss_mib", "RSS MiB")],
         ),
         _ => (
             if name == "disk" { "Disk".to_owned() } else { format!("Disk with values of {VALUE_BYTES} B") },

@@ -6,21 +6,18 @@ use std::time::Duration;
 
 use cinnabar_harness::cluster::Cluster;
 use cinnabar_harness::helper::Helper;
-use cinnabar_harness::machine::{Usage, cpus};
 use cinnabar_harness::ports::Directory;
-use cinnabar_harness::report::{hundredths, require, row};
+use cinnabar_harness::report::hundredths;
 use cinnabar_kv_api::Client;
 use serde_json::{Value, json};
 
-use crate::data::{self, KEY_BYTES, LOADERS, VALUE_BYTES};
+use crate::data::{self, KEY_BYTES, VALUE_BYTES};
 use crate::{Fallible, Plan};
 
 /// Maximum wait for a replica to have all records.
 pub const FOLLOW_MAX: Duration = Duration::from_secs(300);
 /// Number of connections for writes at a steady rate.
 const CONNECTIONS: usize = 4;
-/// Maximum time for loading a million records, in seconds.
-const LOAD_SECONDS_MAX: f64 = 60.0;
 
 /// Three voters with the records, and their replicas.
 pub struct World {
@@ -28,8 +25,6 @@ pub struct World {
     pub keys: u64,
     /// Log index of the last load.
     pub index: u64,
-    /// Results of the loading, as a row of the part `restart`.
-    pub loaded: Value,
     pub directory: PathBuf,
 }
 
@@ -39,24 +34,13 @@ impl World {
         let directory = directory.join("world");
         fs::create_dir_all(&directory)?;
         let cluster = Cluster::measured(3, Directory::within(&directory));
-        let usage = Usage::begin(&cluster.pids());
         let written = data::load(&cluster, plan.keys, 0).await?;
-        let used = usage.end();
-        let servers: f64 = used.servers.iter().sum();
-        let what = json!({ "system": "cinnabar", "what": "bulk load", "keys": plan.keys, "clients": LOADERS,
-            "value_bytes": VALUE_BYTES });
-        let more = json!({ "seconds": hundredths(written.seconds),
-            "records_per_second": (plan.keys as f64 / written.seconds).round(),
-            "cpu_us_per_op": hundredths(servers * 1e6 / plan.keys as f64),
-            "client_cpu_us_per_op": hundredths(used.own * 1e6 / plan.keys as f64),
-            "others_share": hundredths(used.others / written.seconds / cpus() as f64) });
-        let mut loaded = row(&what, &written.times, &more);
-        require(&mut loaded, "seconds", LOAD_SECONDS_MAX);
         plan.progress(&format!(
             "load: {} records of {KEY_BYTES} + {VALUE_BYTES} B in {} s",
-            plan.keys, loaded["seconds"]
+            plan.keys,
+            hundredths(written.seconds)
         ));
-        Ok(Self { cluster, keys: plan.keys, index: written.index, loaded, directory })
+        Ok(Self { cluster, keys: plan.keys, index: written.index, directory })
     }
 
     /// Clients of the leader.
